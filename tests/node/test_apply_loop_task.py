@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 import anyio
+import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
@@ -68,6 +69,25 @@ async def test_a_short_job_is_done_in_place():
         replies = [answer.reply for outcome in rig.outcomes for answer in outcome.answers]
         assert [reply.height for reply in replies[1:]] == [2]
         tasks.cancel_scope.cancel()
+
+
+@pytest.mark.anyio
+async def test_other_tasks_have_their_turn_between_the_pieces_of_a_long_job_in_place():
+    rig, heights = Rig(), set()
+    rig.stage._worker = BlockingWorker(may_block=True, timer=lambda: 0.0)
+    rig.stage.answered_at_once = 2
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(rig.stage.run)
+        rig.put(rig.job(1))
+        await wait_for(lambda: len(rig.outcomes) == 1)
+        for position in range(2, 10):
+            rig.stage.enqueue(rig.job(position))
+        rig.stage.resume()
+        while rig.executor.height < 9:
+            heights.add(rig.executor.height)
+            await anyio.lowlevel.checkpoint()
+        tasks.cancel_scope.cancel()
+    assert len(heights) >= 3
 
 
 class Slow(Journal):

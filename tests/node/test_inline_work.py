@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import threading
+from typing import Any
 
 import anyio
 import pytest
 
-from bftkit.node.inline_work import PAUSE, SHORT_S, BlockingWorker
+from bftkit.node.inline_work import SHORT_S, BlockingWorker
 
 pytestmark = pytest.mark.anyio
 QUICK_S = SHORT_S / 100
@@ -16,18 +17,18 @@ QUICK_S = SHORT_S / 100
 class Timed:
     """Work that takes as long as a test wants, by a timer that nothing else moves."""
 
-    def __init__(self, *, may_block: bool = True) -> None:
+    def __init__(self, *, may_block: bool = True, pauses: bool = True) -> None:
         self.now_s = 1.0
-        self.place = BlockingWorker(may_block=may_block, timer=lambda: self.now_s)
+        self.place = BlockingWorker(may_block=may_block, pauses=pauses, timer=lambda: self.now_s)
 
     def work(self, seconds: float) -> bool:
         self.now_s += seconds
         return threading.current_thread() is threading.main_thread()
 
-    async def is_in_place(self, seconds: float = QUICK_S, pause_s: float = 1.0, *, is_little: bool = True) -> bool:
+    async def is_in_place(self, seconds: float = QUICK_S, pause_s: float = 1.0, **how: Any) -> bool:
         """Do some work after a pause, and say whether it was done on the event loop."""
         self.now_s += pause_s
-        return await self.place.do(self.work, seconds, is_little=is_little)
+        return await self.place.do(self.work, seconds, **how)
 
 
 async def test_short_work_is_done_in_place_once_it_is_known_to_be_short():
@@ -45,16 +46,30 @@ async def test_an_embedded_node_does_all_work_in_a_thread():
 async def test_work_without_pauses_goes_to_a_thread():
     timed = Timed()
     await timed.is_in_place(SHORT_S / 2)
-    assert not await timed.is_in_place(SHORT_S / 2, pause_s=PAUSE * SHORT_S / 4)
+    assert not await timed.is_in_place(SHORT_S / 2, pause_s=SHORT_S / 4)
     assert await timed.is_in_place(SHORT_S / 2)
+
+
+async def test_work_that_needs_no_pauses_stays_in_place_under_load():
+    timed = Timed(pauses=False)
+    await timed.is_in_place(SHORT_S / 2)
+    assert all([await timed.is_in_place(SHORT_S / 2, pause_s=0) for _ in range(10)])
+
+
+async def test_a_piece_goes_to_a_thread_if_its_size_says_that_it_is_long():
+    timed = Timed()
+    await timed.is_in_place(SHORT_S / 10, size=100)
+    assert await timed.is_in_place(SHORT_S / 2, size=500)
+    assert not await timed.is_in_place(2 * SHORT_S, size=2_000)
 
 
 async def test_after_a_stall_work_goes_to_a_thread_for_a_while():
     timed = Timed()
-    await timed.is_in_place()
+    for _ in range(100):
+        await timed.is_in_place()
     assert await timed.is_in_place(1.0)  # a stall cannot be predicted
     places = [await timed.is_in_place() for _ in range(100)]
-    assert not any(places[:50])
+    assert not any(places[:30])
     assert places[-1]
 
 

@@ -1,7 +1,8 @@
 """The apply loop: executes committed batches beside the replica loop.
 
-Jobs are done in order, in a worker thread. So a slow state machine delays checkpoints, and thereby the window of
-proposals, but never a vote. Another thread writes snapshots while the next batches are executed.
+Jobs are done in order, in a worker thread unless they are known to be short. So a slow state machine delays
+checkpoints, and thereby the window of proposals, but never a vote. Another thread writes snapshots while the next
+batches are executed.
 """
 
 from collections import deque
@@ -43,9 +44,6 @@ ANSWERED_AT_ONCE = 1_000
 """Commands after which the thread returns the replies, even in the middle of a position: after a pause, the first
 clients should not wait until all commands are executed."""
 
-LITTLE_COMMANDS = 100
-"""Most commands that may be executed on the event loop, if the state machine is quick."""
-
 FULL_DISK_RETRY_S = 0.5
 """Shortest pause before another attempt to write a snapshot to a full disk."""
 
@@ -61,16 +59,6 @@ class _SnapshotWritten(NamedTuple):
 
     certificate: CheckpointCertificate
     head: MerkleRoot
-
-
-def _is_little(jobs: Iterable[Any]) -> bool:
-    """Return whether jobs execute only a few commands, and the stack has room for them, see `at_fixed_depth`."""
-    commands = 0
-    for job in jobs:
-        if type(job) is not Execute or job.roots or job.snapshot:
-            return False
-        commands += sum(ref.count for ref in job.refs)
-    return commands <= LITTLE_COMMANDS and missing_calls() >= 0
 
 
 class ApplyLoop:
@@ -160,12 +148,14 @@ class ApplyLoop:
         jobs = self._jobs
         if not jobs:
             return
-        if self._is_waiting and not self._stopped and self._worker.runs_inline() and _is_little(jobs):
+        commands = self._next_commands(jobs) if self._is_waiting and not self._stopped else 0
+        # More commands take several calls, and `run` lets other tasks have their turn between them.
+        if 0 < commands < self.answered_at_once and self._worker.runs_inline(commands) and missing_calls() >= 0:
             taken = list(jobs)
             jobs.clear()
             self.times.take(len(taken))
             try:
-                result = self._worker.do_in_place(self.work, taken)
+                result = self._worker.do_in_place(self.work, taken, size=commands)
             finally:
                 self.times.done()
             jobs.extend(result.undone)
@@ -187,7 +177,11 @@ class ApplyLoop:
         self.times.take(count)
         while taken and not self._stopped:
             began = perf_counter()
-            result = await self._worker.do(self.work, taken, is_little=_is_little(taken))
+            if commands := self._next_commands(taken):
+                # On the event loop the stack may have no room for the state machine, see `at_fixed_depth`.
+                result = await self._worker.do(self.work, taken, size=commands, is_little=missing_calls() >= 0)
+            else:
+                result = await self._worker.do_in_thread(self.work, taken)
             taken = result.undone
             self.times.done()  # before `_done`: handling the result counts for the replica loop
             self._done(result)
@@ -198,6 +192,20 @@ class ApplyLoop:
                 self.times.resume()
         self.times.done()
         return count
+
+    def _next_commands(self, jobs: Iterable[Any]) -> int:
+        """Return how many commands the next call of `work` executes, at least 1; 0 if it has to handle a state, too."""
+        commands, executed = 0, self.executor.height
+        for job in jobs:
+            if type(job) is not Execute:
+                return 0
+            for ref in job.refs[max(0, executed + 1 - job.first_height) :]:
+                if commands >= self.answered_at_once:
+                    return commands
+                commands += ref.count
+            if job.roots or job.snapshot:
+                return 0
+        return max(1, commands)
 
     async def save_states(self) -> None:
         """Write snapshots in a thread of their own until stopped. Raises StorageError, which stops the node."""
@@ -232,7 +240,7 @@ class ApplyLoop:
         return await self._worker.do_in_thread(function, *arguments)
 
     def work(self, jobs: list[Any]) -> ApplyResult:
-        """Do jobs in order and return their result; runs in the worker thread."""
+        """Do jobs in order and return their result; mostly runs in the worker thread."""
         return near_fixed_depth(self._work, jobs)
 
     def _work(self, jobs: list[Any]) -> ApplyResult:

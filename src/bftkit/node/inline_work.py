@@ -1,9 +1,9 @@
 """Do blocking work in a thread, or in the process of a node in place (on the event loop) while it is short.
 
-A round trip to a thread wakes two threads. On virtual machines that costs more processor time than a small write to a
-fast disk, or than executing one command. But work in place blocks the event loop. So only small pieces are done in
-place, and only while the latest ones were short. An embedded node does none in place: a stall of its disk or its state
-machine must not stop the program around it.
+A round trip to a thread wakes two threads, and while both run Python they take the interpreter lock from each other. On
+virtual machines that costs more processor time than a small write to a fast disk, or than a thousand quick commands.
+But work in place blocks the event loop. So a piece is done in place only if the latest ones suggest that it is short.
+An embedded node does none in place: a stall of its disk or its state machine must not stop the program around it.
 """
 
 import time
@@ -16,63 +16,67 @@ import anyio.to_thread
 
 T = TypeVar("T")
 
-SHORT_S = 0.005
+SHORT_S = 0.01
 """Longest expected duration of work in place; heartbeat intervals and timeouts are far longer."""
 
-PAUSE = 1
-"""Shortest pause between two pieces in place, in multiples of their expected duration: under load, other tasks need the
-event loop."""
-
-FORGET = 0.9
-"""Factor by which the expected duration decays with each shorter piece: after a stall of one second, work returns to
-the event loop after some 60 short pieces."""
+FORGET = 0.95
+"""Factor by which each piece makes the earlier ones count less: after a stall of one second, work returns to the event
+loop after some 30 short pieces."""
 
 
 class BlockingWorker:
-    """Does work of one kind, one piece at a time; call it only from the event loop."""
+    """Does work of one kind, one piece at a time; call it only from the event loop.
 
-    __slots__ = ("_ended_s", "_expected_s", "_limiter", "_may_block", "_timer")
+    The *size* of a piece is a number to which its duration is proportional, such as the commands to execute.
+    """
 
-    def __init__(self, *, may_block: bool = False, timer: Callable[[], float] = time.perf_counter) -> None:
-        """`may_block` allows work in place, except for the first piece; `timer` returns seconds."""
+    __slots__ = ("_ended_s", "_limiter", "_may_block", "_pauses", "_recent_s", "_recent_size", "_timer")
+
+    def __init__(
+        self, *, may_block: bool = False, pauses: bool = False, timer: Callable[[], float] = time.perf_counter
+    ) -> None:
+        """`may_block` allows work in place, except for the first piece; `timer` returns seconds.
+
+        With `pauses`, a piece runs in place only after a pause as long as itself. That suits work which waits for a
+        device: under load the event loop has other things to do meanwhile.
+        """
         self._may_block = may_block
+        self._pauses = pauses
         self._timer = timer
         self._limiter = anyio.CapacityLimiter(1)
-        self._expected_s = SHORT_S
-        """Expected duration of the next piece: the longest of the latest ones."""
+        self._recent_s = self._recent_size = 0.0
+        """Duration and size of the latest pieces together."""
         self._ended_s = 0.0
 
-    async def do(self, function: Callable[..., T], *arguments: Any, is_little: bool) -> T:
+    async def do(self, function: Callable[..., T], *arguments: Any, size: int = 1, is_little: bool = True) -> T:
         """Call a blocking function after the earlier ones, and return its result.
 
-        `is_little` promises that it has no more to do than usual, so that it may run in place.
+        Without `is_little` it has more to do than its size says, and runs in a thread.
         """
-        if is_little and self.runs_inline():
+        if is_little and self.runs_inline(size):
             await anyio.lowlevel.checkpoint()
             # Another task may have started a piece in a thread during the checkpoint, and pieces must not overlap.
             if not self._limiter.borrowed_tokens:
-                return self.do_in_place(function, *arguments)
-        return await self.do_in_thread(self.do_in_place, function, *arguments)
+                return self.do_in_place(function, *arguments, size=size)
+        return await self.do_in_thread(lambda: self.do_in_place(function, *arguments, size=size))
 
     async def do_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in a thread after the earlier ones; for work of unknown duration."""
         return await anyio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
-    def runs_inline(self) -> bool:
-        """Return whether a small piece may run in place now."""
-        expected_s = self._expected_s
-        return (
-            self._may_block
-            and expected_s < SHORT_S
-            and not self._limiter.borrowed_tokens
-            and self._timer() - self._ended_s > PAUSE * expected_s
-        )
+    def runs_inline(self, size: int = 1) -> bool:
+        """Return whether a piece may run in place now."""
+        if not self._may_block or not self._recent_size or self._limiter.borrowed_tokens:
+            return False
+        expected_s = size * self._recent_s / self._recent_size
+        return expected_s < SHORT_S and (not self._pauses or self._timer() - self._ended_s > expected_s)
 
-    def do_in_place(self, function: Callable[..., T], *arguments: Any) -> T:
+    def do_in_place(self, function: Callable[..., T], *arguments: Any, size: int = 1) -> T:
         """Call a function in the caller's thread, and measure it."""
         began_s = self._timer()
         try:
             return function(*arguments)
         finally:
             self._ended_s = self._timer()
-            self._expected_s = max(self._ended_s - began_s, self._expected_s * FORGET)
+            self._recent_s = self._recent_s * FORGET + self._ended_s - began_s
+            self._recent_size = self._recent_size * FORGET + size

@@ -47,7 +47,7 @@ class LogSync:
         self._hit = hit
         self.disk_is_full = False
         """Whether the last attempt has found no space."""
-        self._worker = BlockingWorker(may_block=may_block)
+        self._worker = BlockingWorker(may_block=may_block, pauses=True)
         self._wanted = anyio.Event()
         self._asked = 0
         """Time of the first request for the next sync."""
