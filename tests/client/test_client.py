@@ -109,6 +109,18 @@ async def test_each_session_prefers_another_replica():
     assert sorted(world.diaries[1].entries) == [b"%d" % number for number in range(8)]
 
 
+@pytest.mark.parametrize(("callers", "replicas"), [(10, 1), (30, 2)])
+async def test_commands_of_one_moment_go_to_one_replica_unless_they_are_very_many(callers, replicas):
+    client, connector, _ = make(sessions=4, policy=SessionPolicy(run_commands=100))
+    async with client:
+        connector.batches.clear()
+        async with anyio.create_task_group() as tasks:
+            for _ in range(callers):
+                tasks.start_soon(client.submit_many, [b"x"] * 100)
+        assert len({replica for replica, _ in connector.batches}) >= replicas
+        assert len(connector.batches) < callers
+
+
 async def test_a_replica_that_keeps_requests_holds_up_only_its_share_of_the_callers():
     patient = SessionPolicy(retry_after_ms=600_000, longest_retry_ms=600_000)
     client, connector, _ = make(sessions=4, policy=patient)

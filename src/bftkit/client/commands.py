@@ -1,6 +1,7 @@
 """Lets the tasks of a client submit commands, wait for the outcome, and wait again after a time-out."""
 
 from collections.abc import Iterable, Sequence
+from itertools import count, repeat
 from typing import Any, cast
 
 import anyio
@@ -11,7 +12,7 @@ from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.replies import value_of
 from bftkit.client.reply_quorum import DISPUTED, is_disputed
 from bftkit.client.retry_policy import refusal_error
-from bftkit.client.session import CommandRun, NoAnswer, NotAccepted, RunExecuted, RunRefused, Split
+from bftkit.client.session import ClientSession, CommandRun, NoAnswer, NotAccepted, RunExecuted, RunRefused, Split
 from bftkit.client.session_pool import SessionPool
 from bftkit.clock import SystemClock
 from bftkit.errors import ClientError, NotReady, OutcomeUnknown, Rejected
@@ -36,9 +37,7 @@ class ClientCommands:
         """Submit a command and wait for its result, as `Client.submit`."""
         self._settings.check_command(command)
         deadline = self._deadline(timeout)
-        session = self._sessions.next_session(self._clock.now_ms())
-        self._memory.take(len(command) + ITEM_BYTES)
-        run, offset = session.submit_one(command)
+        run, offset = self._session_for(len(command) + ITEM_BYTES).submit_one(command)
         self._submitted.set()
         return await self._receipt(run, offset, deadline)
 
@@ -48,12 +47,9 @@ class ClientCommands:
             raise Rejected(f"commands are a list of bytes, not {type(commands).__name__}")
         if not commands:
             raise Rejected("an empty list has no commands")
-        for command in commands:
-            self._settings.check_command(command)
+        self._settings.check_commands(commands)
         deadline = self._deadline(timeout)
-        session = self._sessions.next_session(self._clock.now_ms())
-        self._memory.take(sum(map(len, commands)) + ITEM_BYTES * len(commands))
-        places = session.submit(commands)
+        places = self._session_for(sum(map(len, commands)) + ITEM_BYTES * len(commands)).submit(commands)
         self._submitted.set()
         receipts: list[Receipt] = []
         failure: ClientError | None = None
@@ -62,11 +58,8 @@ class ClientCommands:
             if isinstance(outcome, RunExecuted):
                 results = outcome.results[offset : offset + number]
                 if CommandFailure not in map(type, results):
-                    height, session_id, first = outcome.height, run.session.id, run.first + offset
-                    receipts += [
-                        Receipt(height, cast(bytes, result), None, (session_id, first + place))
-                        for place, result in enumerate(results)
-                    ]
+                    ids = zip(repeat(run.session.id), count(run.first + offset))
+                    receipts += map(Receipt, repeat(outcome.height), cast(Any, results), repeat(None), ids)
                     continue
             for place in range(offset, offset + number):
                 try:
@@ -86,6 +79,12 @@ class ClientCommands:
         receipt = await self._receipt(*known, self._deadline(timeout))
         self._memory.forget(command_id)
         return receipt
+
+    def _session_for(self, size: int) -> ClientSession:
+        """Reserve memory for commands, and return the session that sends them."""
+        session = self._sessions.next_session(self._clock.now_ms(), size)
+        self._memory.take(size)
+        return session
 
     # -- waiting ----------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@
 """
 
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -78,6 +78,13 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
         if not 0 < len(command) <= self.max_command_bytes:
             wanted = f"at most {self.max_command_bytes} bytes" if command else "at least one byte"
             raise Rejected(f"a command has {wanted}, not {len(command)}")
+
+    def check_commands(self, commands: Sequence[Any]) -> None:
+        """Raise `Rejected` if the cluster would not accept one of the commands, of which there is at least one."""
+        # Without a call for each command: a client may submit half a million in a second.
+        if set(map(type, commands)) != {bytes} or not all(commands) or max(map(len, commands)) > self.max_command_bytes:
+            for command in commands:
+                self.check_command(command)
 
     def check_query(self, request: object) -> None:
         """Raise `Rejected` if the cluster would not accept the query."""

@@ -5,7 +5,9 @@ each of its commands executes at most once. Methods take the time in millisecond
 replicas; the caller owns the sockets, the clock and the tasks that wait. `reply_quorum` decides when a reply counts.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import accumulate
 from typing import Any
 
 import msgspec
@@ -175,7 +177,6 @@ class ClientSession:
         self._opens_at = opens_at
         self._next_sequence = 1
         self._queue: list[CommandRun] = []
-        self._queued = 0
         self._runs: dict[int, CommandRun] = {}
         """Signed runs without an outcome, by first sequence."""
         self._finished_ahead: dict[int, int] = {}
@@ -194,7 +195,7 @@ class ClientSession:
     @property
     def queued(self) -> int:
         """Return the number of commands that are not signed yet."""
-        return self._queued
+        return sum(len(run.commands) for run in self._queue)
 
     @property
     def open_runs(self) -> int:
@@ -226,7 +227,6 @@ class ClientSession:
         run.commands.append(command)
         run.size += len(command)
         self._next_sequence += 1
-        self._queued += 1
         return run, len(run.commands) - 1
 
     def _open_run(self, size: int) -> CommandRun:
@@ -243,15 +243,11 @@ class ClientSession:
     def _fill(self, run: CommandRun, commands: Sequence[bytes], start: int) -> int:
         """Add as many commands as fit, at least one; return how many."""
         room = self._policy.run_commands - len(run.commands)
-        taken = 0
-        for command in commands[start : start + room]:
-            if taken and run.size + len(command) > self._policy.run_bytes:
-                break
-            run.size += len(command)
-            taken += 1
+        sizes = list(accumulate(map(len, commands[start : start + room]), initial=run.size))
+        taken = max(1, bisect_right(sizes, self._policy.run_bytes) - 1)
+        run.size = sizes[taken]
         run.commands.extend(commands[start : start + taken])
         self._next_sequence += taken
-        self._queued += taken
         return taken
 
     def unfinished(self) -> list[CommandRun]:
@@ -260,7 +256,7 @@ class ClientSession:
 
     def take_unsigned(self) -> list[CommandRun]:
         """Remove and return the runs that are not signed; of a lost session also those that no replica accepted."""
-        queue, self._queue, self._queued = self._queue, [], 0
+        queue, self._queue = self._queue, []
         return queue
 
     def adopt(self, runs: Iterable[CommandRun]) -> None:
@@ -268,7 +264,6 @@ class ClientSession:
         for run in runs:
             run.session, run.first = self, self._next_sequence
             self._next_sequence += len(run.commands)
-            self._queued += len(run.commands)
             self._queue.append(run)
 
     def take_finished(self) -> list[CommandRun]:
@@ -286,7 +281,6 @@ class ClientSession:
         # Replicas refuse sequences beyond the window for good, so later runs wait until earlier ones are acknowledged.
         while self._queue and self._queue[0].last <= self.acknowledged + self._policy.window:
             run = self._queue.pop(0)
-            self._queued -= len(run.commands)
             sends += self._start(run, now)
         return sends
 
@@ -496,5 +490,4 @@ class ClientSession:
             else:
                 self._conclude(run, NoAnswer(reason))
         self._queue = unaccepted + self._queue
-        self._queued += sum(len(run.commands) for run in unaccepted)
         return []

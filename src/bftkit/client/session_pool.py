@@ -13,6 +13,10 @@ from bftkit.execution.requests import SessionId, SessionOpened
 from bftkit.execution.sessions import NONCE_BYTES
 from bftkit.wire.auth import SigningKey
 
+TURN_BYTES = 1_048_576
+"""Size of the commands, as `ClientMemory` counts it, from which on further ones go to another session. A replica makes
+one batch of what arrives together, and each batch costs every member a message and a record in its log."""
+
 
 class SessionPool:
     """The sessions of one client; methods take milliseconds and return what to send, as those of a session do."""
@@ -33,6 +37,8 @@ class SessionPool:
         """By place in `_sessions`: how many sessions in a row were lost before they finished a request."""
         self._turn = 0
         """The place of the session for the next commands."""
+        self._turn_bytes = 0
+        """Size of the commands that this session has got in its turn."""
         self._finished: list[CommandRun] = []
 
     def _new_session(self, place: int, opens_at: int = 0) -> ClientSession:
@@ -68,10 +74,10 @@ class SessionPool:
 
     # -- commands ---------------------------------------------------------------------------------
 
-    def next_session(self, now: int) -> ClientSession:
-        """Return the session for the next commands.
+    def next_session(self, now: int, size: int) -> ClientSession:
+        """Return the session for the next commands, which have `size` bytes.
 
-        All commands between two calls of `flush` get the same one, until an envelope is full.
+        All commands between two calls of `flush` get the same one, up to `TURN_BYTES`.
 
         Raises:
             NotReady: there is no session, or all replicas that can be reached refuse commands for another reason.
@@ -79,12 +85,13 @@ class SessionPool:
         """
         if not self._sessions:
             raise NotReady("this client was opened with sessions=0 and cannot submit commands")
-        if self._sessions[self._turn].queued >= self._settings.policy.run_commands:
+        if self._turn_bytes >= TURN_BYTES:
             self._take_turn()
         session = self._sessions[self._turn]
         wait_ms = session.congested_until - now if session.congested_until else 0
         if wait_ms > 0:
             raise refusal_error(session.refusal, wait_ms)
+        self._turn_bytes += size
         return session
 
     def flush(self, now: int) -> list[Transmit]:
@@ -100,7 +107,7 @@ class SessionPool:
         """
         places = range(self._turn + 1 - len(self._sessions), self._turn + 1)
         chosen = min(places, key=lambda place: self._sessions[place].open_runs, default=0)
-        self._turn = chosen % max(1, len(self._sessions))
+        self._turn, self._turn_bytes = chosen % max(1, len(self._sessions)), 0
 
     def on_tick(self, now: int) -> list[Transmit]:
         """Retransmit overdue requests; call it every few milliseconds."""
