@@ -19,6 +19,9 @@ RELAY = "relay"
 RETRANSMIT = "retransmit"
 """When it fires, messages without effect so far are sent again."""
 
+ABANDONED_PART = 8
+"""A block that may lack votes gets this part (1/8) of the timeout to be certified, or more if rounds are slow."""
+
 OFFERED_AT_ONCE = 64
 """Batches that are forwarded in one message."""
 
@@ -130,7 +133,22 @@ def deadline(state: State) -> int | None:
         is_here = state.proposal is not None and not state.proposal.missing
         heard_at = state.slow_leaders.since if is_here else None
         return max(state.waiting_since, heard_at or 0) + state.slow_leaders.grace_ms
+    if may_lack_votes(state):
+        patience_ms = max(state.timeout_ms // ABANDONED_PART, 2 * state.slow_leaders.grace_ms)
+        heard_at = max(state.waiting_since, state.slow_leaders.since or 0)
+        return min(heard_at + patience_ms, state.waiting_since + state.timeout_ms)
     return state.waiting_since + state.timeout_ms
+
+
+def may_lack_votes(state: State) -> bool:
+    """Return whether this replica has voted in a round that another member has given up.
+
+    That member may have skipped the leader by mistake. If f others are silent, the block cannot be certified without
+    it. A Byzantine member may claim the same, so after one failed round every round gets its whole time.
+    """
+    if state.failures or state.voted_round != state.round:
+        return False
+    return any(timeout is not None and timeout.round == state.round for timeout in state.timeouts)
 
 
 def arm_timers(state: State, out: list[EngineOutput], leader: ReplicaIndex | None) -> None:
@@ -174,7 +192,7 @@ def _arm_round(state: State, out: list[EngineOutput]) -> None:
     # If the deadline has moved away, the timer stays: its handler checks the deadline. If a commit after failed rounds
     # has brought the deadline nearer, the timer must be set again, or it would run for the old, longer timeout.
     elif state.waiting_since is not None and (
-        state.is_skipping_leader or due > state.waiting_since + state.options.view_timeout_ms
+        state.is_skipping_leader or may_lack_votes(state) or due > state.waiting_since + state.options.view_timeout_ms
     ):
         until = deadline(state)
         if until is not None and max(until, state.now + 1) < due:

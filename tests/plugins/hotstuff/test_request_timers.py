@@ -3,10 +3,10 @@
 from itertools import pairwise
 
 from bftkit.core.outputs import ForwardBatches, SetTimer
-from bftkit_hotstuff.messages import Proposal, Vote
+from bftkit_hotstuff.messages import Proposal, Timeout, Vote
 from bftkit_hotstuff.request_timers import deadline
 from tests.plugins.hotstuff.lone import Lone, sent
-from tests.plugins.hotstuff.parts import batch, block_on, chain_of, group_of, tc_for
+from tests.plugins.hotstuff.parts import batch, block_on, chain_of, group_of, signed, tc_for
 
 
 def test_no_timer_runs_while_nothing_waits():
@@ -34,6 +34,25 @@ def test_a_proposal_starts_it_at_once():
     replica = Lone()
     replica.see(block_on(None, 1, [batch("a")]))
     assert deadline(replica.state) == 1_000
+
+
+def test_a_block_gets_less_time_once_a_member_has_given_up_its_round():
+    replica = Lone()
+    replica.have(batch("a"))
+    replica.see(block_on(None, 1, [batch("a")]))
+    out = replica.hear(2, signed(2, Timeout(1, replica.state.high_qc, None)))
+    assert deadline(replica.state) == 125
+    assert SetTimer("round", 125) in out
+
+
+def test_after_a_failed_round_no_member_can_shorten_the_next():
+    replica = Lone()
+    tc = tc_for(1)
+    replica.have(batch("a"))
+    replica.see(block_on(None, 2, [batch("a")]), tc)
+    assert replica.state.voted_round == 2
+    replica.hear(3, signed(3, Timeout(2, replica.state.high_qc, tc)))
+    assert deadline(replica.state) >= 1_000
 
 
 def test_a_batch_is_offered_to_each_leader_once():
