@@ -31,27 +31,27 @@ from bftkit.node.ingress.peer_codec import ENGINE_KIND, PeerCodec
 from bftkit.replica.messages import MAX_LISTED, FetchBodies, FetchCommits, FetchSnapshot, SnapshotAvailable
 from bftkit.wire.envelope import decode_envelope
 from bftkit.wire.framing import Frame, FrameType
-from bftkit_hotstuff.messages import Blocks, Timeout, block_of
+from bftkit_hotstuff.messages import Blocks, Timeout, Vote, block_of
 from bftkit_hotstuff.validation import MAX_BLOCKS
-from bftkit_pbft.messages import ViewChange
+from bftkit_pbft.messages import Prepare, ViewChange
 from tests.machines import get
 
 FAR = 1_000_000
 """Distance to the positions, rounds and batch numbers that the floods begin with."""
 VALID_BATCHES = 36
 """Batches of valid requests that are made in advance: more than an allowance pays for in 15 seconds."""
+VOTES = 40_000
+"""The same for votes."""
 COMMITS_BEHIND = 64
 """Positions that each request for commits asks for."""
 
 
 class Knowledge:
-    """What the member learns while it does its duty: a vote, proposals, an offered snapshot, and its engine's state."""
+    """What the member learns while it does its duty: proposals, an offered snapshot, and its engine's state."""
 
     def __init__(self, parts: NodeComponents) -> None:
         self.settings, self.key, self.first_genesis = parts.settings, parts.key, parts.first_genesis
         self.codec = PeerCodec(parts.settings)
-        self.vote: SignedMessage | None = None
-        """A vote of this member."""
         self.digests: deque[bytes] = deque(maxlen=MAX_LISTED)
         """The batches that were proposed last."""
         self.offer: SnapshotAvailable | None = None
@@ -92,11 +92,6 @@ class Knowledge:
         return b"".join(self.codec.encode(message).buffers)
 
 
-def numbers_of(message: SignedMessage) -> list[str]:
-    """Return the fields of a message that hold positions, rounds and views."""
-    return [name for name in message.__struct_fields__ if type(getattr(message, name)) is int]
-
-
 Flood = Iterator[bytes]
 """Frames; an empty one while the member lacks what it needs for them."""
 
@@ -105,13 +100,12 @@ Flood = Iterator[bytes]
 
 
 def _votes(known: Knowledge, signature: Callable[[], bytes]) -> Flood:
-    for number in count(FAR):
-        vote = known.vote
-        if vote is None:
-            yield b""
-            continue
-        distant = {numbers_of(vote)[-1]: number, "signature": signature()}
-        yield known.frame(msgspec.structs.replace(vote, **distant))
+    def vote(number: int) -> SignedMessage:
+        if known.settings.spec.name == "pbft":
+            return Prepare(0, number, bytes(32), signature())
+        return Vote(number, bytes(32), signature=signature())
+
+    return cycle([known.frame(vote(number)) for number in range(FAR, FAR + VOTES)])
 
 
 def valid_votes(known: Knowledge) -> Flood:

@@ -2,7 +2,7 @@
 
 ``python -m tests.integration.hostile_member --parent PID FOLDER ATTACK BYTES`` runs the node of a folder. SIGUSR1
 begins the attack, SIGUSR2 ends it. ATTACK is one of `hostile_floods.FLOODS`, sent at BYTES a second to each other
-member, or:
+member (at the end it opens new connections, so that no more of the flood arrives), or:
 
 ``slow-reader``        reads what the others send so slowly that their queues fill, but they do not disconnect
 ``deaf``               does not read it at all
@@ -21,6 +21,7 @@ import signal
 import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import anyio
 import msgspec
@@ -33,7 +34,7 @@ from bftkit.node.components import NodeComponents
 from bftkit.node.process import die_with_parent, log_refusal, run_node
 from bftkit.observability.log_lines import JsonLines, log_to_stderr
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
-from tests.integration.hostile_floods import FLOODS, Flood, Knowledge, numbers_of
+from tests.integration.hostile_floods import FLOODS, Flood, Knowledge
 
 BEGIN, END = signal.SIGUSR1, signal.SIGUSR2
 TURN_S = 0.01
@@ -78,9 +79,6 @@ class HostileTransport:
             if self._attack == "slow-leader":
                 self._late.append((anyio.current_time() + LATE_S, peer, priority, buffers))
             return True
-        if self._known.vote is None and priority == CONTROL:
-            votes = self._known.signed_messages(_frames_in(buffers))
-            self._known.vote = next((vote for vote in votes if numbers_of(vote) and len(buffers[0]) < 400), None)
         return self._inner.send(peer, priority, buffers)
 
     def _is_target(self, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
@@ -132,8 +130,17 @@ class HostileTransport:
         with anyio.open_signal_receiver(BEGIN, END) as signals:
             async for number in signals:
                 self._is_attacking = number == BEGIN
+                if number == END and self._flood is not None:
+                    self._discard_flood()
                 about = {"attack": self._attack, "begins": self._is_attacking, "messages": self._messages}
                 logging.getLogger("hostile").info("%s", self._attack, extra={"event": "attack", **about})
+
+    def _discard_flood(self) -> None:
+        """Replace the connections. Their buffers hold megabytes of the flood, which would go on for half a minute."""
+        inner: Any = self._inner
+        for link in inner._links.values():
+            if link.connection is not None:
+                link.connection.close("the attack has ended")
 
     async def _send_late(self) -> None:
         """Send the delayed proposals."""

@@ -33,7 +33,7 @@ from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.frontend.request_handler import RequestHandler
 from bftkit.node.ingress.pipeline import PipelineCallbacks, VerifyPipeline
-from bftkit.node.ingress.rate_limiter import RateLimiter
+from bftkit.node.ingress.rate_limiter import Backlog, RateLimiter
 from bftkit.node.ingress.signature_workers import SignatureWorkers
 from bftkit.node.leadership_transfer import transfer_leadership, transfer_leadership_if_slow
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
@@ -164,7 +164,7 @@ class NodeRuntime:
         replica = self.replica
         settings = replica.settings  # the log may have led to a later epoch
         self.metrics = NodeMetrics(settings.genesis.config.group, settings.spec.name)
-        self.limits = RateLimiter(clock, lambda: replica.settings, lambda: replica.mempool.batches_by_member, verifier)
+        self.limits = RateLimiter(clock, lambda: replica.settings, self._backlog, verifier)
         self.apply_loop = ApplyLoop(
             executor, disk.bodies, disk.snapshots, clock, self._on_applied, parts.hit, may_block=parts.may_block
         )
@@ -209,6 +209,8 @@ class NodeRuntime:
             self.workers,
             PipelineCallbacks(
                 on_work=self.limits.charge,
+                on_relayed_work=self.limits.charge_relayed,
+                is_unaffordable=self._is_unaffordable,
                 proposer_of=self._proposer_of,
                 claims_in=executor.claims_in,
                 validate_requests=partial(validate_requests, bodies=replica.bodies, claims_in=executor.claims_in),
@@ -362,6 +364,13 @@ class NodeRuntime:
         self.audit.refused(address, reason)
         if (event := self._reports.refusal(address, reason)) is not None:
             self._events.publish(event)
+
+    def _backlog(self) -> Backlog:
+        return Backlog(self.replica.mempool.batches_by_member, self.replica.dissemination.execution_lags())
+
+    def _is_unaffordable(self, digest: bytes) -> bool:
+        offerer = self.replica.bodies.offered_by(digest)
+        return offerer is not None and not self.limits.may_offer(self.settings.membership.name(offerer))
 
     def _proposer_of(self, digest: bytes) -> str | None:
         """Return the name of the member whose proposal names a batch that is being fetched."""

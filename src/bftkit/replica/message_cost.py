@@ -34,8 +34,8 @@ KNOWN_SIGNATURE_US = 10
 changes that hold 256 certificates."""
 
 
-REQUEST_US = 15
-"""Microseconds to execute one request and to answer it, without the state machine. Measured with reads."""
+REQUEST_US = 30
+"""Microseconds to execute one request and to answer it, without the state machine. Measured with reads that fail."""
 
 
 def data_length(message: Any) -> int:

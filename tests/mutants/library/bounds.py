@@ -11,6 +11,7 @@ from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from tests.mutants.library.schedules import BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.node.ingress.test_rate_limiter import Clock, Heard
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -104,7 +105,22 @@ def _check_who_named_a_batch() -> str | None:
     return None if payers == (2, None) else f"{payers[0]} pays before the commit, {payers[1]} after it"
 
 
+def _check_relayed_work() -> str | None:
+    """What a correct member relays for a flooding one does not count as its own work."""
+    limits = Heard(Clock()).limits
+    limits.charge_relayed("n3", 4 * SAVED_US, False)
+    limits.charge_relayed("n1", 4 * SAVED_US, True)
+    return "a member in debt may offer more" if limits.may_offer("n3") else None
+
+
 MUTANTS = (
+    Mutant(
+        "work: relayed batches count as a member's own work",
+        "Correct members that relay a flood raise what the flooding member may cause.",
+        "bftkit.node.ingress.rate_limiter:RateLimiter.charge_relayed",
+        lambda original: lambda self, peer, us, is_proposed: self.charge(peer, us),
+        (DirectCheck(_check_relayed_work),),
+    ),
     Mutant(
         "work: a member owes nothing",
         "The work that a member causes is not charged to it.",

@@ -338,16 +338,32 @@ async def test_the_signatures_of_a_proposed_batch_are_charged_to_its_origin_or_i
     body = make_batch(0, 1, [b"\xc4\x01x"] * 100, 100)
     frame, name = frame_of(body), PBFT.membership.name
     received = processing_us(len(frame.payload) - len(body.blob), data=len(body.blob))
-    for sender, own, payer, price in (
-        (1, 100 * REQUEST_US, 1, 100 * SIGNATURE_US),
-        (3, 0, 2, 50 * SIGNATURE_US),
-    ):
+    price = 100 * (REQUEST_US + SIGNATURE_US)
+    for sender, charged in ((1, (name(1), price)), (3, (name(2), price, True))):
         work = []
-        stage = Stage(
-            on_work=lambda *charge, work=work: work.append(charge), proposer_of={body.ref.digest: name(2)}.get
-        )
+
+        def note(*charge, work=work) -> None:
+            work.append(charge)
+
+        stage = Stage(on_work=note, on_relayed_work=note, proposer_of={body.ref.digest: name(2)}.get)
         await stage.through(sender, frame)
-        assert work == [(name(sender), received + own), (name(payer), price)]
+        assert work == [charged, (name(sender), received)]
+
+
+async def test_an_offered_batch_is_charged_to_the_member_that_offers_it_or_dropped_unverified():
+    body, relayed = make_batch(0, 1, [b"\xc4\x01x"], 1), []
+
+    def validate(settings, verify, sender, body) -> None:
+        verify(bytes(32), b"", bytes(64))
+
+    for is_in_debt in (False, True):
+        stage = Stage(
+            validate_requests=validate,
+            on_relayed_work=lambda *charge: relayed.append(charge),
+            is_unaffordable=lambda digest, is_in_debt=is_in_debt: is_in_debt,
+        )
+        assert len(await stage.through(3, frame_of(body))) == stage.pipeline.counters.verified == (not is_in_debt)
+    assert relayed == [(PBFT.membership.name(3), REQUEST_US + SIGNATURE_US, False)]
 
 
 def decided(position: int, signers=(0, 1, 2)) -> CommitEntry:

@@ -10,12 +10,14 @@ import pytest
 
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.ingress.rate_limiter import (
+    ALONE_BATCHES,
     ALONE_MS,
     OWED_US,
     PORTION_BYTES,
     SAVED_US,
     SHARE_US_PER_MS,
     Allowance,
+    Backlog,
     RateLimiter,
 )
 from bftkit.replica.message_cost import processing_us
@@ -64,7 +66,10 @@ class Heard:
         settings = SimpleNamespace(spec=SimpleNamespace(fault_model=fault_model), membership=membership)
         self.verifier = SignatureVerifier()
         self.waiting_batches = (1, 0, 0, 0)
-        self.limits = RateLimiter(self.clock, lambda: settings, lambda: self.waiting_batches, self.verifier)
+        self.execution_lags = False
+        self.limits = RateLimiter(
+            self.clock, lambda: settings, lambda: Backlog(self.waiting_batches, self.execution_lags), self.verifier
+        )
         self.parts: list[list[Frame]] = []
         self._costs = {VOTE: VOTE_US} | (costs or {})
 
@@ -133,11 +138,12 @@ async def test_in_the_long_run_a_member_causes_no_more_than_its_share(clock):
 
 
 @pytest.mark.anyio
-async def test_work_costs_more_on_a_busy_machine(clock):
+async def test_on_a_busy_machine_a_member_waits_for_as_long_as_its_work_takes_there(clock):
+    """Also for batches whose signatures take longer to verify than the greatest debt allows at the usual speed."""
     heard = Heard(clock, costs={BODY: 50_000})
-    heard.verifier.average_us *= 4
-    waited = sum([await heard.hear(BODY) for _ in range(10)])
-    assert waited >= 10 * OWED_US / SHARE_US_PER_MS - SAVED_US / SHARE_US_PER_MS - 1000
+    heard.verifier.average_us *= 8
+    waited = sum([await heard.hear(BODY) for _ in range(100)])
+    assert waited * SHARE_US_PER_MS >= 8 * (100 * 50_000 - SAVED_US - OWED_US)
 
 
 @pytest.mark.anyio
@@ -197,3 +203,40 @@ async def test_there_is_no_allowance_in_a_crash_fault_group(clock):
     heard = Heard(clock, fault_model=FaultModel.CRASH)
     await heard.hear(*[VOTE] * 10_000)
     assert len(heard.parts) == 1
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("batches", "execution_lags"), [(ALONE_BATCHES + 1, False), (0, True)])
+async def test_a_member_that_is_alone_waits_while_its_batches_pile_up(clock, batches, execution_lags):
+    heard = Heard(clock, costs={BODY: 2 * SAVED_US})
+    heard.waiting_batches, heard.execution_lags = (0, 0, 0, batches), execution_lags
+    heard.clock.now += ALONE_MS
+    assert await heard.hear(BODY) + await heard.hear(BODY) >= OWED_US / SHARE_US_PER_MS
+
+
+@pytest.mark.anyio
+async def test_a_leader_can_propose_what_a_flooding_member_may_send_and_that_frees_no_flood(clock):
+    heard = Heard(clock, costs={BODY: 50_000})
+    began = clock.now
+    for _ in range(100):
+        await heard.hear(BODY, peer="n3")
+        heard.limits.charge_relayed("n1", 50_000, True)
+        assert await heard.hear(PROPOSAL, peer="n1") == 0
+    assert (clock.now - began) * SHARE_US_PER_MS >= 100 * 50_000 - SAVED_US - OWED_US
+
+
+@pytest.mark.anyio
+async def test_a_leader_that_proposes_too_many_batches_of_others_waits(clock):
+    heard = Heard(clock)
+    heard.limits.charge_relayed("n3", 10 * SAVED_US, True)
+    assert await heard.hear(PROPOSAL) >= OWED_US / SHARE_US_PER_MS
+
+
+@pytest.mark.anyio
+async def test_a_debt_for_offered_batches_holds_back_no_vote(clock):
+    heard = Heard(clock)
+    heard.limits.charge_relayed("n3", 10 * SAVED_US, False)
+    assert await heard.hear(VOTE) == 0
+    assert (heard.limits.may_offer("n3"), heard.limits.may_offer("n2")) == (False, True)
+    clock.now += OWED_US // SHARE_US_PER_MS
+    assert heard.limits.may_offer("n3")

@@ -31,7 +31,14 @@ from bftkit.node.ingress.peer_codec import ENGINE_KIND, REPLICA_KIND, PeerCodec
 from bftkit.node.ingress.shard_router import ShardRouter
 from bftkit.node.ingress.signature_workers import MIN_BATCH, SignatureWorkers
 from bftkit.observability.stage_times import StageTimes
-from bftkit.replica.message_cost import LONE_MESSAGE_US, REQUEST_US, SIGNATURE_US, data_length, processing_us
+from bftkit.replica.message_cost import (
+    KNOWN_SIGNATURE_US,
+    LONE_MESSAGE_US,
+    REQUEST_US,
+    SIGNATURE_US,
+    data_length,
+    processing_us,
+)
 from bftkit.replica.message_validation import (
     REDUNDANT,
     ClaimsIn,
@@ -84,6 +91,10 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
 
     on_work: Callable[[str, int], None] = lambda peer, us: None
     """Called with a member and the processor time that it has caused, in microseconds."""
+    on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
+    """The same for the requests in a batch of another member, which this one has proposed or else offered."""
+    is_unaffordable: Callable[[bytes], bool] = lambda digest: False
+    """Returns whether a batch is fetched only because a member has offered it that cannot pay for it now."""
     proposer_of: Callable[[bytes], str | None] = lambda digest: None
     """Returns the member whose proposal names a batch that is being fetched, see `BodyIndex.named_by`."""
     claims_in: ClaimsIn = lambda blob: ()
@@ -207,7 +218,7 @@ class VerifyPipeline:
             try:
                 event = self._open(sender, frame)
                 if event is not None and isinstance(event.message, BatchBody):
-                    self._callbacks.validate_requests(self._settings, self._verify, sender, event.message)
+                    event = self._checked_batch(event)
             except WireError as error:
                 event = None
                 self._reject(sender, str(error))
@@ -216,34 +227,41 @@ class VerifyPipeline:
             known = self.counters.verified - verified - new
             if isinstance(message, Commits) and self._extends_log(message):
                 new = known = 0  # a member that helps this one to catch up sends hundreds of new signatures
+            if isinstance(message, BatchBody) and not message.ref.control:
+                self._charge_for_requests(sender, message, new * SIGNATURE_US + known * KNOWN_SIGNATURE_US)
+                new = known = 0
             data = data_length(message)
             us = processing_us(len(frame.payload) - data, new, known, data=data)
             if frame.type is FrameType.CONTROL:
                 us += LONE_MESSAGE_US  # the rate limiter passes each request alone
-            if isinstance(message, BatchBody) and sender == message.ref.origin:
-                us += request_count(message.blob) * REQUEST_US
             self._callbacks.on_work(peer, us)
             if event is not None:
-                if isinstance(message, BatchBody):
-                    self._charge_for_requests(sender, message)
                 events.append((_PRIORITIES.get(frame.type, CONTROL), event))
         return events
 
-    def _charge_for_requests(self, sender: ReplicaIndex, body: BatchBody) -> None:
-        """Charge for the signatures in a batch that a proposal names: they are verified when it is executed.
+    def _checked_batch(self, event: Received) -> Received | None:
+        """Verify the requests in a batch, or drop it if the member that relays it is in debt: it offers it again."""
+        ref = event.message.ref
+        if event.sender != ref.origin and not ref.control and self._callbacks.is_unaffordable(ref.digest):
+            return None
+        self._callbacks.validate_requests(self._settings, self._verify, event.sender, event.message)
+        return event
 
-        The origin pays for its own batch. Any other sender only answers a request, so the member that proposed the
-        batch pays: a faulty leader could name batches that only it has. But up to f faulty members may have sent their
-        batches to a correct leader alone, so it pays only one part in f + 1.
+    def _charge_for_requests(self, sender: ReplicaIndex, body: BatchBody, verified_us: int) -> None:
+        """Charge for the requests in a valid batch; `verified_us` is the price of the signatures verified on arrival.
+
+        The origin pays for a batch that it sends itself. Any other sender has either offered the batch, and pays, or it
+        only answers a request. Then the member that proposed the batch pays: a faulty leader could name batches that
+        only it has. No member pays for a batch that is committed already: this replica lags, and needs it.
         """
+        name, requests = self._settings.membership.name(sender), request_count(body.blob)
         proposer = self._callbacks.proposer_of(body.ref.digest)
-        if proposer is None:
-            return
-        membership, us = self._settings.membership, request_count(body.blob) * SIGNATURE_US
+        # The signatures in a batch that a proposal names are verified when it is executed.
+        us = requests * REQUEST_US + (verified_us if proposer is None else requests * SIGNATURE_US)
         if sender == body.ref.origin:
-            self._callbacks.on_work(membership.name(sender), us)
-        else:
-            self._callbacks.on_work(proposer, us // membership.quorum.weak)
+            self._callbacks.on_work(name, us)
+        elif proposer is not None or verified_us:
+            self._callbacks.on_relayed_work(proposer or name, us, proposer is not None)
 
     def _extends_log(self, message: Commits) -> bool:
         """Return whether decisions continue those known here; true only once for the same decisions."""

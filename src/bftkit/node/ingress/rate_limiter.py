@@ -3,16 +3,20 @@
 What a member causes is charged to it after the work, at the prices of `bftkit.replica.message_cost`: receiving its
 messages, verifying signatures, and sending what it requests. `bftkit.node.ingress.pipeline` decides who pays for a
 message. Each member may cause `SHARE_US_PER_MS`. A member in debt waits: its connection is not read (backpressure). The
-prices are those of one processor; on a slower or busier one, where verifying a signature takes longer, work costs more.
+prices are those of one processor; on a slower or busier one, where verifying a signature takes longer, allowances grow
+more slowly.
 
 An allowance must never silence a correct member. It only acts like a slow link, which every protocol survives:
 
 * The debt is limited, and time always pays it back. Invalid messages never lead to a disconnect: around a
   reconfiguration a correct member may send some.
 * A member in debt waits only while others need this node. If all clients are connected to one member, its batches may
-  take all the time that there is.
+  take all the time that there is, as long as execution keeps up.
 * A member that causes no more than twice what others do never waits. So correct members share a slow node, however much
   they need, and also a leader, which sends more than the others.
+* Batches of others that a member proposes or offers are charged to allowances of their own. A correct member must pass
+  on what faulty ones send to it alone. That must neither put it into debt, nor raise what the faulty ones are compared
+  with. And a debt for offers never holds back a member's votes: only the offered batches are dropped.
 * Votes and requests that have waited for a while are dropped, or they would delay the proposals and answers behind them
   in the same connection. Their sender repeats them like those that a broken connection has lost, or newer ones have
   replaced them.
@@ -22,6 +26,7 @@ There are no allowances in a group that tolerates crashes only: there, a Byzanti
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
 
 import anyio
 import anyio.lowlevel
@@ -39,7 +44,7 @@ SHARE_US_PER_MS = 100
 SAVED_US = 160_000
 """Most that a member can save up: the price of three batches of 1,024 requests."""
 OWED_US = 100_000
-"""Greatest debt: a member waits for a second at most."""
+"""Greatest debt, the price of two batches: a member waits for a second at most, on a slower processor longer."""
 
 PORTION_BYTES = 8_192
 """Length of the votes that a member with little left may send before they are charged: about 50 short ones."""
@@ -47,6 +52,8 @@ HALVED_MS = 1_000
 """Time after which work counts half as much when members are compared."""
 ALONE_MS = 1_000
 """Time without a waiting batch of others after which a member in debt need not wait."""
+ALONE_BATCHES = 16
+"""Most waiting batches of that member itself: a correct one makes only a few before the first is ordered."""
 PAUSE_S = 0.01
 """Pause before a member in debt is looked at again."""
 PATIENCE = 50
@@ -62,14 +69,17 @@ class Allowance:
     __slots__ = ("_now_ms", "_recent_us", "left_us")
 
     def __init__(self, now_ms: int) -> None:
-        self.left_us = SAVED_US
+        self.left_us: float = SAVED_US
         self._recent_us = 0.0
         """The recent work at the time of the last `grow`, and all work since."""
         self._now_ms = now_ms
 
-    def grow(self, now_ms: int) -> int:
-        """Add what the time since the last call is worth; return what is left."""
-        self.left_us = min(SAVED_US, self.left_us + (now_ms - self._now_ms) * SHARE_US_PER_MS)
+    def grow(self, now_ms: int, slowdown: float = 1.0) -> float:
+        """Add what the time since the last call is worth; return what is left.
+
+        `slowdown` is how many times as long as its price work takes on this processor.
+        """
+        self.left_us = min(SAVED_US, self.left_us + (now_ms - self._now_ms) * SHARE_US_PER_MS / slowdown)
         self._recent_us, self._now_ms = self.recent_us(now_ms), now_ms
         return self.left_us
 
@@ -83,6 +93,15 @@ class Allowance:
         return float(self._recent_us * 0.5 ** ((now_ms - self._now_ms) / HALVED_MS))
 
 
+class Backlog(NamedTuple):
+    """What waits at this node."""
+
+    batches: Sequence[int]
+    """For each member, the number of its batches that wait to be ordered."""
+    execution_lags: bool
+    """Whether so much waits for execution that correct members hold back their batches."""
+
+
 class RateLimiter:
     """The allowances of all members."""
 
@@ -90,18 +109,17 @@ class RateLimiter:
         self,
         clock: Clock,
         settings: Callable[[], ReplicaSettings],
-        waiting_batches: Callable[[], Sequence[int]],
+        backlog: Callable[[], Backlog],
         verifier: SignatureVerifier,
     ) -> None:
-        """`settings` returns those of the current epoch, `waiting_batches` how many batches of each member wait.
-
-        `verifier` measures how long a signature takes.
-        """
+        """`settings` returns those of the current epoch; `verifier` measures how long a signature takes."""
         self._clock = clock
         self._settings = settings
-        self._waiting_batches = waiting_batches
+        self._backlog = backlog
         self._verifier = verifier
-        self._allowances = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
+        self._own = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
+        self._proposed = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
+        self._offered = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
         self._contended_at: defaultdict[str, int] = defaultdict(int)
         """For each member, when a batch of others was last seen waiting."""
         self.dropped = 0
@@ -109,22 +127,31 @@ class RateLimiter:
 
     def charge(self, peer: str, us: int) -> None:
         """Charge a member for work that it has caused; `us` is its price in microseconds."""
-        self._allowances[peer].spend(round(us * self._verifier.average_us / SIGNATURE_US))
+        self._own[peer].spend(us)
+
+    def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
+        """Charge a member for a batch of another one that it has proposed, or else offered.
+
+        It pays one part in f + 1, so it can afford to pass on all that f faulty members may send to it.
+        """
+        (self._proposed if is_proposed else self._offered)[peer].spend(us // self._settings().membership.quorum.weak)
+
+    def may_offer(self, peer: str) -> bool:
+        """Return whether a member can pay for another batch that it offers."""
+        return self._trusts_members() or self._can_afford(self._offered[peer])
 
     async def admit(self, peer: str, frames: Sequence[Frame], submit: Submit) -> None:
         """Pass a member's frames on as soon as it has no debt.
 
         The caller reads from the connection again only when this returns: that slows the sender down.
         """
-        if self._settings().spec.fault_model is FaultModel.CRASH:
+        if self._trusts_members():
             await submit(peer, frames)
             return
-        allowance = self._allowances[peer]
-        pauses = 0
+        own, pauses = self._own[peer], 0
         while frames:
-            left = allowance.grow(self._clock.now_ms())
-            if left >= 0 or self._is_alone(peer) or self._causes_no_more_than_others(peer):
-                passing = _portion(frames, has_plenty=left > SAVED_US // 2)
+            if (self._can_afford(own) or self._is_alone(peer)) and self._can_afford(self._proposed[peer]):
+                passing = _portion(frames, has_plenty=own.left_us > SAVED_US // 2)
                 await submit(peer, frames[:passing])
                 frames = frames[passing:]
                 if frames:
@@ -141,19 +168,27 @@ class RateLimiter:
                 self.dropped += len(frames) - len(others)
                 frames = others
 
+    def _trusts_members(self) -> bool:
+        return self._settings().spec.fault_model is FaultModel.CRASH
+
     def _is_alone(self, peer: str) -> bool:
         """Return whether no batch but this member's own has waited to be ordered for a while."""
-        now, own = self._clock.now_ms(), self._settings().membership.index(peer)
-        if any(count for member, count in enumerate(self._waiting_batches()) if member != own):
+        now, own, backlog = self._clock.now_ms(), self._settings().membership.index(peer), self._backlog()
+        if any(count for member, count in enumerate(backlog.batches) if member != own):
             self._contended_at[peer] = now
-        return now - self._contended_at[peer] >= ALONE_MS
+        # While execution lags, the others' commands wait in their mempools, where this node does not see them.
+        is_congested = backlog.execution_lags or sum(backlog.batches) > ALONE_BATCHES
+        return not is_congested and now - self._contended_at[peer] >= ALONE_MS
 
-    def _causes_no_more_than_others(self, peer: str) -> bool:
-        """Return whether the recent work of a member is at most twice that of some correct member."""
-        now, membership = self._clock.now_ms(), self._settings().membership
-        caused = sorted((self._allowances[member.name].recent_us(now) for member in membership.members), reverse=True)
+    def _can_afford(self, allowance: Allowance) -> bool:
+        """Return whether an allowance has no debt, or at most twice the recent work of some correct member."""
+        now = self._clock.now_ms()
+        if allowance.grow(now, self._verifier.average_us / SIGNATURE_US) >= 0:
+            return True
+        membership = self._settings().membership
+        caused = sorted((self._own[member.name].recent_us(now) for member in membership.members), reverse=True)
         # The f members with the most work may be faulty.
-        return self._allowances[peer].recent_us(now) <= 2 * caused[membership.quorum.faults]
+        return allowance.recent_us(now) <= 2 * caused[membership.quorum.faults]
 
 
 def _may_be_lost(frame: Frame) -> bool:

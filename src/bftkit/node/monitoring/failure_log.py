@@ -25,11 +25,12 @@ class FailureLog:
     def note(self, failed: FailedCall) -> None:
         """Log a failure, unless the same one was logged a short while ago."""
         kind, now = type(failed.error).__name__, self._clock.now_ms()
-        logged_at, more = self._latest.get((kind, _place(failed.error)), (now - PAUSE_MS, 0))
+        place = _place(failed.error)
+        logged_at, more = self._latest.get((kind, place), (now - PAUSE_MS, 0))
         if now - logged_at < PAUSE_MS:
-            self._latest[kind, _place(failed.error)] = (logged_at, more + 1)
+            self._latest[kind, place] = (logged_at, more + 1)
             return
-        self._latest[kind, _place(failed.error)] = (now, 0)
+        self._latest[kind, place] = (now, 0)
         which = "a query" if failed.index is None else f"the command at {failed.height}/{failed.index}"
         text = f"{which} has raised {kind}{f'; {more} more since the last message' if more else ''}"
         about = {"height": failed.height, "index": failed.index, "kind": kind}

@@ -117,6 +117,11 @@ class Dissemination:
         # The low 20 bits distinguish the batches of one millisecond.
         return (self._context.now << 20) + (self._context.next_index & 0xFFFFF)
 
+    def execution_lags(self) -> bool:
+        """Return whether so many commands wait for execution that this member makes one batch at a time."""
+        tuning, (commands, size) = self._context.settings.tuning, self._commits.unreported
+        return commands > tuning.unexecuted_commands or size > tuning.unexecuted_bytes
+
     def room_for_batches(self) -> int:
         """Return how many own batches may be made now: up to the limit in flight, or one at a time under load.
 
@@ -125,10 +130,9 @@ class Dissemination:
         still made, when the last one is executed: Byzantine members ignore this limit, and must not keep the others
         from making batches at all.
         """
-        tuning, mempool = self._context.settings.tuning, self._mempool
-        commands, size = self._commits.unreported
-        if commands <= tuning.unexecuted_commands and size <= tuning.unexecuted_bytes:
-            return tuning.max_batches_in_flight
+        mempool = self._mempool
+        if not self.execution_lags():
+            return self._context.settings.tuning.max_batches_in_flight
         decided_at = self._bodies.committed_at(mempool.newest)
         # `committed_at` returns None if this member has made no batch yet, or if a snapshot covers the last one.
         return int(not mempool.in_flight and (decided_at is None or decided_at <= self._commits.executed))
