@@ -18,17 +18,20 @@ class Timed:
     """Work that takes as long as a test wants, by a timer that nothing else moves."""
 
     def __init__(self, *, may_block: bool = True, pauses: bool = True) -> None:
-        self.now_s = 1.0
-        self.place = BlockingWorker(may_block=may_block, pauses=pauses, timer=lambda: self.now_s)
+        self.now_s, self.done = 1.0, 0
+        self.place = BlockingWorker(
+            may_block=may_block, pauses=pauses, progress=lambda: self.done, timer=lambda: self.now_s
+        )
 
-    def work(self, seconds: float) -> bool:
+    def work(self, seconds: float, size: int) -> bool:
         self.now_s += seconds
+        self.done += size
         return threading.current_thread() is threading.main_thread()
 
-    async def is_in_place(self, seconds: float = QUICK_S, pause_s: float = 1.0, **how: Any) -> bool:
+    async def is_in_place(self, seconds: float = QUICK_S, pause_s: float = 1.0, *, done: int = 0, **how: Any) -> bool:
         """Do some work after a pause, and say whether it was done on the event loop."""
         self.now_s += pause_s
-        return await self.place.do(self.work, seconds, **how)
+        return await self.place.do(self.work, seconds, done or how.get("size", 1), **how)
 
 
 async def test_short_work_is_done_in_place_once_it_is_known_to_be_short():
@@ -61,6 +64,13 @@ async def test_a_piece_goes_to_a_thread_if_its_size_says_that_it_is_long():
     await timed.is_in_place(SHORT_S / 10, size=100)
     assert await timed.is_in_place(SHORT_S / 2, size=500)
     assert not await timed.is_in_place(2 * SHORT_S, size=2_000)
+
+
+async def test_a_piece_that_claims_more_than_it_does_makes_no_later_one_look_short():
+    timed = Timed()
+    await timed.is_in_place(SHORT_S / 2)
+    await timed.is_in_place(0, size=10**15, done=1)
+    assert not await timed.is_in_place(size=1_000)
 
 
 async def test_after_a_stall_work_goes_to_a_thread_for_a_while():

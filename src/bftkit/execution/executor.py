@@ -120,6 +120,8 @@ class Executor:
         log."""
         self.height = 0
         """Height of the last executed batch."""
+        self.applied = 0
+        """Commands that the application has executed since the start. A batch may claim more."""
         self.is_unverified = False
         """True while a snapshot from a peer is being verified. Its sessions may be made up, so no client may be told
         of them."""
@@ -275,6 +277,7 @@ class Executor:
     def _apply(self, height: int, commands: list[bytes], clients: tuple[tuple[bytes, int], ...]) -> list[Result]:
         batch = CommittedBatch(self.changes.state.epoch, height, commands, clients, self.application_version)
         results = self.runner.run(batch)
+        self.applied += len(commands)
         if self._observer is not None:
             self._observer.executed(batch, results)
         return results

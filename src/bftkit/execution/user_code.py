@@ -244,6 +244,11 @@ def missing_calls() -> int:
     raise RuntimeError("Python has accepted a recursion limit of 1")
 
 
+def has_stack_room() -> bool:
+    """Return whether the caller's stack is shallow enough to call `near_fixed_depth`."""
+    return missing_calls() >= CALLS_AROUND
+
+
 def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
     """Call a function so deep in the stack that a recursion in it ends at the same place on every replica.
 

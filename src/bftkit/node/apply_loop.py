@@ -21,7 +21,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import StorageError, StorageFull
 from bftkit.execution.executor import Executor
 from bftkit.execution.snapshot_codec import SnapshotStream
-from bftkit.execution.user_code import missing_calls, near_fixed_depth
+from bftkit.execution.user_code import has_stack_room, near_fixed_depth
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
@@ -93,7 +93,7 @@ class ApplyLoop:
         """States by position that are in memory until a quorum certifies one of them."""
         self._durable = 0
         """Position of the newest snapshot written or installed since the start."""
-        self._worker = BlockingWorker(may_block=may_block)
+        self._worker = BlockingWorker(may_block=may_block, progress=lambda: executor.applied)
         self._stopped = False
         self.is_replaying = False
         """Whether it still executes the commands that were in the log at the start."""
@@ -150,12 +150,12 @@ class ApplyLoop:
             return
         commands = self._next_commands(jobs) if self._is_waiting and not self._stopped else 0
         # More commands take several calls, and `run` lets other tasks have their turn between them.
-        if 0 < commands < self.answered_at_once and self._worker.runs_inline(commands) and missing_calls() >= 0:
+        if 0 < commands < self.answered_at_once and self._worker.runs_inline(commands) and has_stack_room():
             taken = list(jobs)
             jobs.clear()
             self.times.take(len(taken))
             try:
-                result = self._worker.do_in_place(self.work, taken, size=commands)
+                result = self._worker.do_in_place(self.work, taken)
             finally:
                 self.times.done()
             jobs.extend(result.undone)
@@ -178,8 +178,7 @@ class ApplyLoop:
         while taken and not self._stopped:
             began = perf_counter()
             if commands := self._next_commands(taken):
-                # On the event loop the stack may have no room for the state machine, see `at_fixed_depth`.
-                result = await self._worker.do(self.work, taken, size=commands, is_little=missing_calls() >= 0)
+                result = await self._worker.do(self.work, taken, size=commands, is_little=has_stack_room())
             else:
                 result = await self._worker.do_in_thread(self.work, taken)
             taken = result.undone

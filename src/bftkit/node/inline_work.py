@@ -30,18 +30,25 @@ class BlockingWorker:
     The *size* of a piece is a number to which its duration is proportional, such as the commands to execute.
     """
 
-    __slots__ = ("_ended_s", "_limiter", "_may_block", "_pauses", "_recent_s", "_recent_size", "_timer")
+    __slots__ = ("_ended_s", "_limiter", "_may_block", "_pauses", "_progress", "_recent_s", "_recent_size", "_timer")
 
     def __init__(
-        self, *, may_block: bool = False, pauses: bool = False, timer: Callable[[], float] = time.perf_counter
+        self,
+        *,
+        may_block: bool = False,
+        pauses: bool = False,
+        progress: Callable[[], int] = int,
+        timer: Callable[[], float] = time.perf_counter,
     ) -> None:
         """`may_block` allows work in place, except for the first piece; `timer` returns seconds.
 
         With `pauses`, a piece runs in place only after a pause as long as itself. That suits work which waits for a
-        device: under load the event loop has other things to do meanwhile.
+        device: under load the event loop has other things to do meanwhile. `progress` returns the size of all pieces
+        so far, as it has turned out; without it, each has the size 1.
         """
         self._may_block = may_block
         self._pauses = pauses
+        self._progress = progress
         self._timer = timer
         self._limiter = anyio.CapacityLimiter(1)
         self._recent_s = self._recent_size = 0.0
@@ -51,14 +58,14 @@ class BlockingWorker:
     async def do(self, function: Callable[..., T], *arguments: Any, size: int = 1, is_little: bool = True) -> T:
         """Call a blocking function after the earlier ones, and return its result.
 
-        Without `is_little` it has more to do than its size says, and runs in a thread.
+        `size` is the most that it may have. Without `is_little` it runs in a thread in any case.
         """
         if is_little and self.runs_inline(size):
             await anyio.lowlevel.checkpoint()
             # Another task may have started a piece in a thread during the checkpoint, and pieces must not overlap.
             if not self._limiter.borrowed_tokens:
-                return self.do_in_place(function, *arguments, size=size)
-        return await self.do_in_thread(lambda: self.do_in_place(function, *arguments, size=size))
+                return self.do_in_place(function, *arguments)
+        return await self.do_in_thread(self.do_in_place, function, *arguments)
 
     async def do_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in a thread after the earlier ones; for work of unknown duration."""
@@ -71,12 +78,12 @@ class BlockingWorker:
         expected_s = size * self._recent_s / self._recent_size
         return expected_s < SHORT_S and (not self._pauses or self._timer() - self._ended_s > expected_s)
 
-    def do_in_place(self, function: Callable[..., T], *arguments: Any, size: int = 1) -> T:
+    def do_in_place(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the caller's thread, and measure it."""
-        began_s = self._timer()
+        began_s, before = self._timer(), self._progress()
         try:
             return function(*arguments)
         finally:
             self._ended_s = self._timer()
             self._recent_s = self._recent_s * FORGET + self._ended_s - began_s
-            self._recent_size = self._recent_size * FORGET + size
+            self._recent_size = self._recent_size * FORGET + max(1, self._progress() - before)
