@@ -210,8 +210,10 @@ class NodeRuntime:
             PipelineCallbacks(
                 on_work=self.limits.charge,
                 on_relayed_work=self.limits.charge_relayed,
-                is_unaffordable=self._is_unaffordable,
-                proposer_of=self._proposer_of,
+                may_offer=self.limits.may_offer,
+                is_wanted=replica.bodies.is_wanted,
+                offerer_of=lambda digest: self._name_of(replica.bodies.offered_by(digest)),
+                proposer_of=lambda digest: self._name_of(replica.bodies.named_by(digest)),
                 claims_in=executor.claims_in,
                 validate_requests=partial(validate_requests, bodies=replica.bodies, claims_in=executor.claims_in),
                 is_redundant=replica.is_redundant,
@@ -368,14 +370,8 @@ class NodeRuntime:
     def _backlog(self) -> Backlog:
         return Backlog(self.replica.mempool.batches_by_member, self.replica.dissemination.execution_lags())
 
-    def _is_unaffordable(self, digest: bytes) -> bool:
-        offerer = self.replica.bodies.offered_by(digest)
-        return offerer is not None and not self.limits.may_offer(self.settings.membership.name(offerer))
-
-    def _proposer_of(self, digest: bytes) -> str | None:
-        """Return the name of the member whose proposal names a batch that is being fetched."""
-        proposer = self.replica.bodies.named_by(digest)
-        return None if proposer is None else self.settings.membership.name(proposer)
+    def _name_of(self, member: int | None) -> str | None:
+        return None if member is None else self.settings.membership.name(member)
 
     async def _submit(self, submissions: tuple[Submission, ...]) -> None:
         await self.replica_loop.submit([(CLIENTS, Submitted(self._parts.clock.now_ms(), submissions))])

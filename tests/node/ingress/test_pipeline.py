@@ -7,13 +7,14 @@ import msgspec
 import pytest
 
 from bftkit.client.reconfigure import prepare, with_engine
-from bftkit.core.batch import make_batch
+from bftkit.core.batch import make_batch, parse_body
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.inputs import Received
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement, statement_bytes
+from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.network.priority_channel import CONTROL, PROPOSALS, PriorityChannel
 from bftkit.node.ingress.peer_codec import PeerCodec
 from bftkit.node.ingress.pipeline import QUEUED_BYTES, PipelineCallbacks, VerifyPipeline
@@ -333,37 +334,51 @@ async def test_a_known_signature_costs_little():
     assert work == [processing_us(size, 4), processing_us(size, 1, 3)]
 
 
-async def test_the_signatures_of_a_proposed_batch_are_charged_to_its_origin_or_its_proposer():
-    """The member that only answers the request for the batch pays for its bytes alone."""
-    body = make_batch(0, 1, [b"\xc4\x01x"] * 100, 100)
+@pytest.mark.parametrize(
+    ("sender", "proposer", "offerer", "is_wanted", "payer"),
+    [
+        pytest.param(1, None, None, False, (1,), id="broadcast by its origin"),
+        pytest.param(1, None, 1, True, (1,), id="offered by its origin"),
+        pytest.param(3, None, 2, True, (2, False), id="offered by another member"),
+        pytest.param(3, 2, None, True, (2, True), id="proposed"),
+        pytest.param(1, 2, None, True, (2, True), id="proposed, with the name of the member that answers"),
+        pytest.param(1, None, None, True, None, id="committed"),
+        pytest.param(3, None, None, False, None, id="not taken"),
+    ],
+)
+async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_taken(
+    sender, proposer, offerer, is_wanted, payer
+):
+    body, work = make_batch(0, 1, [b"\xc4\x01x"] * 100, 100), []
     frame, name = frame_of(body), PBFT.membership.name
-    received = processing_us(len(frame.payload) - len(body.blob), data=len(body.blob))
-    price = 100 * (REQUEST_US + SIGNATURE_US)
-    for sender, charged in ((1, (name(1), price)), (3, (name(2), price, True))):
-        work = []
+    stage = Stage(
+        on_work=lambda *charge: work.append(charge),
+        on_relayed_work=lambda *charge: work.append(charge),
+        proposer_of=lambda digest: proposer and name(proposer),
+        offerer_of=lambda digest: offerer and name(offerer),
+        is_wanted=lambda digest: is_wanted,
+    )
+    await stage.through(sender, frame)
+    requests = [(name(payer[0]), 100 * (REQUEST_US + SIGNATURE_US), *payer[1:])] if payer else []
+    assert work == [*requests, (name(sender), processing_us(len(frame.payload) - len(body.blob), data=len(body.blob)))]
 
-        def note(*charge, work=work) -> None:
-            work.append(charge)
 
-        stage = Stage(on_work=note, on_relayed_work=note, proposer_of={body.ref.digest: name(2)}.get)
-        await stage.through(sender, frame)
-        assert work == [charged, (name(sender), received)]
+async def test_a_batch_costs_no_more_than_the_requests_that_fit_into_it():
+    work, body = [], make_batch(0, 1, [], 1)
+    stage = Stage(on_work=lambda peer, us: work.append(us))
+    await stage.through(1, frame_of(parse_body(body.header, b"\xdd\xff\xff\xff\xff")))
+    assert work[0] == MAX_REQUESTS * (REQUEST_US + SIGNATURE_US)
 
 
-async def test_an_offered_batch_is_charged_to_the_member_that_offers_it_or_dropped_unverified():
-    body, relayed = make_batch(0, 1, [b"\xc4\x01x"], 1), []
-
-    def validate(settings, verify, sender, body) -> None:
-        verify(bytes(32), b"", bytes(64))
-
-    for is_in_debt in (False, True):
-        stage = Stage(
-            validate_requests=validate,
-            on_relayed_work=lambda *charge: relayed.append(charge),
-            is_unaffordable=lambda digest, is_in_debt=is_in_debt: is_in_debt,
-        )
-        assert len(await stage.through(3, frame_of(body))) == stage.pipeline.counters.verified == (not is_in_debt)
-    assert relayed == [(PBFT.membership.name(3), REQUEST_US + SIGNATURE_US, False)]
+@pytest.mark.parametrize("can_pay", [True, False])
+async def test_an_offered_batch_is_dropped_unverified_while_its_offerer_is_in_debt(can_pay):
+    verified = []
+    stage = Stage(
+        validate_requests=lambda *arguments: verified.append(arguments),
+        offerer_of=lambda digest: PBFT.membership.name(2),
+        may_offer=lambda peer: can_pay or peer != PBFT.membership.name(2),
+    )
+    assert len(await stage.through(3, frame_of(make_batch(0, 1, [b"\xc4\x01x"], 1)))) == len(verified) == can_pay
 
 
 def decided(position: int, signers=(0, 1, 2)) -> CommitEntry:

@@ -240,3 +240,12 @@ async def test_a_debt_for_offered_batches_holds_back_no_vote(clock):
     assert (heard.limits.may_offer("n3"), heard.limits.may_offer("n2")) == (False, True)
     clock.now += OWED_US // SHARE_US_PER_MS
     assert heard.limits.may_offer("n3")
+
+
+@pytest.mark.anyio
+async def test_a_flood_of_votes_gets_less_than_the_share_and_its_sender_is_heard_again_afterwards(clock):
+    heard = Heard(clock)
+    waited = sum([await heard.hear(*[VOTE] * 1_500) for _ in range(100)])
+    assert len(heard.frames) * VOTE_US < waited * SHARE_US_PER_MS / 4
+    assert sum([await heard.hear(*[VOTE] * 10) for _ in range(100)]) < 3_000
+    assert await heard.hear(PROPOSAL) < 100

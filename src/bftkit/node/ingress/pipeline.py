@@ -20,11 +20,12 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from bftkit.clock import Clock
-from bftkit.core.batch import BatchBody, epoch_of, parse_body, request_count
+from bftkit.core.batch import BatchBody, BatchRef, epoch_of, parse_body, request_count
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import MalformedMessage, WireError
+from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS, PriorityChannel
 from bftkit.node.ingress.next_epoch_buffer import NextEpochBuffer
 from bftkit.node.ingress.peer_codec import ENGINE_KIND, REPLICA_KIND, PeerCodec
@@ -32,7 +33,6 @@ from bftkit.node.ingress.shard_router import ShardRouter
 from bftkit.node.ingress.signature_workers import MIN_BATCH, SignatureWorkers
 from bftkit.observability.stage_times import StageTimes
 from bftkit.replica.message_cost import (
-    KNOWN_SIGNATURE_US,
     LONE_MESSAGE_US,
     REQUEST_US,
     SIGNATURE_US,
@@ -93,8 +93,12 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Called with a member and the processor time that it has caused, in microseconds."""
     on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
     """The same for the requests in a batch of another member, which this one has proposed or else offered."""
-    is_unaffordable: Callable[[bytes], bool] = lambda digest: False
-    """Returns whether a batch is fetched only because a member has offered it that cannot pay for it now."""
+    may_offer: Callable[[str], bool] = lambda peer: True
+    """Returns whether a member can pay for another batch that it offers."""
+    is_wanted: Callable[[bytes], bool] = lambda digest: False
+    """Returns whether a batch is being fetched."""
+    offerer_of: Callable[[bytes], str | None] = lambda digest: None
+    """Returns the member that has offered a batch that is being fetched, see `BodyIndex.offered_by`."""
     proposer_of: Callable[[bytes], str | None] = lambda digest: None
     """Returns the member whose proposal names a batch that is being fetched, see `BodyIndex.named_by`."""
     claims_in: ClaimsIn = lambda blob: ()
@@ -228,7 +232,7 @@ class VerifyPipeline:
             if isinstance(message, Commits) and self._extends_log(message):
                 new = known = 0  # a member that helps this one to catch up sends hundreds of new signatures
             if isinstance(message, BatchBody) and not message.ref.control:
-                self._charge_for_requests(sender, message, new * SIGNATURE_US + known * KNOWN_SIGNATURE_US)
+                self._charge_for_requests(sender, message)
                 new = known = 0
             data = data_length(message)
             us = processing_us(len(frame.payload) - data, new, known, data=data)
@@ -241,27 +245,33 @@ class VerifyPipeline:
 
     def _checked_batch(self, event: Received) -> Received | None:
         """Verify the requests in a batch, or drop it if the member that relays it is in debt: it offers it again."""
-        ref = event.message.ref
-        if event.sender != ref.origin and not ref.control and self._callbacks.is_unaffordable(ref.digest):
+        relayer = self._relayer(event.sender, event.message.ref)
+        if relayer is not None and not event.message.ref.control and not self._callbacks.may_offer(relayer):
             return None
         self._callbacks.validate_requests(self._settings, self._verify, event.sender, event.message)
         return event
 
-    def _charge_for_requests(self, sender: ReplicaIndex, body: BatchBody, verified_us: int) -> None:
-        """Charge for the requests in a valid batch; `verified_us` is the price of the signatures verified on arrival.
+    def _relayer(self, sender: ReplicaIndex, ref: BatchRef) -> str | None:
+        """Return the member that has offered a batch, unless it is its origin and has sent it too."""
+        offerer = self._callbacks.offerer_of(ref.digest)
+        return None if sender == ref.origin and offerer == self._settings.membership.name(sender) else offerer
 
-        The origin pays for a batch that it sends itself. Any other sender has either offered the batch, and pays, or it
-        only answers a request. Then the member that proposed the batch pays: a faulty leader could name batches that
-        only it has. No member pays for a batch that is committed already: this replica lags, and needs it.
+    def _charge_for_requests(self, sender: ReplicaIndex, body: BatchBody) -> None:
+        """Charge for verifying and executing the requests in a batch, now or later.
+
+        The member pays that has made this replica take the batch: its proposer, its offerer, or its origin that sends
+        it. A member that only answers a request does not, whatever the header says: the origin is not signed. No member
+        pays for a batch that is committed already: this replica lags, and needs it.
         """
-        name, requests = self._settings.membership.name(sender), request_count(body.blob)
-        proposer = self._callbacks.proposer_of(body.ref.digest)
-        # The signatures in a batch that a proposal names are verified when it is executed.
-        us = requests * REQUEST_US + (verified_us if proposer is None else requests * SIGNATURE_US)
-        if sender == body.ref.origin:
-            self._callbacks.on_work(name, us)
-        elif proposer is not None or verified_us:
-            self._callbacks.on_relayed_work(proposer or name, us, proposer is not None)
+        callbacks, ref = self._callbacks, body.ref
+        # A batch that claims more requests is malformed, and has no effect.
+        us = min(request_count(body.blob), MAX_REQUESTS) * (SIGNATURE_US + REQUEST_US)
+        proposer = callbacks.proposer_of(ref.digest)
+        relayer = proposer or self._relayer(sender, ref)
+        if relayer is not None:
+            callbacks.on_relayed_work(relayer, us, proposer is not None)
+        elif sender == ref.origin and (callbacks.offerer_of(ref.digest) or not callbacks.is_wanted(ref.digest)):
+            callbacks.on_work(self._settings.membership.name(sender), us)
 
     def _extends_log(self, message: Commits) -> bool:
         """Return whether decisions continue those known here; true only once for the same decisions."""

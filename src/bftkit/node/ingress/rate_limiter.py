@@ -19,7 +19,7 @@ An allowance must never silence a correct member. It only acts like a slow link,
   with. And a debt for offers never holds back a member's votes: only the offered batches are dropped.
 * Votes and requests that have waited for a while are dropped, or they would delay the proposals and answers behind them
   in the same connection. Their sender repeats them like those that a broken connection has lost, or newer ones have
-  replaced them.
+  replaced them. They cost as much as a signature each, so a member that keeps flooding gets next to nothing through.
 
 There are no allowances in a group that tolerates crashes only: there, a Byzantine member could do worse than flood.
 """
@@ -166,6 +166,7 @@ class RateLimiter:
             if pauses == PATIENCE:
                 others = [frame for frame in frames if not _may_be_lost(frame)]
                 self.dropped += len(frames) - len(others)
+                own.spend((len(frames) - len(others)) * SIGNATURE_US)
                 frames = others
 
     def _trusts_members(self) -> bool:
