@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.cli.debug_profile import report, report_text, write_profile
+from bftkit.cli.debug.profile import report, report_text, write_profile
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 from bftkit.errors import ConfigurationError
 from bftkit.observability.cpu_profile import CpuProfile

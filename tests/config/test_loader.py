@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.config.genesis_schema import LimitsSection
 from bftkit.config.loader import (
     ClusterSection,
     GenesisConfig,
@@ -26,7 +27,7 @@ from bftkit.config.loader import (
     render_node,
     split_address,
 )
-from bftkit.config.schema import LimitsSection, key
+from bftkit.config.schema import key
 from bftkit.config.toml_file import ConfigFile
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import Operators

@@ -9,6 +9,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.config.genesis_schema import (
+    ClusterSection,
+    EpochSection,
+    GenesisConfig,
+    LimitsSection,
+    MemberSection,
+    OperatorsSection,
+    SlotsSection,
+)
+from bftkit.config.node_schema import NodeFile, NodeSection
 from bftkit.config.render import (
     consensus_settings,
     render_genesis,
@@ -17,18 +27,7 @@ from bftkit.config.render import (
     toml_value,
     type_in_words,
 )
-from bftkit.config.schema import (
-    ClusterSection,
-    EpochSection,
-    GenesisConfig,
-    LimitsSection,
-    MemberSection,
-    NodeFile,
-    NodeSection,
-    OperatorsSection,
-    SlotsSection,
-    meta_of,
-)
+from bftkit.config.schema import meta_of
 from bftkit.core.epoch import Limits
 
 

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from bftkit.config.schema import SlotsSection
+from bftkit.config.genesis_schema import SlotsSection
 
 ORIGIN = datetime(2030, 1, 1, tzinfo=UTC)
 

@@ -27,7 +27,7 @@ def run(folder: Path, log_format: str, profile: bool) -> int:
 
 
 def _run_profiled(folder: Path) -> int:
-    from bftkit.cli.debug_profile import report_text, write_profile
+    from bftkit.cli.debug.profile import report_text, write_profile
     from bftkit.observability.sampler import ENDING_S, Sampler
 
     name = (folder if folder.is_dir() else folder.parent).resolve().name

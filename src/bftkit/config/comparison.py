@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from bftkit.config.errors import Problem
+from bftkit.config.genesis_schema import GenesisConfig
 from bftkit.config.render import consensus_settings
-from bftkit.config.schema import GenesisConfig
 from bftkit.config.toml_file import ConfigFile
 from bftkit.config.toml_positions import KeyPath
 

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from bftkit.config.errors import did_you_mean
-from bftkit.config.schema import ClusterSection, SlotsSection
+from bftkit.config.genesis_schema import ClusterSection, SlotsSection
 from bftkit.config.toml_file import ConfigFile, Values
 from bftkit.config.toml_positions import KeyPath
 from bftkit.core.engine import EngineSpec

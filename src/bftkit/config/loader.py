@@ -18,25 +18,27 @@ from bftkit.config.engines import (
     check_schedule,
 )
 from bftkit.config.errors import Problem, did_you_mean, render
-from bftkit.config.render import consensus_settings, render_genesis, render_node
-from bftkit.config.schema import (
-    AuditSection,
+from bftkit.config.genesis_schema import (
     ClusterSection,
     EpochSection,
     GenesisConfig,
-    KeysSection,
     LimitsSection,
     MemberSection,
+    OperatorsSection,
+    SlotsSection,
+)
+from bftkit.config.node_schema import (
+    AuditSection,
+    KeysSection,
     MetricsSection,
     NodeFile,
     NodeSection,
-    OperatorsSection,
     PolicySection,
     RuntimeSection,
-    SlotsSection,
     StorageSection,
-    split_address,
 )
+from bftkit.config.render import consensus_settings, render_genesis, render_node
+from bftkit.config.schema import split_address
 from bftkit.config.toml_file import ConfigFile, Values, dotted
 from bftkit.config.toml_positions import KeyPath
 from bftkit.core.engine import EngineContext, EngineSpec

@@ -9,7 +9,9 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from bftkit.config.schema import CLUSTER_CHANGE, GenesisConfig, NodeFile, meta_of
+from bftkit.config.genesis_schema import GenesisConfig
+from bftkit.config.node_schema import NodeFile
+from bftkit.config.schema import CLUSTER_CHANGE, meta_of
 
 WIDTH = 100
 """Longest line of a comment in written files."""

@@ -7,15 +7,9 @@ from typing import Any
 import msgspec
 
 from bftkit.clock import SystemClock
+from bftkit.config.genesis_schema import ClusterSection, GenesisConfig, LimitsSection, MemberSection, OperatorsSection
 from bftkit.config.loader import NodeConfig, epoch_config
-from bftkit.config.schema import (
-    ClusterSection,
-    GenesisConfig,
-    LimitsSection,
-    MemberSection,
-    NodeSection,
-    OperatorsSection,
-)
+from bftkit.config.node_schema import NodeSection
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Genesis, Limits, Operators
 from bftkit.core.membership import Member

@@ -11,7 +11,7 @@ import pytest
 from bftkit import Client
 from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import milliseconds
-from bftkit.config.schema import EpochSection
+from bftkit.config.genesis_schema import EpochSection
 from bftkit.network.credentials import read_signing_key
 from bftkit.node.reconfig import schedule as schedule_module
 from bftkit.node.reconfig.schedule import AHEAD, due, due_by_time, keep_schedule, read_schedule

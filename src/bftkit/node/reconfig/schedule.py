@@ -13,7 +13,7 @@ import anyio.to_thread
 import msgspec
 
 from bftkit.client.reconfigure import milliseconds
-from bftkit.config.schema import EpochSection, SlotsSection
+from bftkit.config.genesis_schema import EpochSection, SlotsSection
 from bftkit.node.reconfig.proposer import RETRY_S, Proposer
 from bftkit.reconfig.policy import EngineProposal
 

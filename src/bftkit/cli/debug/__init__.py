@@ -11,7 +11,7 @@ from bftkit.cli.main import LazyGroup
 class Debug(LazyGroup):
     """The verbs of `bftkit debug`."""
 
-    verbs: ClassVar[Mapping[str, str]] = {"profile": "debug_profile:profile"}
+    verbs: ClassVar[Mapping[str, str]] = {"profile": "debug.profile:profile"}
 
 
 @click.group(cls=Debug)

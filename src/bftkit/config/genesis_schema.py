@@ -1,0 +1,241 @@
+"""The keys of `genesis.toml`: what the members of a group must agree on before they can agree on anything."""
+
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any
+
+import msgspec
+
+from bftkit.config.schema import AT_HEIGHT, CLUSTER_CHANGE, RESTART, address_rule, key
+from bftkit.core.epoch import Limits, Operators
+from bftkit.core.ids import PUBLIC_KEY_BYTES
+from bftkit.core.leader_schedule import MAX_WEIGHT
+from bftkit.core.membership import Member, name_problem
+
+_APPLICATION = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
+
+
+def _application_rule(value: str) -> str | None:
+    return None if not value or _APPLICATION.fullmatch(value) else 'an application is named "package.module:Class"'
+
+
+def _public_key_rule(value: str) -> str | None:
+    if re.fullmatch(r"[0-9A-Fa-f]*", value) is None:
+        return "a public key is written in hexadecimal digits only"
+    if len(value) != 2 * PUBLIC_KEY_BYTES:
+        return f"a public key has {2 * PUBLIC_KEY_BYTES} hexadecimal digits, this one has {len(value)}"
+    return None
+
+
+def _operator_keys_rule(value: tuple[str, ...]) -> str | None:
+    problems = (_public_key_rule(each) for each in value)
+    return next((f"operator {number}: {problem}" for number, problem in enumerate(problems) if problem), None)
+
+
+# The three below cannot be bounds: msgspec takes none for a type that may be None.
+def _faults_rule(value: int | None) -> str | None:
+    return None if value is None or value >= 0 else "there cannot be fewer than 0 faults"
+
+
+def _height_rule(value: int | None) -> str | None:
+    return None if value is None or 2 <= value <= 10**15 else "a later epoch begins with a height of at least 2"
+
+
+def _slot_rule(value: int | None) -> str | None:
+    return None if value is None or 1 <= value <= 10**15 else "a later epoch begins with a slot of at least 1"
+
+
+def _time_rule(value: datetime | None) -> str | None:
+    return "a time needs its zone: Z at its end, or +01:00" if value is not None and value.tzinfo is None else None
+
+
+_LIMITS = Limits()
+
+
+class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[cluster]`: the name of the group, its engine and its application."""
+
+    id: Annotated[
+        str, key("Name of the cluster. It is part of everything that is signed.", CLUSTER_CHANGE, name_problem)
+    ]
+    group: Annotated[int, key("Number of this group within the cluster.", CLUSTER_CHANGE, ge=0, le=65_535)] = 0
+    engine: Annotated[
+        str, key("Consensus engine, by its name in the output of `bftkit engine list`.", CLUSTER_CHANGE)
+    ] = "pbft"
+    application: Annotated[
+        str,
+        key(
+            "State machine that the group replicates, as package.module:Class. A node refuses to start with one of "
+            "another class name. Without it, a node takes any, and `bftkit node run` runs a key-value store.",
+            CLUSTER_CHANGE,
+            _application_rule,
+        ),
+    ] = ""
+    min_faults: Annotated[
+        int | None,
+        key(
+            "Number of faulty members that the group must tolerate; with too few members for that, no node starts. "
+            "At least 0. Without it: 1 for Byzantine fault-tolerant engines, 0 for the others.",
+            CLUSTER_CHANGE,
+            _faults_rule,
+        ),
+    ] = None
+
+
+class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[limits]`: bounds on commands, batches and client sessions."""
+
+    max_command_bytes: Annotated[int, key("Longest command, in bytes.", CLUSTER_CHANGE, ge=1, le=1 << 26)] = (
+        _LIMITS.max_command_bytes
+    )
+    max_batch_bytes: Annotated[
+        int, key("Longest batch of commands, in bytes.", CLUSTER_CHANGE, ge=1024, le=1 << 27)
+    ] = _LIMITS.max_batch_bytes
+    checkpoint_interval: Annotated[
+        int, key("Log positions from one checkpoint to the next.", CLUSTER_CHANGE, ge=1, le=256)
+    ] = _LIMITS.checkpoint_interval
+    max_sessions: Annotated[
+        int,
+        key(
+            "Client sessions that are kept. When there are more, the least recently used one is dropped.",
+            CLUSTER_CHANGE,
+            ge=1,
+            le=10_000_000,
+        ),
+    ] = _LIMITS.max_sessions
+    session_window: Annotated[
+        int, key("Commands that one client session may have in flight.", CLUSTER_CHANGE, ge=1, le=1 << 24)
+    ] = _LIMITS.session_window
+    session_reply_bytes: Annotated[
+        int,
+        key(
+            "Results that are kept for each client session, to answer a repeated command, in bytes.",
+            CLUSTER_CHANGE,
+            ge=1024,
+            le=1 << 30,
+        ),
+    ] = _LIMITS.session_reply_bytes
+
+    def limits(self) -> Limits:
+        """Return these limits as the replica takes them."""
+        return Limits(**msgspec.structs.asdict(self))
+
+
+class MemberSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[[members]]`: one voting replica."""
+
+    name: Annotated[str, key("Name of the member, also in its TLS certificate.", CLUSTER_CHANGE, name_problem)]
+    peer_address: Annotated[str, key("Address for the other members, host:port.", RESTART, address_rule)]
+    client_address: Annotated[str, key("Address for clients, host:port.", RESTART, address_rule)]
+    public_key: Annotated[str, key("Ed25519 public key, 64 hexadecimal digits.", CLUSTER_CHANGE, _public_key_rule)]
+    weight: Annotated[
+        int,
+        key(
+            "How often this member leads, relative to the others. With Raft it only decides which member leads "
+            "first in an epoch.",
+            CLUSTER_CHANGE,
+            ge=1,
+            le=MAX_WEIGHT,
+        ),
+    ] = 1
+
+    def member(self) -> Member:
+        """Return this member as the replica takes it."""
+        return Member(self.name, bytes.fromhex(self.public_key), self.weight)
+
+
+class SlotsSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[slots]`: numbered time slots of equal length, by which `[[epochs]]` may be scheduled as blockchains do it.
+
+    A *slot epoch* is a number of successive slots. Elsewhere in this library an epoch is one configuration of a group.
+    """
+
+    origin: Annotated[
+        datetime | None,
+        key("When slot 0 begins, such as 2030-01-01T00:00:00Z. Without it there are no slots.", AT_HEIGHT, _time_rule),
+    ] = None
+    slot_ms: Annotated[int, key("Length of a slot, in milliseconds.", AT_HEIGHT, ge=1, le=86_400_000)] = 12_000
+    slots_per_epoch: Annotated[
+        int, key("Slots in a slot epoch. An engine can only take over with the first of them.", AT_HEIGHT, ge=1)
+    ] = 1
+
+    def start_of(self, slot: int) -> datetime:
+        """Return the time at which a slot begins; ValueError says why no engine can take over then."""
+        if self.origin is None:
+            raise ValueError("set slots.origin, the time at which slot 0 begins")
+        length = self.slots_per_epoch
+        if slot % length:
+            following = slot - slot % length + length
+            raise ValueError(f"slot {slot} is inside a slot epoch of {length}: the next begins with {following}")
+        try:
+            # One multiplication from the origin, so that the error of no slot adds to the next.
+            return self.origin.astimezone(UTC) + timedelta(milliseconds=slot * self.slot_ms)
+        except OverflowError as error:
+            raise ValueError(f"slot {slot} begins after the year 9999") from error
+
+
+class EpochSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[[epochs]]`: a change of the engine at a height, a time or a slot. An entry has exactly one of the three."""
+
+    from_height: Annotated[
+        int | None, key("First height that the engine orders, at least 2.", AT_HEIGHT, _height_rule)
+    ] = None
+    from_time: Annotated[
+        datetime | None, key("When the engine takes over, such as 2030-01-31T12:00:00Z.", AT_HEIGHT, _time_rule)
+    ] = None
+    from_slot: Annotated[
+        int | None,
+        key("Slot with which the engine takes over, at least 1; see slots.origin.", AT_HEIGHT, _slot_rule),
+    ] = None
+    engine: Annotated[str, key("The new engine, by its name in the output of `bftkit engine list`.", AT_HEIGHT)]
+    engine_options: Annotated[
+        dict[str, Any], key("Options of the engine. Those that are left out have their defaults.", AT_HEIGHT)
+    ] = {}
+    allow_downgrade: Annotated[
+        bool, key("Allow an engine that tolerates only crashes after one that tolerates Byzantine faults.", AT_HEIGHT)
+    ] = False
+    allow_missing: Annotated[
+        bool,
+        key("Take over although some members are not ready, up to the number that may be faulty.", AT_HEIGHT),
+    ] = False
+    fall_back_after_s: Annotated[
+        float,
+        key(
+            "Return to the engine before if this one decides nothing for so long, in seconds. 0: never.",
+            AT_HEIGHT,
+            ge=0,
+        ),
+    ] = 0.0
+
+
+class OperatorsSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[operators]`: the keys that may change the running cluster, such as its engine."""
+
+    keys: Annotated[
+        tuple[str, ...],
+        key(
+            "Ed25519 public keys of the operators, 64 hexadecimal digits each. Without any, the running cluster cannot "
+            "be changed.",
+            CLUSTER_CHANGE,
+            _operator_keys_rule,
+        ),
+    ] = ()
+    threshold: Annotated[int, key("Number of operators that must sign a change.", CLUSTER_CHANGE, ge=1)] = 1
+
+    def operators(self) -> Operators:
+        """Return these keys as the replica takes them."""
+        return Operators(tuple(map(bytes.fromhex, self.keys)), self.threshold)
+
+
+class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """`genesis.toml`."""
+
+    cluster: ClusterSection
+    engine_options: dict[str, Any] = {}
+    """Options of the engine. After loading, options that the file leaves out are here with their defaults."""
+    limits: LimitsSection = LimitsSection()
+    operators: OperatorsSection = OperatorsSection()
+    members: tuple[MemberSection, ...]
+    slots: SlotsSection = SlotsSection()
+    epochs: tuple[EpochSection, ...] = ()
+    """Files may differ here: a node that holds an operator's key proposes what its own file says."""

@@ -1,0 +1,185 @@
+"""The keys of `bftkit.toml`, the file of one node."""
+
+import re
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from bftkit.config.schema import RESTART, key, optional_address_rule
+from bftkit.core.membership import name_problem
+from bftkit.storage.backends import StorageKind, kind_problem
+
+MOST_WORKERS: Final = 16
+"""Worker processes of one node; its event loop can keep about four of them busy."""
+_PLACE = re.compile(r"[0-9]{1,18}/[0-9]{1,9}")
+
+
+def _power_of_two_rule(value: int) -> str | None:
+    if value & (value - 1) == 0:
+        return None
+    # The highest bit alone is the nearest power of two below the value.
+    below = 1 << value.bit_length() - 1
+    return f"{value} is not a power of two; the nearest are {below} and {2 * below}"
+
+
+def _workers_rule(value: int | str) -> str | None:
+    if isinstance(value, str) or 0 <= value <= MOST_WORKERS:
+        return None
+    return f'a node has from 0 to {MOST_WORKERS} workers, or "auto"'
+
+
+def _skip_rule(value: str) -> str | None:
+    if all(_PLACE.fullmatch(place.strip()) for place in value.split(",") if place.strip()):
+        return None
+    return 'a command is named as "HEIGHT/INDEX", such as "120/3"'
+
+
+def _file_rule(value: str) -> str | None:
+    return None if value and "\0" not in value else "a path is missing"
+
+
+def _optional_file_rule(value: str) -> str | None:
+    return _file_rule(value) if value else None
+
+
+class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[node]`: which member this node is, and where its files are."""
+
+    name: Annotated[str, key("Name of the member that this node is.", RESTART, name_problem)]
+    genesis: Annotated[str, key("Path of the genesis file.", RESTART, _file_rule)] = "genesis.toml"
+    chain: Annotated[
+        str,
+        key(
+            "Path of an exported chain of epochs, for a node that joins later or has missed epochs. Empty: none.",
+            RESTART,
+            _optional_file_rule,
+        ),
+    ] = ""
+    data: Annotated[str, key("Folder for the log and snapshots.", RESTART, _file_rule)] = "data"
+    log_level: Annotated[
+        Literal["debug", "info", "warning", "error"],
+        key("Least severe events that are logged: debug, info, warning or error.", RESTART),
+    ] = "info"
+    skip: Annotated[
+        str,
+        key(
+            "Commands that fail without being executed, as HEIGHT/INDEX with commas between them. Only for a command "
+            "that stops every member: the last log line of the node names it. All members need the same value, and "
+            "keep it.",
+            RESTART,
+            _skip_rule,
+        ),
+    ] = ""
+
+    def skipped_commands(self) -> frozenset[tuple[int, int]]:
+        """Return height and index of each command in `skip`."""
+        places = [place.strip().partition("/") for place in self.skip.split(",") if place.strip()]
+        return frozenset((int(height), int(index)) for height, _, index in places)
+
+
+class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[keys]`: paths of keys and certificates. Only their owner may have access to private keys (mode 600)."""
+
+    consensus: Annotated[str, key("Private key for consensus messages.", RESTART, _file_rule)] = "keys/consensus.key"
+    tls_key: Annotated[str, key("Private key for TLS connections.", RESTART, _file_rule)] = "keys/certificate.key"
+    tls_certificate: Annotated[str, key("Certificate for TLS connections.", RESTART, _file_rule)] = (
+        "keys/certificate.pem"
+    )
+    authority: Annotated[str, key("Certificate of the authority that signs all others.", RESTART, _file_rule)] = (
+        "keys/authority.pem"
+    )
+    operator: Annotated[
+        str,
+        key(
+            "Private key of an operator, for a node that proposes changes of the cluster by itself, from [[epochs]] "
+            "or by a policy. Empty: none.",
+            RESTART,
+            _optional_file_rule,
+        ),
+    ] = ""
+
+
+class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[runtime]`: processes, queues and connections of this node."""
+
+    workers: Annotated[
+        int | Literal["auto"],
+        key(
+            f"Processes that verify signatures under load, from 0 to {MOST_WORKERS}, or auto: by the number of cores.",
+            RESTART,
+            _workers_rule,
+        ),
+    ] = "auto"
+    lanes: Annotated[
+        int, key("Queues for incoming client commands, a power of two.", RESTART, _power_of_two_rule, ge=1, le=1024)
+    ] = 1
+    insecure: Annotated[bool, key("Connect without TLS, for tests on one machine only.", RESTART)] = False
+    uvloop: Annotated[bool, key("Use the event loop uvloop where it is installed.", RESTART)] = True
+    outbox_bytes: Annotated[
+        int,
+        key(
+            "Bytes that may wait for a slow peer. Beyond that, bulk data for it is dropped.",
+            RESTART,
+            ge=65_536,
+            le=1 << 32,
+        ),
+    ] = 16_777_216
+    gather_ms: Annotated[
+        int,
+        key(
+            "How long votes and other short messages wait, to be sent together, in milliseconds.", RESTART, ge=0, le=100
+        ),
+    ] = 0
+
+
+class MetricsSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[metrics]`: the HTTP server for monitoring."""
+
+    address: Annotated[
+        str, key("Address of the HTTP server, host:port. Empty: none.", RESTART, optional_address_rule)
+    ] = ""
+
+
+class AuditSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[audit]`: the audit log, in the data folder."""
+
+    enabled: Annotated[bool, key("Record changes of the cluster and of this node in the audit log.", RESTART)] = True
+    keep_files: Annotated[
+        int, key("Files of 1 MiB that are kept; the oldest is removed first. 0: all are kept.", RESTART, ge=0)
+    ] = 100
+
+
+class StorageSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[storage]`: how the log and snapshots are stored."""
+
+    kind: Annotated[
+        StorageKind,
+        key(
+            "Where the log and snapshots are kept: in plain files, or in one lmdb database. It cannot be changed "
+            "after the first start.",
+            RESTART,
+            kind_problem,
+        ),
+    ] = "files"
+
+
+class PolicySection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[policy]`: changes that this node proposes by itself."""
+
+    use: Annotated[
+        str,
+        key("Policy that proposes another engine when it sees need, signed with keys.operator. Empty: none.", RESTART),
+    ] = ""
+    options: Annotated[dict[str, Any], key("Options of the policy.", RESTART)] = {}
+
+
+class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
+    """`bftkit.toml`; paths are relative to the file."""
+
+    node: NodeSection
+    keys: KeysSection = KeysSection()
+    runtime: RuntimeSection = RuntimeSection()
+    metrics: MetricsSection = MetricsSection()
+    audit: AuditSection = AuditSection()
+    storage: StorageSection = StorageSection()
+    policy: PolicySection = PolicySection()
