@@ -260,7 +260,7 @@ def test_missing_keys_and_tables_are_named(folder):
 
 
 def test_unknown_tables_are_refused(folder):
-    problem = only_problem(folder, node=NODE.replace("[metrics]", "[metric]").replace('address = ""', ""))
+    problem = only_problem(folder, node=NODE.replace("[metrics]", "[metric]").replace('\naddress = ""', ""))
     assert (problem.key, problem.suggestion) == ("metric", 'did you mean "metrics"?')
     assert problem.source == "[metric]"
 

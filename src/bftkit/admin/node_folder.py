@@ -4,7 +4,9 @@ For a member that joins a running cluster, the second step follows once the grou
 cannot be started, and a repeated attempt uses the same key.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from bftkit.config.loader import (
     GENESIS_FILE,
@@ -69,12 +71,25 @@ def write_identity(folder: Path, name: str, key: SigningKey, authority: Authorit
         write_signing_key(keys / CONSENSUS_KEY_FILE, key)
 
 
-def write_node(folder: Path, name: str, genesis: str, *, chain: str = "", insecure: bool = False) -> None:
-    """Write the other files that a node starts with; `chain` names the file with the epochs before it joined."""
+def write_node(
+    folder: Path,
+    name: str,
+    genesis: str,
+    *,
+    chain: str = "",
+    insecure: bool = False,
+    peers: Mapping[str, str] | None = None,
+    **addresses: Any,
+) -> None:
+    """Write the other files that a node starts with; `chain` names the file with the epochs before it joined.
+
+    `peers` is the table `[peers]`. `addresses` are the keys `address`, `listen`, `client_address` and `client_listen`.
+    """
     (folder / "data").mkdir(mode=0o700, exist_ok=True)
     replace_file(folder / GENESIS_FILE, genesis.encode())
     node = NodeFile(
-        node=NodeSection(name=name, chain=chain),
+        node=NodeSection(name=name, chain=chain, **addresses),
+        peers=dict(peers or {}),
         keys=KeysSection(
             consensus=f"{KEYS_FOLDER}/{CONSENSUS_KEY_FILE}",
             tls_key=f"{KEYS_FOLDER}/{CERTIFICATE_KEY_FILE}",

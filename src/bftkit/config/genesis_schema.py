@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from bftkit.config.schema import AT_HEIGHT, CLUSTER_CHANGE, RESTART, address_rule, key
+from bftkit.config.schema import AT_HEIGHT, CLUSTER_CHANGE, RESTART, key, reachable_address_rule
 from bftkit.core.epoch import Limits, Operators
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.core.leader_schedule import MAX_WEIGHT
@@ -125,8 +125,17 @@ class MemberSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[[members]]`: one voting replica."""
 
     name: Annotated[str, key("Name of the member, also in its TLS certificate.", CLUSTER_CHANGE, name_problem)]
-    peer_address: Annotated[str, key("Address for the other members, host:port.", RESTART, address_rule)]
-    client_address: Annotated[str, key("Address for clients, host:port.", RESTART, address_rule)]
+    peer_address: Annotated[
+        str,
+        key(
+            "Where other members look for it until it announces an address, host:port. Files may differ here.",
+            RESTART,
+            reachable_address_rule,
+        ),
+    ] = ""
+    client_address: Annotated[
+        str, key("The same for clients. Empty: the port after peer_address.", RESTART, reachable_address_rule)
+    ] = ""
     public_key: Annotated[str, key("Ed25519 public key, 64 hexadecimal digits.", CLUSTER_CHANGE, _public_key_rule)]
     weight: Annotated[
         int,

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.config.addresses import check_addresses
 from bftkit.config.comparison import differing_settings
 from bftkit.config.engines import (
     DEFAULT_ENGINE,
@@ -253,7 +254,7 @@ _UNIQUE: tuple[tuple[str, tuple[str, ...], Callable[[str], str]], ...] = (
 def _member_values(members: Sequence[Values], keys: Sequence[str]) -> Iterator[tuple[KeyPath, str]]:
     for number, member in enumerate(members):
         for name in keys:
-            if name in member:
+            if member.get(name):
                 yield ("members", number, name), member[name]
 
 
@@ -332,6 +333,8 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem]) -> NodeCon
     # A member that joined later is not in the genesis file, but in the chain of epochs.
     if genesis and not chain and "name" in node and node["name"] not in names:
         file.note(("node", "name"), f'the genesis has no member "{node["name"]}"', did_you_mean(node["name"], names))
+    if genesis and "name" in node:
+        check_addresses(file, msgspec.convert(node, NodeSection), values.get("peers", {}), genesis)
     written = msgspec.structs.asdict(msgspec.convert(values.get("keys", {}), KeysSection))
     keys = {name: str(folder / value) if value else "" for name, value in written.items()}
     _check_key_files(file, keys, insecure=values.get("runtime", {}).get("insecure", False))

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from bftkit.config.schema import RESTART, key, optional_address_rule
+from bftkit.config.schema import RESTART, key, optional_address_rule, reachable_address_rule
 from bftkit.core.membership import name_problem
 from bftkit.storage.backends import StorageKind, kind_problem
 
@@ -43,9 +43,45 @@ def _optional_file_rule(value: str) -> str | None:
 
 
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[node]`: which member this node is, and where its files are."""
+    """`[node]`: which member this node is, where it is reached, and where its files are."""
 
     name: Annotated[str, key("Name of the member that this node is.", RESTART, name_problem)]
+    address: Annotated[
+        str,
+        key(
+            "Where other members reach this node, host:port. The node announces it to them. Empty: its peer_address "
+            "in the genesis file.",
+            RESTART,
+            reachable_address_rule,
+        ),
+    ] = ""
+    listen: Annotated[
+        str,
+        key(
+            "Where this node listens for members, host:port; host 0.0.0.0 is all interfaces. Set it behind NAT and in "
+            "containers. Empty: address.",
+            RESTART,
+            optional_address_rule,
+        ),
+    ] = ""
+    client_address: Annotated[
+        str,
+        key(
+            "Where clients reach this node, host:port. Empty: the port after address, or without address its "
+            "client_address in the genesis file.",
+            RESTART,
+            reachable_address_rule,
+        ),
+    ] = ""
+    client_listen: Annotated[
+        str,
+        key(
+            "Where this node listens for clients, host:port. Empty: the port after listen, or without listen "
+            "client_address.",
+            RESTART,
+            optional_address_rule,
+        ),
+    ] = ""
     genesis: Annotated[str, key("Path of the genesis file.", RESTART, _file_rule)] = "genesis.toml"
     chain: Annotated[
         str,
@@ -177,6 +213,14 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     """`bftkit.toml`; paths are relative to the file."""
 
     node: NodeSection
+    peers: Annotated[
+        dict[str, Any],
+        key(
+            'Addresses of other members, as name = "host:port". They are tried before those that the members '
+            "announce. After all machines have moved, name one or two here.",
+            RESTART,
+        ),
+    ] = {}
     keys: KeysSection = KeysSection()
     runtime: RuntimeSection = RuntimeSection()
     metrics: MetricsSection = MetricsSection()

@@ -82,7 +82,13 @@ def render_node(node: NodeFile) -> str:
     """Return a commented `bftkit.toml` that loads as the same settings."""
     lines = _comment("This node's own settings; paths are relative to this file.")
     for field in msgspec.structs.fields(node):
-        lines += ["", *_section(f"[{field.name}]", getattr(node, field.name))]
+        table, meta = getattr(node, field.name), meta_of(field.type)
+        if meta is None:
+            lines += ["", *_section(f"[{field.name}]", table)]
+        else:
+            # A table whose keys the operator chooses.
+            lines += ["", f"[{field.name}]", *_comment(f"{meta.description} ({(meta.extra or {})['applies']})")]
+            lines += [f"{toml_key(name)} = {toml_value(value)}" for name, value in table.items()]
     return "\n".join(lines) + "\n"
 
 

@@ -43,13 +43,15 @@ def rule_of(annotation: Any) -> Rule | None:
 
 # -- checks of values that their type does not show ----------------------------------------------------
 
+LONGEST_ADDRESS: Final = 260
+"""Characters of the longest host name with a port."""
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:\[\]/]+):([0-9]{1,5})")
 
 
 def split_address(address: str) -> tuple[str, int]:
     """Split "host:port", with an IPv6 host in brackets; ValueError if it is neither."""
     found = _ADDRESS.fullmatch(address)
-    if found is None or not 1 <= int(found[2]) <= 65535:
+    if found is None or not 1 <= int(found[2]) <= 65535 or len(address) > LONGEST_ADDRESS or not address.isprintable():
         raise ValueError('an address is "host:port" with a port from 1 to 65535, an IPv6 host in brackets')
     return found[1].strip("[]"), int(found[2])
 
@@ -66,3 +68,15 @@ def address_rule(value: str) -> str | None:
 def optional_address_rule(value: str) -> str | None:
     """Return the same as `address_rule`, but accept an empty text."""
     return address_rule(value) if value else None
+
+
+def is_wildcard(address: str) -> bool:
+    """Return whether the host of "host:port" stands for all interfaces of a machine."""
+    return address.rpartition(":")[0] in ("*", "0.0.0.0", "[::]")
+
+
+def reachable_address_rule(value: str) -> str | None:
+    """Return the same as `optional_address_rule`, and refuse an address that no other machine can dial."""
+    if is_wildcard(value):
+        return f"{value} stands for all interfaces, so no other machine can dial it: it is a value for `listen`"
+    return optional_address_rule(value)

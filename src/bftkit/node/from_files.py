@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from bftkit.clock import Clock, SystemClock
+from bftkit.config.addresses import own_addresses
 from bftkit.config.chain_file import ChainFile, read_proved_chain
 from bftkit.config.loader import (
     GENESIS_FILE,
@@ -129,13 +130,14 @@ def connected_parts(
     Without `credentials`, the connections have no TLS.
     """
     addresses = _addresses(config.genesis, settings.membership)
+    own = own_addresses(config.node, config.genesis)
     hello = _presence(config, first, key)
     members = {member.name: member.public_key for member in settings.membership.replicas}
     tuning = NetworkTuning(outbox_bytes=config.runtime.outbox_bytes, gather_ms=config.runtime.gather_ms)
     transport = TcpTransport(
         hello,
-        addresses[config.node.name].address,
-        {name: member.address for name, member in addresses.items() if name != config.node.name},
+        own.listen or addresses[config.node.name].address,
+        {name: config.peers.get(name, each.address) for name, each in addresses.items() if name != config.node.name},
         members,
         credentials=credentials,
         tuning=tuning,
@@ -143,14 +145,18 @@ def connected_parts(
     )
     # Not with `tuning`: the outbox of a peer would be too large for each of a thousand clients.
     port = ClientListener(
-        hello, addresses[config.node.name].client_address, members, credentials=credentials, clock=clock
+        hello,
+        own.client_listen or addresses[config.node.name].client_address,
+        members,
+        credentials=credentials,
+        clock=clock,
     )
     return NodeComponents(
         settings=settings,
         first=first,
         key=key,
         later_keys=hello.rotated_keys,
-        addresses={member.name: member.peer_address for member in config.genesis.members},
+        addresses={member.name: member.peer_address for member in config.genesis.members} | config.peers,
         storage=open_data_folder(Path(config.node.data), config.storage.kind),
         transport=transport,
         port=port,

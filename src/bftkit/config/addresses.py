@@ -1,0 +1,79 @@
+"""The addresses of a node and their defaults: where it is reached and where it listens, for members and clients."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from bftkit.config.genesis_schema import GenesisConfig
+from bftkit.config.node_schema import NodeSection
+from bftkit.config.schema import address_rule, is_wildcard, reachable_address_rule
+from bftkit.config.toml_file import ConfigFile
+from bftkit.core.membership import name_problem
+
+
+class OwnAddresses(msgspec.Struct, frozen=True, kw_only=True):
+    """The addresses of one node, each "host:port"; empty if no setting gives it."""
+
+    address: str
+    """Where other members reach it."""
+    listen: str
+    client_address: str
+    """Where clients reach it."""
+    client_listen: str
+
+
+def own_addresses(node: NodeSection, genesis: GenesisConfig) -> OwnAddresses:
+    """Return the addresses of a node: those of its own file, else those that the genesis file has for it."""
+    hint, client_hint = address_hints(genesis).get(node.name, ("", ""))
+    address = node.address or hint or ("" if is_wildcard(node.listen) else node.listen)
+    # A node with an address of its own has moved, so the client address in the genesis file is out of date as well.
+    client_address = node.client_address or (client_hint if address == hint else next_port(address))
+    return OwnAddresses(
+        address=address,
+        listen=node.listen or address,
+        client_address=client_address,
+        client_listen=node.client_listen or next_port(node.listen) or client_address,
+    )
+
+
+def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any], genesis: GenesisConfig) -> None:
+    """Report the problems of the addresses in a node's file."""
+    names = [member.name for member in genesis.members]
+    for name, address in peers.items():
+        if (problem := peer_problem(name, address)) is not None:
+            file.note(("peers", name), problem)
+    own = own_addresses(node, genesis)
+    # An unknown name and a malformed address are reported already.
+    if not own.listen and node.name in names and not file.content["node"].get("address"):
+        hint = 'write address = "HOST:PORT" into [node]'
+        file.note(("node",), f"{node.name} has no address, here or in the genesis file", hint, at_key=True)
+    elif own.listen and own.client_listen in ("", own.listen):
+        hint = "set client_listen or client_address to another port"
+        file.note(
+            ("node",), f"members connect at {own.listen}, and clients need a port of their own", hint, at_key=True
+        )
+
+
+def peer_problem(name: str, address: object) -> str | None:
+    """Return why an entry of `[peers]` is not valid, or None.
+
+    The name may be that of a member that joins later, or that of the node itself: all files can have the same table.
+    """
+    if not isinstance(address, str):
+        return 'an entry of [peers] is name = "host:port"; a name with a dot stands in quotes'
+    return name_problem(name) or address_rule(address) or reachable_address_rule(address)
+
+
+def address_hints(genesis: GenesisConfig) -> dict[str, tuple[str, str]]:
+    """Return the peer address and the client address that the genesis file has for each member; either may be empty."""
+    return {
+        member.name: (member.peer_address, member.client_address or next_port(member.peer_address))
+        for member in genesis.members
+    }
+
+
+def next_port(address: str) -> str:
+    """Return "host:port" with the next port; empty for an empty address and for the last port."""
+    host, _, port = address.rpartition(":")
+    return f"{host}:{int(port) + 1}" if port.isdecimal() and int(port) < 65_535 else ""
