@@ -6,9 +6,10 @@ from typing import Any
 
 import msgspec
 
+from bftkit.node.monitoring.versions import own_versions
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
-_EMPTY = {"str": "", "int": 0, "dict": {}, "tuple": ()}
+_EMPTY = {"str": "", "int": 0, "bool": False, "dict": {}, "tuple": ()}
 
 
 def replica(name: str, **fields: Any) -> NodeStatus:
@@ -19,7 +20,7 @@ def replica(name: str, **fields: Any) -> NodeStatus:
         values[field.name] = _EMPTY.get(kind.partition("[")[0])
     known = {"id": name, "engine": "pbft", "leader": "n0", "height": 5, "state_root": "ab" * 32, "quorum": 3}
     others = tuple(other for other in ("n0", "n1", "n2", "n3") if other != name)
-    return NodeStatus(**{**values, "peers": others, **known, **fields})
+    return NodeStatus(**{**values, "peers": others, "versions": own_versions(), **known, **fields})
 
 
 def silent(name: str) -> SilentNode:

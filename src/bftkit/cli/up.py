@@ -70,7 +70,6 @@ def _cluster_around(directory: Path) -> Path:
 
 
 def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: bool) -> int:
-    from bftkit.cli.cluster.status import separated_lines
     from bftkit.config.loader import GENESIS_FILE
     from bftkit.node.reconfig.config_watch import RequestedEngines
 
@@ -85,7 +84,7 @@ def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: 
             "not_joined": apart,
         }
         ready = answering - len(apart)
-        lines = [f"{ready} of {len(nodes)} nodes are ready", *separated_lines(apart)]
+        lines = [f"{ready} of {len(nodes)} nodes are ready", *(f"{name}: {reason}" for name, reason in apart.items())]
         emit(document, "\n".join(lines), as_json=as_json)
         # A program that reads this through a pipe needs it now, and not when `up` ends.
         sys.stdout.flush()
@@ -153,9 +152,9 @@ async def _wait_until_ready(directory: Path, nodes: "list[NodeProcess]") -> tupl
 
     Return how many reply, and why some have not joined. These get `JOIN_TIMEOUT_S`, all together `START_TIMEOUT_S`.
     """
-    from bftkit.cli.cluster.status import separated
     from bftkit.client.client import Client
     from bftkit.errors import NotReady
+    from bftkit.observability.causes import not_joined
     from bftkit.observability.node_status import NodeStatus
 
     answering, names, apart = 0, {node.name for node in nodes}, dict[str, str]()
@@ -168,8 +167,9 @@ async def _wait_until_ready(directory: Path, nodes: "list[NodeProcess]") -> tupl
                     replicas = await client.admin.status()
             except NotReady:
                 continue
-            answering = sum(isinstance(status, NodeStatus) and status.id in names for status in replicas)
-            apart = {name: reason for name, reason in separated(replicas).items() if name in names}
+            here = {status.id for status in replicas if isinstance(status, NodeStatus)} & names
+            answering = len(here)
+            apart = {name: reason for name, reason in not_joined(replicas).items() if name in here}
             if answering >= sum(node.is_running for node in nodes):
                 answering_since = min(answering_since, anyio.current_time())
                 if not apart or anyio.current_time() - answering_since > JOIN_TIMEOUT_S:

@@ -9,6 +9,9 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+CONFIGURATION_FORMAT: Final = 1
+"""Version of the keys in `genesis.toml`, `bftkit.toml` and `client.toml`."""
+
 Applies = Literal["restart", "cluster change", "at its height"]
 RESTART: Final = "restart"
 """A change takes effect when the node starts again."""

@@ -5,7 +5,7 @@ from hashlib import sha256
 import msgspec
 
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint
-from bftkit.core.ids import PROTOCOL_VERSION, ZERO_DIGEST, canonical, digest_of
+from bftkit.core.ids import STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
 from bftkit.core.membership import Member, Membership, sorted_by_name
 from bftkit.core.quorum import FaultModel
 
@@ -147,10 +147,10 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return digest_of("cluster", (self.config.cluster, self.config.group, members))
 
     def domain(self) -> bytes:
-        """Return the 32 bytes that bind a signature to this protocol version, cluster, group, epoch and engine."""
+        """Return the 32 bytes that bind a signature to this form of statements, cluster, group, epoch and engine."""
         config = self.config
         fields = (
-            PROTOCOL_VERSION,
+            STATEMENT_VERSION,
             config.cluster,
             config.group,
             config.epoch,

@@ -15,9 +15,15 @@ PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
 
 PROTOCOL_VERSION = 1
-"""Version of signed statements, of messages, and of the rules for valid signatures (ZIP-215, see `bftkit.wire.auth`).
+"""Newest version of the messages on a connection. Its two ends use the highest version that both speak."""
 
-It is part of every signed statement."""
+OLDEST_PROTOCOL_VERSION = 1
+"""Oldest version that this release speaks: at most the newest one of the release before it."""
+
+STATEMENT_VERSION = 1
+"""Version of signed statements, and of the rules for valid signatures (ZIP-215, see `bftkit.wire.auth`).
+
+It is part of every signed statement. Signatures outlive connections and releases, so it is not negotiated."""
 
 ZERO_DIGEST = bytes(DIGEST_BYTES)
 """First value of a hash chain."""

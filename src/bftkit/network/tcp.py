@@ -171,6 +171,7 @@ class TcpTransport:
             else:
                 self._note_refusal(link.address, str(error))
             link.statistics.last_reason = str(error)
+            link.statistics.refused = not isinstance(error, NoHandshake)
 
         with dialling:
             await keep_connected(
@@ -226,7 +227,7 @@ class TcpTransport:
                 connection.close(str(error), tell=True)
 
     def _mark_up(self, link: "_Link") -> None:
-        link.statistics.connected = True
+        link.statistics.connected, link.statistics.refused = True, False
         link.statistics.connects += 1
         if self._handler is not None:
             self._handler.on_peer_up(link.name)

@@ -48,6 +48,8 @@ class LinkStatistics(msgspec.Struct, kw_only=True):
     """Bytes in the outbox now."""
     last_reason: str = ""
     """Why the last connection ended or failed."""
+    refused: bool = False
+    """Whether this side dialled, and one side refused the other; `last_reason` says why."""
 
 
 class PeerHandler(Protocol):

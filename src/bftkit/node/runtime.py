@@ -244,6 +244,7 @@ class NodeRuntime:
             audit=self.audit,
             freezer=self.freezer,
             expiry=self.expiry,
+            transport=self._parts.transport,
             refusals=self._parts.refusals(),
             damage=self.damage,
             uses_tls=self._parts.uses_tls,
@@ -273,7 +274,7 @@ class NodeRuntime:
         parts.hit("node.before_listen")
         await tasks.start(self._guarded, self._run_transport)
         if parts.port is not None:
-            await tasks.start(self._guarded, parts.port.run, self.request_handler, self.audit.refused)
+            await tasks.start(self._guarded, parts.port.run, self.request_handler, self.on_refused)
         if parts.metrics_address:
             await tasks.start(MetricsServer(parts.metrics_address, lambda: self.metrics.page(self._view)).run)
         parts.hit("node.after_listen")
@@ -362,7 +363,7 @@ class NodeRuntime:
             self._events.publish(PeerDown(peer, reason))
 
     def on_refused(self, address: str, reason: str) -> None:
-        """Record a refused connection to or from a member."""
+        """Record a refused connection with a member or a client."""
         self.audit.refused(address, reason)
         if (event := self._reports.refusal(address, reason)) is not None:
             self._events.publish(event)

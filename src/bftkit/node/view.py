@@ -6,6 +6,7 @@ import msgspec
 
 from bftkit.network.certificate_expiry import Expiry
 from bftkit.network.listener import Refusals
+from bftkit.network.transport import Transport
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
@@ -38,6 +39,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     audit: AuditRecorder
     freezer: Freezer
     expiry: Expiry
+    transport: Transport
     refusals: Sequence[Refusals]
     """Refused connections, by port."""
     damage: str

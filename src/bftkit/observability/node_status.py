@@ -83,11 +83,38 @@ class AuditHead(msgspec.Struct, frozen=True):
     """Entries that are not durable yet."""
 
 
+class Versions(msgspec.Struct, frozen=True, kw_only=True):
+    """The release of a node, and the versions that it speaks and writes; `str` returns them in one line."""
+
+    release: str
+    protocol: int
+    """Newest version of the wire protocol."""
+    oldest_protocol: int
+    log: int
+    snapshot: int
+    configuration: int
+
+    def __str__(self) -> str:
+        oldest = "" if self.oldest_protocol == self.protocol else f"{self.oldest_protocol} to "
+        formats = f"log {self.log}, snapshot {self.snapshot}, configuration {self.configuration}"
+        return f"bftkit {self.release}, protocol {oldest}{self.protocol}, {formats}"
+
+
+class MissingLink(msgspec.Struct, frozen=True):
+    """Why a node has no connection to a member."""
+
+    reason: str
+    """How the last connection, or the last attempt of this node to make one, has ended."""
+    refused: bool
+    """Whether one of the two has refused the other in that attempt."""
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What a node does, and what it waits for."""
 
     id: str
     """The node's name."""
+    versions: Versions
     cluster: str
     engine: str
     epoch: int
@@ -119,6 +146,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Members whose message is missing for it."""
     peers: tuple[str, ...]
     """Connected members."""
+    unconnected: dict[str, MissingLink]
+    """The other members by name, as far as this node knows why they are not connected."""
+    disk_full: bool
+    different_states: str | None
+    """Why the node takes no commands, if so many members have different states that none gets a quorum."""
     clients: int
     """Connected clients."""
     counters: dict[str, int]

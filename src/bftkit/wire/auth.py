@@ -3,7 +3,7 @@
 Libraries differ in which malformed keys and signatures they accept (Chalkias, Garillot and Nikolaenko, "Taming the many
 EdDSAs", 2020), and two replicas with different verdicts would reach different states. So every signature is verified by
 ed25519-zebra, by the rules of ZIP-215: S < L, points may have non-canonical encodings, and the equation has the
-cofactor. `PROTOCOL_VERSION` stands for these rules, too.
+cofactor. `STATEMENT_VERSION` stands for these rules, too.
 """
 
 from collections.abc import Iterable

@@ -4,11 +4,14 @@ import json
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
-from bftkit.cli.cluster.status import COLUMNS, SHOWN, _table, separated, summary_of
-from bftkit.cli.main import UNREACHABLE, USAGE, run
+import pytest
+
+from bftkit.cli.cluster.status import COLUMNS, SHOWN, _table
+from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 from bftkit.client.client import Client
 from bftkit.errors import OutcomeUnknown
-from bftkit.observability.node_status import Freeze
+from bftkit.node.monitoring.versions import own_versions
+from bftkit.observability.node_status import Versions
 from tests.cli.node_statuses import replica, silent
 
 
@@ -30,34 +33,41 @@ def test_the_table_shows_how_far_each_replica_is_with_a_change():
     ] * 2
 
 
-def test_the_summary_names_what_blocks_a_cluster():
-    four = [replica(f"n{index}", height=7) for index in range(4)]
-    assert summary_of(four) == "nothing is pending: all are at height 7."
-    assert summary_of([*four[:2], silent("n2"), silent("n3")]) == (
-        "n2 and n3 do not answer; 2 of 4 replicas are left, and 3 are needed to decide anything."
-    )
-    behind = summary_of([*four[:2], replica("n2", height=5), silent("n3")])
-    assert behind == "n3 does not answer; nothing is pending: heights 5 to 7."
-    waiting = [replica("n0", height=7, waiting_for="prepares for position 8"), *four[1:]]
-    assert summary_of(waiting) == "n0 waits, in view 0, for prepares for position 8."
-    apart = [replica("n0", height=7, view=3, waiting_for="the new view 3"), *four[1:]]
-    assert summary_of(apart) == "the replicas are in different views, 0 and 3: n0 waits."
-    frozen = replica("n3", height=5, view=9, waiting_for="an operator", frozen=Freeze(height=4))
-    assert summary_of([*four[:3], frozen]) == (
-        "n3 is frozen, with another state than the others; nothing is pending: all are at height 7."
-    )
-    assert "0 of 4 replicas are left" in summary_of([silent("n0"), silent("n1"), silent("n2"), frozen])
-    assert summary_of([silent("n0"), silent("n1")]) == "n0 and n1 do not answer; no replica is left to ask."
+@pytest.mark.parametrize("verb", ["status", "explain"])
+@pytest.mark.parametrize(
+    ("answering", "code", "first_words"), [(3, FINE, "n3 does not answer"), (2, UNREACHABLE, "no quorum is reachable")]
+)
+def test_the_cause_comes_first_and_no_quorum_is_exit_code_3(monkeypatch, capsys, verb, answering, code, first_words):
+    statuses = [(replica if index < answering else silent)(f"n{index}") for index in range(4)]
+    answer_with(monkeypatch, statuses)
+    assert run(["cluster", verb]) == code
+    assert capsys.readouterr().out.startswith(first_words)
+    assert run(["cluster", verb, "--json"]) == code
+    assert json.loads(capsys.readouterr().out)["can_decide"] is (code == FINE)
 
 
-def test_a_replica_that_the_others_refuse_is_named_with_the_reason():
-    reason = "127.0.0.1: the settings of epoch 0 differ (limits.checkpoint_interval: n0 has 128, n3 has 256)"
-    others = [replica(name, peers=tuple({"n0", "n1", "n2"} - {name})) for name in ("n0", "n1", "n2")]
-    refused = replica("n3", peers=(), refusals=("an older reason", reason))
-    assert separated([*others, refused]) == {"n3": reason}
-    assert summary_of([*others, refused]).startswith(f"n3 is connected to too few members: {reason}; ")
-    assert separated([*others, replica("n3", peers=("n0",))]) == {"n3": "there is no connection to n1 and n2"}
-    assert separated([replica("n0", peers=()), silent("n1"), silent("n2"), silent("n3")]) == {}, "too few run"
+def test_the_status_shows_the_versions_of_each_member(monkeypatch, capsys):
+    newer = Versions(release="9.0", protocol=3, oldest_protocol=2, log=4, snapshot=5, configuration=6)
+    answer_with(monkeypatch, [replica("n0"), replica("n1", versions=newer), replica("n2"), replica("n3")])
+    assert run(["cluster", "status"]) == FINE
+    assert capsys.readouterr().out.splitlines()[-2:] == [
+        f"n0, n2, n3: {own_versions()}",
+        "n1: bftkit 9.0, protocol 2 to 3, log 4, snapshot 5, configuration 6",
+    ]
+
+
+def answer_with(monkeypatch, statuses):
+    async def status(**_):
+        return statuses
+
+    async def explain(**_):
+        return {}
+
+    @asynccontextmanager
+    async def connected(*_, **__):
+        yield SimpleNamespace(admin=SimpleNamespace(status=status, explain=explain))
+
+    monkeypatch.setattr(Client, "open", connected)
 
 
 def test_a_cluster_without_replicas_is_unreachable(tmp_path, capsys, monkeypatch):

@@ -1,6 +1,6 @@
 """`bftkit cluster status` and `explain`: the state of every replica, and why no command commits."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +10,12 @@ import rich_click as click
 
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import cluster_option, emit, json_option, table, timeout_option
+from bftkit.observability.causes import Diagnosis, diagnose, refused_connections
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
 SHOWN = ("id", "engine", "epoch", "view", "leader", "height", "applied", "state_root")
 """The columns of the status table."""
-COLUMNS = (*SHOWN, "waiting_for", "change")
+COLUMNS = (*SHOWN, "waiting_for", "change", "versions")
 """The JSON keys of every replica; `change` is the phase of a pending reconfiguration."""
 ROOT_DIGITS = 12
 """Digits of a state root in the table."""
@@ -28,13 +29,34 @@ ROOT_DIGITS = 12
 )
 @json_option
 def status(cluster_path: Path, timeout: float, stages: bool, as_json: bool) -> int:
-    """Show engine, view, leader, height and state of every replica."""
+    """Show engine, view, leader, height, state and versions of every replica.
+
+    If the cluster cannot decide, the first line says why, and the exit code is 3.
+    """
     replicas = anyio.run(_status, cluster_path, timeout)
-    whole = whole_replicas(replicas)
-    overview = "\n".join([_table(whole), *separated_lines(separated(replicas))])
-    tables = [overview, *([_stages_table(whole)] if stages else [])]
-    emit({"replicas": whole}, "\n\n".join(tables), as_json=as_json)
-    return FINE if any(isinstance(replica, NodeStatus) for replica in replicas) else UNREACHABLE
+    whole, diagnosis = whole_replicas(replicas), diagnose(replicas)
+    lines = [_table(whole), *_version_lines(replicas), *refused_connections(replicas)]
+    if diagnosis.causes or not diagnosis.can_decide:
+        lines.insert(0, diagnosis.summary)
+    if stages:
+        lines += ["", _stages_table(whole)]
+    return _report(diagnosis, whole, lines, as_json=as_json)
+
+
+def _report(diagnosis: Diagnosis, replicas: Sequence[dict[str, Any]], lines: Sequence[str], *, as_json: bool) -> int:
+    """Print the outcome of either verb, and return its exit code."""
+    document = {"summary": diagnosis.summary, "can_decide": diagnosis.can_decide, "replicas": replicas}
+    emit(document, "\n".join(lines), as_json=as_json)
+    return FINE if diagnosis.can_decide else UNREACHABLE
+
+
+def _version_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
+    """Return a line for each set of versions, with the replicas that have it."""
+    names: dict[str, list[str]] = {}
+    for replica in replicas:
+        if isinstance(replica, NodeStatus):
+            names.setdefault(str(replica.versions), []).append(replica.id)
+    return [f"{', '.join(same)}: {versions}" for versions, same in names.items()]
 
 
 def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:
@@ -75,70 +97,15 @@ def _table(replicas: Sequence[dict[str, Any]]) -> str:
 @timeout_option
 @json_option
 def explain(cluster_path: Path, timeout: float, as_json: bool) -> int:
-    """Say in words why no command is committed: for the cluster as a whole, and for every replica."""
+    """Say in words why no command is committed: for the cluster as a whole, and for every replica.
+
+    If the cluster cannot decide, the exit code is 3.
+    """
     statuses, explanations = anyio.run(_explain, cluster_path, timeout)
-    summary = summary_of(statuses)
+    diagnosis = diagnose(statuses)
     whole = [{**replica, "explanation": explanations.get(replica["id"], [])} for replica in whole_replicas(statuses)]
     lines = [f"{name}: {' '.join(lines)}" for name, lines in explanations.items()]
-    emit({"summary": summary, "replicas": whole}, "\n".join([summary, *lines]), as_json=as_json)
-    return FINE if any(isinstance(replica, NodeStatus) for replica in statuses) else UNREACHABLE
-
-
-def separated(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:
-    """Return, by name, why replicas are connected to too few members for a quorum although enough members answer."""
-    answering = [replica for replica in statuses if isinstance(replica, NodeStatus) and replica.frozen is None]
-    reasons: dict[str, str] = {}
-    for replica in answering:
-        if len(replica.peers) + 1 < replica.quorum <= len(answering):
-            absent = _list(other.id for other in statuses if other.id not in (replica.id, *replica.peers))
-            reasons[replica.id] = replica.refusals[-1] if replica.refusals else f"there is no connection to {absent}"
-    return reasons
-
-
-def separated_lines(reasons: Mapping[str, str]) -> list[str]:
-    """Return a line for each replica in the result of `separated`."""
-    return [f"{name} is connected to too few members: {reason}" for name, reason in reasons.items()]
-
-
-def summary_of(statuses: Sequence[NodeStatus | SilentNode]) -> str:
-    """Return one line on why a cluster makes no progress: too few replicas, different views, or pending votes."""
-    answering = [replica for replica in statuses if isinstance(replica, NodeStatus)]
-    frozen = [replica.id for replica in answering if replica.frozen is not None and not replica.frozen.forgot]
-    forgetful = [replica.id for replica in answering if replica.frozen is not None and replica.frozen.forgot]
-    present = [replica for replica in answering if replica.frozen is None]
-    absent = [replica.id for replica in statuses if isinstance(replica, SilentNode)]
-    needed = answering[0].quorum if answering else None
-    missing = f"{_list(absent)} {'does' if len(absent) == 1 else 'do'} not answer; " if absent else ""
-    if frozen:
-        missing += f"{_list(frozen)} {'is' if len(frozen) == 1 else 'are'} frozen, with another state than the others; "
-    if forgetful:
-        missing += f"{_list(forgetful)} {'is' if len(forgetful) == 1 else 'are'} frozen, with votes forgotten; "
-    missing += "".join(f"{line}; " for line in separated_lines(separated(statuses)))
-    if needed is not None and len(present) < needed:
-        return (
-            f"{missing}{len(present)} of {len(statuses)} replicas are left, and {needed} are needed to decide anything."
-        )
-    if not present:
-        return f"{missing}no replica is left to ask."
-    views = sorted({replica.view for replica in present})
-    waiting = [replica.id for replica in present if replica.waiting_for]
-    if not waiting:
-        return f"{missing}nothing is pending: {_heights(present)}."
-    wait = "waits" if len(waiting) == 1 else "wait"
-    if len(views) > 1:
-        return f"{missing}the replicas are in different views, {_list(map(str, views))}: {_list(waiting)} {wait}."
-    what = next(replica.waiting_for for replica in present if replica.waiting_for)
-    return f"{missing}{_list(waiting)} {wait}, in view {views[0]}, for {what}."
-
-
-def _heights(present: Sequence[NodeStatus]) -> str:
-    heights = sorted({replica.height for replica in present})
-    return f"all are at height {heights[0]}" if len(heights) == 1 else f"heights {heights[0]} to {heights[-1]}"
-
-
-def _list(names: Iterable[str]) -> str:
-    *most, last = names
-    return f"{', '.join(most)} and {last}" if most else last
+    return _report(diagnosis, whole, [diagnosis.summary, *lines, *refused_connections(statuses)], as_json=as_json)
 
 
 async def _status(cluster_path: Path, timeout: float) -> list[NodeStatus | SilentNode]:

@@ -18,12 +18,13 @@ from bftkit.node.frontend.local_reads import REPLAYING, ReadOutcome, query_state
 from bftkit.node.monitoring.metrics import NodeMetrics
 from bftkit.node.monitoring.profiler import Profiler
 from bftkit.node.monitoring.stages import stages_of
+from bftkit.node.monitoring.versions import own_versions
 from bftkit.node.reconfig.dry_run import CHANGES, dry_run
 from bftkit.node.reconfig.epoch_history import epoch_history
 from bftkit.node.replica_loop import DISK_IS_FULL
 from bftkit.node.safety.freeze import FROZEN_VERBS
 from bftkit.node.view import NodeView
-from bftkit.observability.node_status import NodeStatus
+from bftkit.observability.node_status import MissingLink, NodeStatus
 from bftkit.replica.explain import explain
 
 Reply = Callable[[AdminResponse], None]
@@ -129,6 +130,7 @@ async def status_of(node: NodeView) -> NodeStatus:
     counters |= {"reads": node.reads.count, "unheard": node.limits.dropped}
     working = NodeStatus(
         id=settings.name,
+        versions=own_versions(),
         cluster=settings.genesis.config.cluster,
         engine=settings.spec.name,
         epoch=settings.epoch,
@@ -148,6 +150,13 @@ async def status_of(node: NodeView) -> NodeStatus:
         waiting_for=DISK_IS_FULL if node.replica_loop.disk_is_full else waiting_for,
         waiting_on=tuple(names.name(member) for member in status.waiting_on),
         peers=tuple(names.name(peer) for peer in settings.others if replica.peers.connected[peer]),
+        unconnected={
+            name: MissingLink(link.last_reason, link.refused)
+            for name, link in node.transport.statistics().items()
+            if link.last_reason and not link.connected
+        },
+        disk_full=node.replica_loop.disk_is_full,
+        different_states=divergence or None,
         clients=node.request_handler.clients,
         counters=counters,
         stages=tuple(stages_of(node)),

@@ -1,0 +1,27 @@
+"""The release of this installation, and the versions of the protocol and the formats that it uses."""
+
+from functools import cache
+from importlib import metadata
+
+from bftkit.config.schema import CONFIGURATION_FORMAT
+from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
+from bftkit.observability.node_status import Versions
+from bftkit.storage.snapshots import file as snapshot_file
+from bftkit.storage.wal import segment
+
+
+@cache
+def own_versions() -> Versions:
+    """Return the versions of this installation; the release is "unknown" if it has no package metadata."""
+    try:
+        release = metadata.version("bftkit")
+    except metadata.PackageNotFoundError:
+        release = "unknown"
+    return Versions(
+        release=release,
+        protocol=PROTOCOL_VERSION,
+        oldest_protocol=OLDEST_PROTOCOL_VERSION,
+        log=segment.VERSION,
+        snapshot=snapshot_file.VERSION,
+        configuration=CONFIGURATION_FORMAT,
+    )

@@ -1,0 +1,199 @@
+"""Find out from the members' statuses whether a cluster can decide, and what keeps members from taking part."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from statistics import mode
+from typing import NamedTuple
+
+from bftkit.observability.node_status import NodeStatus, SilentNode
+
+NOT_DETERMINISTIC = "state machine is not deterministic: see check-app"
+
+
+class Cause(NamedTuple):
+    """One problem of a cluster."""
+
+    text: str
+    """A clause that names the problem in its first words."""
+    members: tuple[str, ...]
+    """The members that take part in no decision because of it; may be empty."""
+
+
+class Diagnosis(NamedTuple):
+    """The state of a cluster as a whole."""
+
+    can_decide: bool
+    """Whether a quorum of members answers, is connected, and is able to vote."""
+    causes: tuple[Cause, ...]
+    """All problems; first those that alone leave no quorum."""
+    summary: str
+    """One line: the causes, then how many members are left, or what is pending."""
+
+
+class Survey:
+    """The answers of all members to one request for their status."""
+
+    def __init__(self, statuses: Sequence[NodeStatus | SilentNode]) -> None:
+        self.names = [status.id for status in statuses]
+        self.silent = [status for status in statuses if isinstance(status, SilentNode)]
+        self.answering = [status for status in statuses if isinstance(status, NodeStatus)]
+        self.running = {status.id: status for status in self.answering if status.frozen is None}
+        """The members that answer and are not frozen."""
+        # The most frequent value: a single faulty member must not set it.
+        self.quorum = mode(status.quorum for status in self.answering) if self.answering else len(statuses)
+
+    def reaches_quorum(self, status: NodeStatus, among: Iterable[str]) -> bool:
+        """Return whether a member and its connected peers, counting only those `among` these, are a quorum."""
+        return len({status.id, *status.peers}.intersection(among)) >= self.quorum
+
+
+def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
+    """Return whether a cluster can decide, and why not; `statuses` has an entry for each member."""
+    survey = Survey(statuses)
+    found = [cause for find in FINDERS for cause in find(survey)]
+    # The sort is stable, so the order of `FINDERS` holds within both groups.
+    causes = tuple(sorted(found, key=lambda cause: len(statuses) - len(cause.members) >= survey.quorum))
+    unable = {name for cause in causes for name in cause.members}
+    able = {name: status for name, status in survey.running.items() if name not in unable}
+    can_decide = any(survey.reaches_quorum(status, able) for status in able.values())
+    if can_decide:
+        end = _pending(list(able.values()))
+    elif not survey.answering:
+        end = "no replica is left to ask"
+    elif len(able) >= survey.quorum:
+        end = f"no quorum is connected: no replica reaches {survey.quorum} that can vote"
+    else:
+        end = f"{len(able)} of {len(statuses)} replicas are left, and {survey.quorum} are needed to decide anything"
+    return Diagnosis(can_decide, causes, "; ".join([*(cause.text for cause in causes), end]) + ".")
+
+
+def not_joined(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:
+    """Return, by name, why members do not answer, are frozen, or are cut off from others that run."""
+    survey = Survey(statuses)
+    reasons = {status.id: status.error for status in survey.silent}
+    reasons |= {status.id: f"it is frozen, and waits for {status.waiting_for}" for status in _frozen_ones(survey)}
+    return reasons | {name: reason for name, (_, reason) in _cut_off_ones(survey).items()}
+
+
+def refused_connections(statuses: Sequence[NodeStatus | SilentNode]) -> list[str]:
+    """Return a line for each connection between two members that was refused at the last attempt."""
+    return [
+        f"{status.id} to {name}: {link.reason}"
+        for status in Survey(statuses).answering
+        for name, link in status.unconnected.items()
+        if link.refused
+    ]
+
+
+def listed(names: Iterable[str]) -> str:
+    """Return names as in a sentence: "n0, n1 and n2"; there must be at least one."""
+    *most, last = names
+    return f"{', '.join(most)} and {last}" if most else last
+
+
+# -- causes -------------------------------------------------------------------------------------------
+
+
+def _different_states(survey: Survey) -> Iterator[Cause]:
+    """No state has a quorum. If most members share one state, the others are named."""
+    stopped = {name: status for name, status in survey.running.items() if status.different_states}
+    if not stopped:
+        return
+    states = _grouped({name: f"{status.applied} {status.state_root}" for name, status in survey.running.items()})
+    usual, *others = sorted(states.values(), key=len, reverse=True)
+    # States can be compared only at one height.
+    is_clear = others and len(usual) > len(others[0]) and len({each.applied for each in survey.running.values()}) == 1
+    owners = listed(f"{name}'s" for name in survey.running if name not in usual) if is_clear else "the"
+    detail = next(iter(stopped.values())).different_states
+    yield Cause(f"{owners} {NOT_DETERMINISTIC} ({detail})", tuple(stopped))
+
+
+def _frozen(survey: Survey) -> Iterator[Cause]:
+    for status in _frozen_ones(survey):
+        if status.frozen is not None and status.frozen.forgot:
+            yield Cause(f"{status.id}'s disk was rolled back (it is frozen, with votes forgotten)", (status.id,))
+        else:
+            detail = "it is frozen, with another state than the others"
+            yield Cause(f"{status.id}'s {NOT_DETERMINISTIC} ({detail})", (status.id,))
+
+
+def _full_disks(survey: Survey) -> Iterator[Cause]:
+    full = tuple(name for name, status in survey.running.items() if status.disk_full)
+    if full:
+        yield Cause(f"{full[0]}'s disk is full" if len(full) == 1 else f"the disks of {listed(full)} are full", full)
+
+
+def _cut_off(survey: Survey) -> Iterator[Cause]:
+    reasons = _cut_off_ones(survey)
+    hubs = {name for name, status in survey.running.items() if survey.reaches_quorum(status, survey.running)}
+    for words, names in _grouped({name: words for name, (words, _) in reasons.items()}).items():
+        # A member still votes if it is connected to one that reaches a quorum, and that one leads.
+        unable = tuple(name for name in names if hubs.isdisjoint(survey.running[name].peers))
+        yield Cause(f"{listed(names)} {'is' if len(names) == 1 else 'are'} {words} ({reasons[names[0]][1]})", unable)
+
+
+def _silent(survey: Survey) -> Iterator[Cause]:
+    if not survey.silent:
+        return
+    clauses = [
+        f"{listed(names)} {'does' if len(names) == 1 else 'do'} not answer ({error})"
+        for error, names in _grouped({status.id: status.error for status in survey.silent}).items()
+    ]
+    lead = "no quorum is reachable: " if len(survey.answering) < survey.quorum else ""
+    yield Cause(lead + "; ".join(clauses), tuple(status.id for status in survey.silent))
+
+
+FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (_different_states, _frozen, _full_disks, _cut_off, _silent)
+"""One function for each kind of cause. A kind that can lead to others stands before them."""
+
+
+# -- parts --------------------------------------------------------------------------------------------
+
+
+def _frozen_ones(survey: Survey) -> list[NodeStatus]:
+    return [status for status in survey.answering if status.frozen is not None]
+
+
+def _cut_off_ones(survey: Survey) -> dict[str, tuple[str, str]]:
+    """Return the members that reach no quorum and miss a connection to one that runs: how they miss it, and why."""
+    found: dict[str, tuple[str, str]] = {}
+    for name, status in survey.running.items():
+        # A missing connection is ascribed to the end that has fewer peers.
+        missed = [
+            other
+            for other in survey.running.values()
+            if other.id not in (name, *status.peers) and len(other.peers) >= len(status.peers)
+        ]
+        if not missed or survey.reaches_quorum(status, survey.names):
+            continue
+        # Only the end that dials learns of every failed attempt, so both ends are consulted.
+        failures = [
+            (link.refused, f"{one.id} to {another.id}: {link.reason}")
+            for other in missed
+            for one, another in ((other, status), (status, other))
+            if (link := one.unconnected.get(another.id)) is not None
+        ]
+        unknown = False, f"there is no connection to {listed(other.id for other in missed)}"
+        refused, reason = max(failures, key=lambda failure: failure[0], default=unknown)
+        found[name] = "refused" if refused else "cut off", reason
+    return found
+
+
+def _grouped(values: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return the names that have each value."""
+    groups: dict[str, list[str]] = {}
+    for name, value in values.items():
+        groups.setdefault(value, []).append(name)
+    return groups
+
+
+def _pending(able: Sequence[NodeStatus]) -> str:
+    """Say what the members of a cluster that can decide wait for."""
+    waiting = [status for status in able if status.waiting_for]
+    if not waiting:
+        low, high = min(status.height for status in able), max(status.height for status in able)
+        return "nothing is pending: " + (f"all are at height {low}" if low == high else f"heights {low} to {high}")
+    who = f"{listed(status.id for status in waiting)} {'waits' if len(waiting) == 1 else 'wait'}"
+    views = sorted({status.view for status in able})
+    if len(views) > 1:
+        return f"the replicas are in different views, {listed(map(str, views))}: {who}"
+    return f"{who}, in view {views[0]}, for {waiting[0].waiting_for}"

@@ -1,0 +1,94 @@
+"""Whether a cluster can decide, and which cause is named first."""
+
+import pytest
+
+from bftkit.observability.causes import diagnose, not_joined, refused_connections
+from bftkit.observability.node_status import Freeze, MissingLink
+from tests.cli.node_statuses import replica, silent
+
+NAMES = ("n0", "n1", "n2", "n3")
+DIFFER = "the members have different states at height 5"
+SETTING = "limits.checkpoint_interval: n0 has 128, n3 has 256"
+
+
+def four(**changed):
+    """Return four members that are fine, except for those that are given."""
+    return [changed.get(name) or replica(name) for name in NAMES]
+
+
+def with_states(*roots):
+    return [replica(name, state_root=root, different_states=DIFFER) for name, root in zip(NAMES, roots, strict=True)]
+
+
+def n3_is_refused():
+    refusal = {"n3": MissingLink(SETTING, refused=True)}
+    others = [replica(name, peers=tuple({*NAMES[:3]} - {name}), unconnected=refusal) for name in NAMES[:3]]
+    return [*others, replica("n3", peers=(), unconnected={"n0": MissingLink("an older reason", refused=False)})]
+
+
+FROZEN = replica("n2", peers=(), waiting_for="an operator", frozen=Freeze(height=4))
+
+
+@pytest.mark.parametrize(
+    ("statuses", "summary"),
+    [
+        (four(), "nothing is pending: all are at height 5."),
+        (
+            four(n2=replica("n2", height=3), n3=silent("n3")),
+            "n3 does not answer (connection refused); nothing is pending: heights 3 to 5.",
+        ),
+        (four(n0=replica("n0", waiting_for="prepares")), "n0 waits, in view 0, for prepares."),
+        (
+            four(n0=replica("n0", view=3, waiting_for="a view")),
+            "the replicas are in different views, 0 and 3: n0 waits",
+        ),
+        (four(n2=FROZEN), "n2's state machine is not deterministic: see check-app"),
+        (four(n2=replica("n2", frozen=Freeze(forgot=True))), "n2's disk was rolled back"),
+        (four(n1=replica("n1", disk_full=True)), "n1's disk is full; nothing is pending"),
+        (n3_is_refused(), f"n3 is refused (n0 to n3: {SETTING}); nothing is pending"),
+        (four(n0=replica("n0", quorum=4)), "nothing is pending"),
+        (
+            [replica("n0"), *(replica(name, peers=("n0",)) for name in NAMES[1:])],
+            "n1, n2 and n3 are cut off (there is no connection to n2 and n3)",
+        ),
+    ],
+)
+def test_a_cluster_that_can_decide(statuses, summary):
+    diagnosis = diagnose(statuses)
+    assert diagnosis.can_decide
+    assert diagnosis.summary.startswith(summary)
+
+
+@pytest.mark.parametrize(
+    ("statuses", "summary"),
+    [
+        (
+            four(n2=silent("n2"), n3=silent("n3")),
+            "no quorum is reachable: n2 and n3 do not answer (connection refused); 2 of 4 replicas are left, and 3 are",
+        ),
+        ([silent("n0"), silent("n1")], "no quorum is reachable: n0 and n1 do not answer"),
+        (four(n0=silent("n0"), n1=silent("n1"), n2=FROZEN), "no quorum is reachable"),
+        (four(n0=silent("n0"), n2=FROZEN), "n2's state machine is not deterministic: see check-app"),
+        (with_states("a", "b", "c", "d"), f"the state machine is not deterministic: see check-app ({DIFFER})"),
+        (with_states("a", "a", "b", "b"), "the state machine is not deterministic"),
+        (with_states("a", "b", "a", "c"), "n1's and n3's state machine is not deterministic"),
+        ([replica(name, disk_full=name < "n2") for name in NAMES], "the disks of n0 and n1 are full; 2 of 4"),
+        ([*n3_is_refused()[:2], silent("n2"), n3_is_refused()[3]], "n3 is refused (n0 to n3: limits."),
+        (
+            [replica(name, peers=(peer,)) for name, peer in zip(NAMES, ("n1", "n0", "n3", "n2"), strict=True)],
+            "n0, n1, n2 and n3 are cut off",
+        ),
+    ],
+)
+def test_a_cluster_that_cannot_decide_names_the_cause_first(statuses, summary):
+    diagnosis = diagnose(statuses)
+    assert not diagnosis.can_decide
+    assert diagnosis.summary.startswith(summary)
+
+
+def test_members_that_have_not_joined():
+    assert not_joined(n3_is_refused()) == {"n3": f"n0 to n3: {SETTING}"}
+    assert refused_connections(n3_is_refused()) == [f"{name} to n3: {SETTING}" for name in NAMES[:3]]
+    assert not_joined(four(n2=FROZEN)) == {"n2": "it is frozen, and waits for an operator"}
+    alone = [replica("n0", peers=()), silent("n1"), silent("n2"), silent("n3")]
+    assert list(not_joined(alone)) == ["n1", "n2", "n3"], "n0 misses no member that runs"
