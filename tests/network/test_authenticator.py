@@ -1,14 +1,23 @@
 """Invalid connections to the port of a member: each is refused with one clear reason, and other links stay up."""
 
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
 
 import anyio
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from bftkit.errors import HandshakeRefused
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import NetworkTuning
-from bftkit.network.credentials import client_context, create_authority
+from bftkit.network.credentials import (
+    client_context,
+    create_authority,
+    fingerprint,
+    issue,
+    read_credentials,
+    write_credentials,
+)
 from bftkit.network.dialer import dial
 from bftkit.network.listener import host_and_port
 from bftkit.network.tls_stream import TlsStream
@@ -130,6 +139,19 @@ async def test_a_certificate_of_another_authority(cluster):
         # The client does not trust the member's certificate either, and is the first to refuse.
         assert "another authority" in await try_to_connect(cluster, victim, name="n0", files=files)
         assert "does not know the authority" in await refused(victim)
+        own = fingerprint(cluster.authority.certificate.public_bytes(Encoding.DER))
+        assert f"n1 trusts authority {own};" in await refused(victim)
+
+
+async def test_an_expired_certificate(cluster):
+    async with under_attack(cluster) as victim:
+        then = datetime.now(UTC) - timedelta(days=2)
+        write_credentials(issue(cluster.authority, "node", "n0", now=then, valid_days=1), cluster.folder / "expired")
+        files = read_credentials(cluster.folder / "expired", now=then)
+        told = await try_to_connect(cluster, victim, name="n0", files=files)
+        assert "this side's certificate has expired" in told
+        assert f"lasts until {files.expires_at:%Y-%m-%d}" in told
+        assert "the other side's certificate has expired" in await refused(victim)
 
 
 async def test_a_certificate_of_another_cluster_of_one_authority(cluster):
@@ -145,8 +167,8 @@ async def test_a_certificate_of_another_cluster_of_one_authority(cluster):
 
 async def test_a_plain_connection_at_a_tls_port(cluster):
     async with under_attack(cluster) as victim:
-        assert "TLS" in await try_to_connect(cluster, victim, secure=False)
-        assert "TLS" in await refused(victim)
+        assert "the setting `insecure` differs" in await try_to_connect(cluster, victim, secure=False)
+        assert "`insecure = true`" in await refused(victim)
 
 
 async def test_a_name_that_is_no_member(cluster):
@@ -231,8 +253,8 @@ async def test_tls_at_a_plain_port(tmp_path):
     cluster = Cluster(tmp_path, secure=False)
     async with under_attack(cluster) as victim:
         cluster.secure = True
-        assert "TLS" in await try_to_connect(cluster, victim, name="n0")
-        assert "not a bftkit frame" in await refused(victim)
+        assert "`insecure = true`" in await try_to_connect(cluster, victim, name="n0")
+        assert "the setting `insecure` differs" in await refused(victim)
 
 
 async def test_renewed_certificates_are_used_from_the_next_connection_on(cluster):

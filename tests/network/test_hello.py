@@ -10,7 +10,8 @@ from bftkit import Replicated, command
 from bftkit.execution.state_machine import describe_commands
 from bftkit.network.hello import HelloFactory
 from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import PROGRAM_SETTING, LocalIdentity, shown_settings
+from bftkit.wire.handshake import LocalIdentity
+from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
 from tests.client.epoch_chain import chain_of
 
 FIRST = LocalIdentity(

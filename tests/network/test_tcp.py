@@ -13,7 +13,8 @@ from bftkit.network.connection import FramedConnection
 from bftkit.network.listener import host_and_port
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
-from bftkit.wire.handshake import PROGRAM_SETTING, Handshake
+from bftkit.wire.handshake import Handshake
+from bftkit.wire.shared_settings import PROGRAM_SETTING
 from tests.network.tcp_members import QUICK, QUICK_REDIAL, Cluster, Member, running
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]

@@ -15,7 +15,8 @@ from bftkit.network.credentials import read_signing_key
 from bftkit.node import from_files as node_files
 from bftkit.node.from_files import node_parts
 from bftkit.node.frontend.client_listener import CLIENT_OUTBOX_BYTES
-from bftkit.wire.handshake import SKIP_SETTING, Handshake
+from bftkit.wire.handshake import Handshake
+from bftkit.wire.shared_settings import SKIP_SETTING
 from tests.client.epoch_chain import chain_of
 
 

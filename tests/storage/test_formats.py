@@ -73,5 +73,5 @@ def test_the_error_about_a_newer_format_is_clear(folder, pattern):
     for path in (folder / DATA_FOLDER).glob(pattern):
         content = path.read_bytes()
         path.write_bytes(encode_preamble(content[:8], 99) + content[PREAMBLE_BYTES:])
-    with pytest.raises(UnsupportedFormat, match=r"has format 99 of bft\w+, newer than .* use the version of bftkit"):
+    with pytest.raises(UnsupportedFormat, match=r"has format 99 of [\w' ]+, newer than .* use the version of bftkit"):
         start(folder)

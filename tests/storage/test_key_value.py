@@ -123,5 +123,5 @@ def test_the_layout_of_a_newer_version_is_refused(storage, tmp_path):
     with storage.writing() as change:
         assert change.get(b"v") == b"\0\1"
         change.put(b"v", b"\0\2")
-    with pytest.raises(UnsupportedFormat, match="newer version"):
+    with pytest.raises(UnsupportedFormat, match="of the database, newer than the 1"):
         open_storage("lmdb", tmp_path).list("log")

@@ -8,16 +8,8 @@ from hypothesis import strategies as st
 from bftkit.errors import ConfigurationError, HandshakeRefused, WireError
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import FrameDecoder, FrameType, encode_frame
-from bftkit.wire.handshake import (
-    SHOWN_VALUE_BYTES,
-    SKIP_SETTING,
-    ChannelIdentity,
-    Handshake,
-    LocalIdentity,
-    PeerIdentity,
-    refuse_frame,
-    shown_settings,
-)
+from bftkit.wire.handshake import ChannelIdentity, Handshake, LocalIdentity, PeerIdentity, refuse_frame
+from bftkit.wire.shared_settings import SHOWN_VALUE_BYTES, SKIP_SETTING, shown_settings
 
 KEYS = {name: SigningKey(bytes([number]) * 32) for number, name in enumerate(("n0", "n1", "n2", "client", "admin"), 1)}
 MEMBERS = {name: KEYS[name].public_key for name in ("n0", "n1", "n2")}
@@ -138,7 +130,8 @@ def test_replicas_of_different_epochs_connect_with_different_settings():
 def test_replicas_that_skip_other_commands_refuse_each_other_in_every_epoch(epoch):
     config = shown_settings({**SETTINGS, SKIP_SETTING: b"7/0"})
     initiator, responder = pair(identity("n0", epoch=epoch, config=config))
-    assert_refused(initiator, responder, "the members would not execute the same commands", SKIP_SETTING)
+    named = "node.skip: n1 has nothing, n0 has 7/0"
+    assert_refused(initiator, responder, "the members would not execute the same commands", named)
     initiator, responder = pair(identity("n0", epoch=epoch, config=config), identity("n1", config=config))
     run(initiator, responder)
     assert responder.result.epoch == epoch
@@ -147,6 +140,14 @@ def test_replicas_that_skip_other_commands_refuse_each_other_in_every_epoch(epoc
 REFUSALS = [
     pytest.param({"cluster": "other"}, "cluster 'other'; this is cluster 'c'", "", id="cluster"),
     pytest.param({"genesis": b"h" * 32}, "another genesis", "", id="genesis"),
+    pytest.param(
+        {"genesis": b"h" * 32, "config": shown_settings(SETTINGS | {"window": b"9"})},
+        "another genesis",
+        "window: n1 has 2, n0 has 9",
+        id="genesis and what differs in it",
+    ),
+    pytest.param({"protocols": (2, 3)}, "n1 speaks protocol version 1, and its peer the newer 2 to 3", "", id="newer"),
+    pytest.param({"protocols": (0, 0)}, "version 1, and its peer the older 0: upgrade the peer", "", id="older"),
     pytest.param({"genesis": b""}, "another genesis: none", "", id="peer without genesis"),
     pytest.param({"role": "client"}, "role 'client' is not accepted", "", id="client on the peer port"),
     pytest.param({"name": "n2"}, "the certificate of 'n0' cannot be used as 'n2'", "", id="another member's name"),
@@ -162,9 +163,9 @@ REFUSALS = [
         id="setting",
     ),
     pytest.param(
-        {"config": shown_settings({**SETTINGS, "window": b"9", "extra": b""})},
+        {"config": shown_settings({**SETTINGS, "window": b"9", "extra": b"4"})},
         "settings of epoch 3 differ",
-        "extra: n1 has nothing, n0 has ; window: n1 has 2, n0 has 9",
+        "extra: n1 has nothing, n0 has 4; window: n1 has 2, n0 has 9",
         id="two settings",
     ),
     pytest.param(
@@ -318,6 +319,26 @@ def test_another_protocol_version_is_refused_before_decoding(version):
         _ = responder.result
 
 
+@pytest.mark.parametrize(("ours", "theirs", "common"), [((1, 2), (2, 3), 2), ((1, 3), (1, 2), 2), ((1, 2), (1, 1), 1)])
+def test_both_sides_use_the_highest_common_protocol_version(ours, theirs, common):
+    initiator, responder = pair(identity("n0", protocols=ours), identity("n1", protocols=theirs))
+    run(initiator, responder)
+    assert (initiator.result.protocol, responder.result.protocol) == (common, common)
+
+
+def test_an_attacker_cannot_force_an_older_protocol_version():
+    initiator, responder = pair(identity("n0", protocols=(1, 2)), identity("n1", protocols=(1, 2)))
+
+    def lowered(hello):
+        return msgspec.structs.replace(hello, payload=b"\x00\x01\x00\x01" + hello.payload[4:])
+
+    answer, proof = frames_of(responder.receive(lowered(frames_of(initiator.start())[0])))
+    initiator.receive(lowered(answer))
+    initiator.receive(proof)
+    with pytest.raises(HandshakeRefused, match="not signed by its key"):
+        _ = initiator.result
+
+
 @given(st.binary(max_size=300), st.sampled_from(FrameType), st.booleans())
 def test_arbitrary_bytes_never_raise(payload, frame_type, after_hello):
     initiator, responder = pair()
@@ -402,7 +423,7 @@ def test_settings_are_listed_by_name():
     assert [key for key, _ in listed] == ["a", "b", "c"]
     assert listed[1][1] == b"1"
     assert listed[0][1] != listed[2][1]
-    assert max(len(value) for _, value in listed) == SHOWN_VALUE_BYTES
+    assert max(len(value) for _, value in listed) <= SHOWN_VALUE_BYTES
 
 
 def test_the_signing_key_is_in_no_repr():

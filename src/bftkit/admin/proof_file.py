@@ -1,23 +1,26 @@
 """The proof of one command as a file, which can be verified with the cluster's first genesis alone."""
 
 from pathlib import Path
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
 from bftkit.config.chain_file import first_genesis_problem
+from bftkit.config.file_format import read_json_file
 from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError
 from bftkit.execution.command_proof import CommandProof, NotProved, verify_command_proof
 from bftkit.reconfig.epoch_chain import weakest_fault_model
 from bftkit.wire.auth import verify
 
+PROOF_FORMAT: Final = "bftkit proof 1"
+
 
 class ProofFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of the file, as JSON with bytes in base64."""
 
     proof: CommandProof
-    format: Literal["bftkit proof 1"] = "bftkit proof 1"
+    format: Literal["bftkit proof 1"] = PROOF_FORMAT
 
 
 class ProofVerdict(msgspec.Struct, frozen=True):
@@ -54,7 +57,7 @@ def write_proof(path: Path, proof: CommandProof) -> None:
 def read_proof(path: Path) -> CommandProof:
     """Read a proof; raises ConfigurationError if the file has none."""
     try:
-        proof = msgspec.json.decode(path.read_bytes(), type=ProofFile).proof
+        proof = msgspec.json.decode(read_json_file(path, PROOF_FORMAT), type=ProofFile).proof
         canonical(proof)  # the signed encoding has bounded numbers, and JSON does not
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error

@@ -7,12 +7,13 @@ decoded from the very bytes that are signed. Signatures for a wrong genesis are 
 from collections.abc import Iterator, Sequence
 from enum import Enum
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
 from bftkit.admin.testnet import OPERATOR_FOLDER
 from bftkit.client.reconfigure import certificate_of, date_of, operator_signatures
+from bftkit.config.file_format import read_json_file
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
@@ -23,6 +24,8 @@ from bftkit.reconfig.change import Change, ChangeRequest, cancel_statement, chan
 from bftkit.reconfig.commands import CancelChange, ProposeChange
 from bftkit.wire.auth import SigningKey, verify
 from bftkit.wire.sanitize import printable
+
+REQUEST_FORMAT: Final = "bftkit change request 1"
 
 
 class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -35,7 +38,7 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Whether this request takes the change back."""
     signatures: dict[str, bytes] = {}
     """By the operator's public key in hexadecimal digits."""
-    format: Literal["bftkit change request 1"] = "bftkit change request 1"
+    format: Literal["bftkit change request 1"] = REQUEST_FORMAT
 
     @property
     def missing(self) -> int:
@@ -88,7 +91,7 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def read_request(path: Path) -> RequestFile:
     """Read a request file; raises ConfigurationError if it is not valid, or the group would refuse the request."""
     try:
-        request = msgspec.json.decode(path.read_bytes(), type=RequestFile)
+        request = msgspec.json.decode(read_json_file(path, REQUEST_FORMAT), type=RequestFile)
         problem = request.problem()
         in_words(request)  # a request that cannot be shown must not be signed
     except OSError as error:

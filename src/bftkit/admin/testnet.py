@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from bftkit.admin.node_folder import write_identity, write_node
+from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.loader import (
     GENESIS_FILE,
     ClusterSection,
@@ -206,6 +207,7 @@ def _write_client(directory: Path, authority: Authority, genesis: str, *, insecu
     (directory / GENESIS_FILE).write_text(genesis, encoding="utf-8")
     lines = [
         "# A client of this cluster; paths are relative to this file.",
+        *FORMAT_LINES,
         f'name = "{CLIENT_NAME}"',
         f'genesis = "{GENESIS_FILE}"',
         'keys = "keys"',

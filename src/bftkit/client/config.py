@@ -20,6 +20,7 @@ import msgspec
 from bftkit.client.connector import RemoteConnector
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.loader import GenesisConfig, epoch_config, load_genesis
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Genesis
@@ -130,7 +131,11 @@ def find_client_file(where: Path) -> Path:
 def read_client_file(path: Path) -> ClientFile:
     """Read a `client.toml`; raises `ConfigurationError` if it is missing or malformed."""
     try:
-        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), ClientFile)
+        content = tomllib.loads(path.read_text(encoding="utf-8"))
+        if problem := toml_format_problem(content):
+            raise ConfigurationError(f"{path}: {problem}")
+        content.pop(FORMAT_KEY, None)
+        return msgspec.convert(content, ClientFile)
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, msgspec.ValidationError) as error:

@@ -7,10 +7,11 @@ first genesis is also compared with the `genesis.toml` of the cluster that is me
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
+from bftkit.config.file_format import read_json_file, toml_format_problem
 from bftkit.config.loader import GenesisConfig
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import canonical
@@ -22,6 +23,7 @@ from bftkit.wire.auth import verify
 
 CHAIN_FILE = "chain.json"
 """Name of an exported chain in the folder of a node or client."""
+CHAIN_FORMAT: Final = "bftkit chain 1"
 
 
 class ChainFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -30,7 +32,7 @@ class ChainFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     genesis: Genesis
     """The genesis of the first epoch."""
     links: tuple[EpochTransition, ...]
-    format: Literal["bftkit chain 1"] = "bftkit chain 1"
+    format: Literal["bftkit chain 1"] = CHAIN_FORMAT
 
 
 class ChainVerdict(msgspec.Struct, frozen=True):
@@ -63,7 +65,7 @@ def write_chain(path: Path, genesis: Genesis, links: Sequence[EpochTransition]) 
 def read_chain(path: Path) -> ChainFile:
     """Read a chain without verifying it; ConfigurationError if the file does not hold one."""
     try:
-        chain = msgspec.json.decode(path.read_bytes(), type=ChainFile)
+        chain = msgspec.json.decode(read_json_file(path, CHAIN_FORMAT), type=ChainFile)
         canonical(chain)  # raises for a number that is valid in JSON and too long for what is signed
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
@@ -120,7 +122,10 @@ def first_genesis_problem(genesis: Genesis, path: Path | None) -> str | None:
         return problem
     try:
         # `load_genesis` would require the cluster's engine to be installed here.
-        file = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), GenesisConfig)
+        content = tomllib.loads(path.read_text(encoding="utf-8"))
+        if unreadable := toml_format_problem(content):
+            raise ConfigurationError(f"{path}: {unreadable}")
+        file = msgspec.convert(content, GenesisConfig)
         # The engine is left out: an operator may have written the next one into the file. That is safe, because members
         # sign nothing under a genesis with another engine than theirs.
         described = {

@@ -112,6 +112,10 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         places = [place.strip().partition("/") for place in self.skip.split(",") if place.strip()]
         return frozenset((int(height), int(index)) for height, _, index in places)
 
+    def skipped_text(self) -> str:
+        """Return `skip` in a form that is equal for equal sets of commands."""
+        return ", ".join(f"{height}/{index}" for height, index in sorted(self.skipped_commands()))
+
 
 class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[keys]`: paths of keys and certificates. Only their owner may have access to private keys (mode 600)."""

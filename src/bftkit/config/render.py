@@ -9,6 +9,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.genesis_schema import GenesisConfig
 from bftkit.config.node_schema import NodeFile
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
@@ -66,7 +67,7 @@ def render_genesis(genesis: GenesisConfig) -> str:
         "`bftkit cluster add`, `remove`, `replace` and `upgrade`, and `bftkit keys rotate`. A node with an operator's "
         "key also proposes another engine that is written here."
     )
-    lines += ["", *_section("[cluster]", genesis.cluster), "", "[engine_options]"]
+    lines += ["", *FORMAT_LINES, "", *_section("[cluster]", genesis.cluster), "", "[engine_options]"]
     lines += [f"{toml_key(name)} = {toml_value(value)}" for name, value in genesis.engine_options.items()]
     lines += ["", *_section("[limits]", genesis.limits), "", *_section("[operators]", genesis.operators)]
     slots = (genesis.slots,) if genesis.slots.origin is not None else ()
@@ -80,7 +81,7 @@ def render_genesis(genesis: GenesisConfig) -> str:
 
 def render_node(node: NodeFile) -> str:
     """Return a commented `bftkit.toml` that loads as the same settings."""
-    lines = _comment("This node's own settings; paths are relative to this file.")
+    lines = [*_comment("This node's own settings; paths are relative to this file."), "", *FORMAT_LINES]
     for field in msgspec.structs.fields(node):
         table, meta = getattr(node, field.name), meta_of(field.type)
         if meta is None:

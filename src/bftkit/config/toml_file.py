@@ -8,6 +8,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from bftkit.config.errors import Problem, Severity, did_you_mean
+from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.render import type_in_words
 from bftkit.config.schema import meta_of, rule_of
 from bftkit.config.toml_positions import KeyPath, TomlPositions
@@ -38,6 +39,11 @@ class ConfigFile:
             return
         # The scanner for positions expects valid TOML.
         self.positions = TomlPositions(text)
+        problem = toml_format_problem(self.content)
+        if problem is not None:
+            self.note((FORMAT_KEY,), problem)
+            return
+        self.content.pop(FORMAT_KEY, None)
         self.is_readable = True
 
     def note(

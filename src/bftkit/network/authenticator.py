@@ -16,7 +16,14 @@ from anyio.abc import SocketStream
 from bftkit.clock import Clock, SystemClock
 from bftkit.errors import HandshakeRefused, WireError
 from bftkit.network.connection import FramedConnection, NetworkTuning, close_stream, loss_reason
-from bftkit.network.credentials import CredentialFiles, client_context, peer_identity, server_context, tls_refusal
+from bftkit.network.credentials import (
+    CredentialFiles,
+    client_context,
+    fingerprint,
+    peer_identity,
+    server_context,
+    tls_refusal,
+)
 from bftkit.network.socket_stream import DirectStream
 from bftkit.network.tls_stream import CONNECTION_ERRORS, RECEIVE_BYTES, ByteStream, TlsStream, linger
 from bftkit.wire.framing import (
@@ -74,6 +81,8 @@ class Authenticator:
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
         self._digest = b""
+        self._own_certificate = ""
+        """Added to the reason for a failure of TLS, which does not show the certificate that it has refused."""
         if credentials is not None:
             self.use_credentials(credentials)
 
@@ -88,6 +97,9 @@ class Authenticator:
         # TLS accepts only a node's certificate at the listening end (extended key usage).
         self._server = server_context(credentials) if credentials.role == "node" else None
         self._digest = credentials.digest
+        trusted = ", ".join(map(fingerprint, self._client.get_ca_certs(binary_form=True)))
+        until = f"{credentials.expires_at:%Y-%m-%d %H:%M} UTC"
+        self._own_certificate = f" ({credentials.name} trusts authority {trusted}; its certificate lasts until {until})"
 
     async def authenticate(
         self, stream: SocketStream, address: str, *, initiator: bool, expected_name: str | None = None
@@ -115,7 +127,7 @@ class Authenticator:
             case TimeoutError():
                 return NoHandshake(f"no handshake within {self.tuning.handshake_timeout_ms} ms")
             case ssl.SSLError():
-                return tls_refusal(error)
+                return HandshakeRefused(f"{tls_refusal(error).reason}{self._own_certificate}")
             case WireError():
                 return HandshakeRefused(str(error))
         hint = "" if self.is_secure else " (does it demand TLS?)"
@@ -150,7 +162,13 @@ class Authenticator:
         if context is None:
             raise HandshakeRefused("this side has no certificate for this end of a connection")
         tls = TlsStream(stream, context, server_side=not initiator)
-        await tls.handshake()
+        try:
+            await tls.handshake()
+        except ssl.SSLError as error:
+            # A side without TLS cannot read an alert, and some versions of OpenSSL send none.
+            if not initiator and error.reason == "WRONG_VERSION_NUMBER":
+                await _refuse(stream, "it demands TLS: the setting `insecure` differs")
+            raise
         try:
             return tls, peer_identity(tls, cluster)
         except HandshakeRefused as refusal:

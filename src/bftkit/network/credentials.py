@@ -317,6 +317,11 @@ def certificate_digest(certificate_pem: bytes) -> bytes:
     return sha256(ssl.PEM_cert_to_DER_cert(certificate_pem.decode("ascii"))).digest()
 
 
+def fingerprint(der: bytes) -> str:
+    """Return the first digits of a certificate's SHA-256, by which messages tell authorities apart."""
+    return sha256(der).hexdigest()[:16]
+
+
 _VERIFY_REASONS: Final = {
     9: "the other side's certificate is not valid yet; are both clocks right?",
     10: "the other side's certificate has expired; renew it (or set the clock)",
@@ -337,7 +342,7 @@ _ALERT_REASONS: Final = {
     "BAD_CERTIFICATE": "the other side finds this side's certificate bad; is its clock right?",
     "PROTOCOL_VERSION": "the other side does not speak TLS 1.3",
     "UNSUPPORTED_PROTOCOL": "the other side does not speak TLS 1.3",
-    "WRONG_VERSION_NUMBER": "the other side does not speak TLS",
+    "WRONG_VERSION_NUMBER": "the other side does not speak TLS: it has `insecure = true`, or is another program",
 }
 
 

@@ -6,7 +6,8 @@ import msgspec
 
 from bftkit.core.epoch import EpochConfig
 from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import PROGRAM_SETTING, LocalIdentity, shown_settings
+from bftkit.wire.handshake import LocalIdentity
+from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
 _EXCLUDED = frozenset({"cluster", "group", "epoch", "members"})
 """Fields of an `EpochConfig` that a hello has as fields of its own, or covers by the digest of the whole."""

@@ -101,7 +101,7 @@ class PeerDown(_Event, frozen=True):
 
 
 class PeerRefused(_Event, frozen=True):
-    """This node or another program has refused to be connected. Further refusals within a minute are not reported."""
+    """This node or another program has refused to be connected. A repetition within a minute is not reported."""
 
     level: ClassVar[int] = logging.WARNING
     address: str

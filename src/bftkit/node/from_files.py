@@ -53,7 +53,8 @@ from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.files import FileStorage
 from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import SKIP_SETTING, LocalIdentity, shown_settings
+from bftkit.wire.handshake import LocalIdentity
+from bftkit.wire.shared_settings import SKIP_SETTING, differing_keys, shown_settings
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -260,7 +261,7 @@ def _first_genesis(config: NodeConfig, first_start: FirstStart) -> GenesisConfig
     cluster = msgspec.structs.replace(config.genesis.cluster, engine=first.cluster.engine)
     genesis = msgspec.structs.replace(config.genesis, cluster=cluster, engine_options=first.engine_options)
     before, now = dict(consensus_settings(first)), dict(consensus_settings(genesis))
-    changed = [key for key in sorted(before | now) if before.get(key) != now.get(key) and key not in _LASTING]
+    changed = [key for key in differing_keys(before, now) if key not in _LASTING]
     if changed:
         key = changed[0]
         raise ConfigurationError(
@@ -294,18 +295,22 @@ def _credentials(config: NodeConfig, clock: Clock) -> CredentialFiles | None:
     return files
 
 
-def _by_key(settings: Mapping[str, bytes]) -> dict[str, bytes]:
+def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, bytes]:
     """Return the settings with all members' values of one key in one entry: a hello has no room for every member."""
     entries = {name: value for name, value in settings.items() if not name.startswith("members.")}
-    for key in ("public_key", "weight"):
-        entries[f"members.{key}"] = canonical([each for each in settings.items() if each[0].endswith(f".{key}")])
+    members = sorted(genesis.members, key=lambda member: member.name)
+    entries["members.name"] = " ".join(member.name for member in members).encode()
+    entries["members.public_key"] = " ".join(member.public_key[:8].lower() for member in members).encode()
+    entries["members.weight"] = " ".join(str(member.weight) for member in members).encode()
     return entries
 
 
 def _presence(config: NodeConfig, genesis: Genesis, key: SigningKey) -> HelloFactory:
     settings = {name: value.encode() for name, value in consensus_settings(config.genesis)}
-    # Members compare this one across epochs, so it has the same digest in all of them.
-    skip = {SKIP_SETTING: canonical(sorted(config.node.skipped_commands()))}
+    # Signatures name the version of the engine, so members with different ones would reject all of each other's votes.
+    settings["engine_version"] = str(genesis.config.engine_version).encode()
+    # Members compare this one across epochs, so it has the same form in all of them.
+    skip = {SKIP_SETTING: config.node.skipped_text().encode()}
     first = LocalIdentity(
         cluster=config.genesis.cluster.id,
         role="peer",
@@ -315,7 +320,7 @@ def _presence(config: NodeConfig, genesis: Genesis, key: SigningKey) -> HelloFac
         genesis=genesis.cluster_digest(),
         epoch=genesis.config.epoch,
         config_digest=sha256(canonical(sorted(settings.items()))).digest(),
-        config=shown_settings({**_by_key(settings), **skip}),
+        config=shown_settings({**_by_key(settings, config.genesis), **skip}),
     )
     later_keys = partial(read_rotated_keys, Path(config.keys.consensus).parent)
     return HelloFactory(first, {**{name: settings[name] for name in _LASTING}, **skip}, later_keys)

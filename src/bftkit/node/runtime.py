@@ -57,6 +57,7 @@ from bftkit.replica.outputs import AwaitTime, EnterEpoch, LoadEngine, Refuse, Re
 from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.rollback.incarnation import ProgressMark
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.storage.formats import check_formats
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
 from bftkit.wire.auth import SignatureVerifier
@@ -128,6 +129,7 @@ class NodeRuntime:
 
     def _open_log(self) -> Log:
         parts = self._parts
+        check_formats(parts.storage, LOG_DIRECTORY, SNAPSHOT_DIRECTORY)
         identity = identity_of(parts.settings.genesis, self.name)
         return open_log(parts.storage, LOG_DIRECTORY, identity, parts.first_start, parts.hit)
 

@@ -13,6 +13,15 @@ _PREAMBLE = struct.Struct(">8sHHI")
 
 PREAMBLE_BYTES = _PREAMBLE.size
 """Magic (8), version (2), zero (2), CRC-32 of these twelve (4)."""
+_NAMES = {b"bftwal\0\0": "the log", b"bftslot\0": "the log's mark", b"bftsnap\0": "snapshots"}
+
+
+def other_format(kind: str, found: int, own: int) -> str:
+    """Return what an operator is told about a file of another version; the name of the file goes before it."""
+    age, advice = "older", "open it with each release in between first, one after the other"
+    if found > own:
+        age, advice = "newer", "use the version of bftkit that wrote it, or a later one"
+    return f"has format {found} of {kind}, {age} than the {own} that this bftkit reads: {advice}"
 
 
 def encode_preamble(magic: bytes, version: int) -> bytes:
@@ -36,12 +45,5 @@ def check_preamble(data: bytes, magic: bytes, version: int, path: str) -> bool:
         return False
     # The checksum was right, so this is a real version number and not damage.
     if found_version != version:
-        age, advice = "older", ""
-        if found_version > version:
-            age, advice = "newer", ": use the version of bftkit that wrote it, or a later one"
-        kind = magic.rstrip(b"\0").decode()
-        raise UnsupportedFormat(
-            f"{path} has format {found_version} of {kind}, {age} than the {version} that this bftkit reads{advice}",
-            path,
-        )
+        raise UnsupportedFormat(f"{path} {other_format(_NAMES.get(magic, 'its kind'), found_version, version)}", path)
     return True

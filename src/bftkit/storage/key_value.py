@@ -21,6 +21,7 @@ from typing import Protocol
 
 from bftkit.errors import StorageError, UnsupportedFormat
 from bftkit.storage.atomic_write import parent
+from bftkit.storage.file_header import other_format
 from bftkit.storage.files import FileStorage, PosixLock, check_path
 from bftkit.storage.interface import Buffer
 
@@ -30,7 +31,7 @@ MAX_NAME_BYTES = 480
 """Longest path: an LMDB key has at most 511 bytes."""
 
 VERSION = 1
-"""Version of the layout above; a newer one raises `UnsupportedFormat`."""
+"""Version of the layout above; another one raises `UnsupportedFormat`."""
 
 _COUNTER = b"c"
 _VERSION = b"v"
@@ -117,8 +118,9 @@ class KeyValueStorage:
             if found is None and not self._read_only:
                 with database.writing() as change:
                     change.put(_VERSION, VERSION.to_bytes(2))
-            elif int.from_bytes(found or b"") > VERSION:
-                raise UnsupportedFormat(f"a newer version of bftkit has written {self._path!r}", self._file)
+            elif found is not None and int.from_bytes(found) != VERSION:
+                problem = other_format("the database", int.from_bytes(found), VERSION)
+                raise UnsupportedFormat(f"{self._path} {problem}", self._file)
         except BaseException:
             # Left open, it could not be opened again in this process: LMDB forbids that.
             database.close()

@@ -31,6 +31,9 @@ LARGE_PAYLOAD_BYTES: Final = 64 * 1024
 HELD_BYTES: Final = 256 * 1024
 """Most bytes that may arrive after a handshake's last frame, before `accept` is called."""
 
+_TLS_RECORDS: Final = (b"\x15\x03", b"\x16\x03")
+"""The first bytes of a TLS alert, and of a TLS handshake (RFC 8446 §5.1)."""
+
 _KIB: Final = 1024
 _MIB: Final = 1024 * 1024
 
@@ -325,6 +328,8 @@ def _too_large(frame_type: FrameType, length: int, cap: int) -> FrameTooLarge:
 
 
 def _bad_header(header: bytes) -> WireError:
+    if header[:2] in _TLS_RECORDS:
+        return WireError("one side speaks TLS, and the other does not: the setting `insecure` differs")
     if header[:2] != MAGIC:
         return WireError(f"not a bftkit frame: it starts with {header[:2].hex()}")
     if header[2] != FRAME_VERSION:

@@ -13,6 +13,9 @@ hellos, and each hello names the digest of the certificate that its sender prese
 The pattern is SIGMA (Krawczyk, CRYPTO 2003) without the key exchange, which TLS has done: sign both nonces and both
 identities. The caller supplies the nonces. `Handshake._check_channel` matches the certificate to the claimed name, and
 `Handshake._check_member` matches the name and the signing key to a member.
+
+Each hello begins with the range of protocol versions that its sender speaks, and both sides use the highest common one.
+The signatures cover both ranges, so an attacker cannot force an older version.
 """
 
 from collections.abc import Mapping
@@ -21,29 +24,22 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from bftkit.core.ids import PROTOCOL_VERSION
+from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 from bftkit.core.public_key import public_key_problem
 from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, WireError
 from bftkit.wire.auth import SigningKey, verify
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import Frame, FrameType, frame_header
 from bftkit.wire.sanitize import printable
+from bftkit.wire.shared_settings import PROGRAM_SETTING, SHOWN_VALUE_BYTES, SKIP_SETTING, differences, differing_keys
 
 NONCE_BYTES: Final = 32
 """The length of a nonce; each handshake needs a fresh one."""
-SHOWN_VALUE_BYTES: Final = 32
-"""Greatest length of a setting's value in a hello; a digest stands for a longer one. The values reveal mistakes of
-operators; `config_digest` is secure."""
 MAX_CONFIG_KEYS: Final = 128
 """Greatest number of settings in a hello."""
 # Two texts of this length fit into a REFUSE frame of 4 KiB, even with four bytes for each character.
 REASON_CHARACTERS: Final = 400
 """Greatest length of a refusal's reason."""
-_KEYS_NAMED: Final = 4
-PROGRAM_SETTING: Final = "application.commands"
-"""The class of the application, and its commands in the version that is in force."""
-SKIP_SETTING: Final = "node.skip"
-"""The setting for commands that are not executed. It must be equal in all epochs."""
 
 Role = Literal["peer", "observer", "client", "admin"]
 """The role of one side for the other: a voting replica, a learner, a client or an operator."""
@@ -90,6 +86,8 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """The key that it signs with."""
     epoch: int
     """The epoch that it was in when it connected."""
+    protocol: int = PROTOCOL_VERSION
+    """The highest protocol version that both sides speak: that of all further messages on this connection."""
 
 
 class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -156,6 +154,8 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     """The result of `shown_settings` for these settings."""
     certificate_digest: bytes = b""
     """SHA-256 of its own certificate (DER); empty on an insecure channel."""
+    protocols: tuple[int, int] = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION)
+    """The oldest and the newest protocol version that it speaks."""
 
 
 # The codecs accept canonical encodings only, so a signature over the bytes of a hello is one over its content.
@@ -164,15 +164,6 @@ _PROOF: Codec[ProofMessage] = Codec(ProofMessage)
 _REFUSE: Codec[RefuseMessage] = Codec(RefuseMessage)
 _DOMAIN: Final = b"bftkit/handshake"
 _VERSION_BYTES: Final = 2
-
-
-def shown_settings(settings: Mapping[str, bytes]) -> tuple[tuple[str, bytes], ...]:
-    """Return the `config` of a hello, from the names and encoded values of consensus-critical settings."""
-    return tuple((key, _shown(value)) for key, value in sorted(settings.items()))
-
-
-def _shown(value: bytes) -> bytes:
-    return value if len(value) < SHOWN_VALUE_BYTES else sha256(value).hexdigest()[:SHOWN_VALUE_BYTES].encode()
 
 
 def refuse_frame(reason: str, key: str = "") -> bytes:
@@ -214,6 +205,7 @@ class Handshake:
         # The digests of both hellos. Their nonces are new each time, so a recorded proof is of no use in another
         # handshake.
         self._transcript = b""
+        self._protocol = 0
         self._result: PeerIdentity | None = None
         self.failure: WireError | None = None
         """Why the handshake ended without an identity."""
@@ -264,6 +256,7 @@ class Handshake:
         return [refuse_frame(refusal.reason, refusal.key)]
 
     def _on_hello(self, payload: bytes) -> list[bytes]:
+        self._protocol = _common_protocol(self._local, payload)
         remote = _decode_hello(payload)
         self._check(remote)
         self._remote = remote
@@ -279,7 +272,7 @@ class Handshake:
         proof = _PROOF.decode(payload)
         if not verify(remote.public_key, self._statement(initiator=not self._initiator), proof.signature):
             raise HandshakeRefused(f"the proof of {remote.name!r} is not signed by its key")
-        self._result = PeerIdentity(remote.role, remote.name, remote.public_key, remote.epoch)
+        self._result = PeerIdentity(remote.role, remote.name, remote.public_key, remote.epoch, self._protocol)
         # The initiator proves its identity only after it has verified the responder's.
         return [self._proof()] if self._initiator else []
 
@@ -292,7 +285,7 @@ class Handshake:
         side = b"initiator" if initiator else b"responder"
         # Each part is preceded by its length, so no other parts give the same bytes. The domain keeps this signature
         # apart from votes, which the same key signs.
-        parts = (_DOMAIN, PROTOCOL_VERSION.to_bytes(_VERSION_BYTES), side, self._transcript)
+        parts = (_DOMAIN, self._protocol.to_bytes(_VERSION_BYTES), side, self._transcript)
         return b"".join(len(part).to_bytes(2) + part for part in parts)
 
     def _check(self, remote: HelloMessage) -> None:
@@ -326,8 +319,10 @@ class Handshake:
         if optional and not (remote.genesis and self._local.genesis):
             return
         if remote.genesis != self._local.genesis:
+            is_comparable = not optional and remote.epoch == self._local.epoch
             raise HandshakeRefused(
-                f"another genesis: {remote.genesis.hex()[:16] or 'none'}, here {self._local.genesis.hex()[:16]}"
+                f"another genesis: {remote.genesis.hex()[:16] or 'none'}, here {self._local.genesis.hex()[:16]}",
+                self._differences(remote) if is_comparable else "",
             )
 
     def _check_channel(self, remote: HelloMessage) -> None:
@@ -351,7 +346,8 @@ class Handshake:
         if registered is None:
             raise HandshakeRefused(f"{remote.name!r} is not a member of epoch {self._local.epoch}")
         if registered != remote.public_key:
-            raise HandshakeRefused(f"the key of {remote.name!r} is not the registered one")
+            shown = f"it has {remote.public_key.hex()[:16]}, {self._local.name} expects {registered.hex()[:16]}"
+            raise HandshakeRefused(f"the key of {remote.name!r} is not the registered one: {shown}")
 
     def _check_config(self, remote: HelloMessage) -> None:
         """Compare the settings if both sides are in the same epoch; a side that is behind gets them from the log."""
@@ -359,20 +355,20 @@ class Handshake:
         # A replica in an earlier epoch must be let in: it needs this connection to catch up.
         ours, theirs = dict(local.config), dict(remote.config)
         if ours.get(SKIP_SETTING) != theirs.get(SKIP_SETTING):
-            raise HandshakeRefused("the members would not execute the same commands", SKIP_SETTING)
+            here, there = ({SKIP_SETTING: of.get(SKIP_SETTING, b"")} for of in (ours, theirs))
+            named = differences(local.name, here, remote.name, there)
+            raise HandshakeRefused("the members would not execute the same commands", named)
         if remote.epoch != local.epoch or (remote.config_digest, remote.config) == (local.config_digest, local.config):
             return
-        keys = [key for key in sorted(ours.keys() | theirs.keys()) if ours.get(key) != theirs.get(key)]
-        if keys == [PROGRAM_SETTING]:
+        if differing_keys(ours, theirs) == [PROGRAM_SETTING]:
             advice = "the members run different programs: mark a new command with the version that it begins with"
             raise HandshakeRefused(advice, PROGRAM_SETTING)
+        raise HandshakeRefused(
+            f"the settings of epoch {local.epoch} differ", self._differences(remote) or "config_digest"
+        )
 
-        def difference(key: str) -> str:
-            here, there = (printable(of.get(key, b"nothing").decode(errors="replace")) for of in (ours, theirs))
-            return f"{key}: {local.name} has {here}, {remote.name} has {there}"
-
-        named = "; ".join(map(difference, keys[:_KEYS_NAMED])) + ("; ..." if len(keys) > _KEYS_NAMED else "")
-        raise HandshakeRefused(f"the settings of epoch {local.epoch} differ", named or "config_digest")
+    def _differences(self, remote: HelloMessage) -> str:
+        return differences(self._local.name, dict(self._local.config), remote.name, dict(remote.config))
 
 
 def _frame(frame_type: FrameType, payload: bytes) -> bytes:
@@ -380,7 +376,7 @@ def _frame(frame_type: FrameType, payload: bytes) -> bytes:
 
 
 def _encode_hello(local: LocalIdentity) -> bytes:
-    """Return version and hello; the version comes first, so that every later version can read it."""
+    """Return versions and hello; the versions come first, so that every other release can read them."""
     hello = HelloMessage(
         cluster=local.cluster,
         genesis=local.genesis,
@@ -393,7 +389,7 @@ def _encode_hello(local: LocalIdentity) -> bytes:
         certificate_digest=local.certificate_digest,
         public_key=local.key.public_key,
     )
-    payload = PROTOCOL_VERSION.to_bytes(_VERSION_BYTES) + _HELLO.encode(hello)
+    payload = b"".join(version.to_bytes(_VERSION_BYTES) for version in local.protocols) + _HELLO.encode(hello)
     try:
         # Msgspec checks the limits in the types only when it decodes. Without this, an invalid name would show up as a
         # refusal by each peer instead of an error at the start.
@@ -404,10 +400,25 @@ def _encode_hello(local: LocalIdentity) -> bytes:
 
 
 def _decode_hello(payload: bytes) -> HelloMessage:
-    version = int.from_bytes(payload[:_VERSION_BYTES])
-    if len(payload) < _VERSION_BYTES or version != PROTOCOL_VERSION:
-        raise HandshakeRefused(f"protocol version {version}; this side speaks {PROTOCOL_VERSION}")
-    return _HELLO.decode(payload[_VERSION_BYTES:])
+    return _HELLO.decode(payload[2 * _VERSION_BYTES :])
+
+
+def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
+    """Return the highest version that this side and the sender of a hello speak; raises `HandshakeRefused`."""
+    oldest, newest = (int.from_bytes(hello[start : start + _VERSION_BYTES]) for start in (0, _VERSION_BYTES))
+    newest = max(oldest, newest)
+    common = min(newest, local.protocols[1])
+    if common >= max(oldest, local.protocols[0]):
+        return common
+    age, behind = ("newer", local.name) if oldest > common else ("older", "the peer")
+    raise HandshakeRefused(
+        f"{local.name} speaks protocol version {_span(*local.protocols)}, and its peer the {age} "
+        f"{_span(oldest, newest)}: upgrade {behind}, one release of bftkit at a time"
+    )
+
+
+def _span(oldest: int, newest: int) -> str:
+    return str(oldest) if oldest == newest else f"{oldest} to {newest}"
 
 
 def _remote_refusal(frame: Frame) -> WireError:

@@ -23,6 +23,9 @@ from bftkit.replica.outputs import Report
 QUIET_MS = 60_000
 """For how long no further misbehaviour of a member becomes an event: it could send any number of bad messages."""
 
+REASONS_PER_ADDRESS = 8
+"""Refusals of one address that become events within `QUIET_MS`, each with another reason."""
+
 MOST_SUBJECTS = 1_000
 """Members and addresses whose last report is known."""
 
@@ -66,8 +69,15 @@ class ReportEvents:
         return None
 
     def refusal(self, address: str, reason: str) -> PeerRefused | None:
-        """Return the event for a refused connection with an address, or None."""
-        return PeerRefused(address, reason) if self._is_due(("refused", address)) else None
+        """Return the event for a refused connection; None if it repeats one, or its address has caused too many."""
+        now, repeated = self._clock.now_ms(), (f"refused: {reason}", address)
+        if repeated in self._reported_ms and now < self._reported_ms[repeated] + QUIET_MS:
+            return None
+        # Members and clients on one machine share an address, and the first of them must not hide the others.
+        if any(self._is_due((f"refusal {number}", address)) for number in range(REASONS_PER_ADDRESS)):
+            self._reported_ms[repeated] = now
+            return PeerRefused(address, reason)
+        return None
 
     def _misbehaviour(self, member: str | None, reason: str) -> PeerMisbehaved | None:
         return PeerMisbehaved(member, reason) if self._is_due(("misbehaved", member)) else None
