@@ -6,6 +6,7 @@ import pytest
 
 from bftkit.admin.cluster_folder import ClusterFolder, check_addresses
 from bftkit.admin.member_changes import with_key, with_learner, with_member, with_member_for, without_member
+from bftkit.admin.retirement import retire
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError, Rejected
@@ -90,7 +91,7 @@ def test_other_addresses_for_a_known_learner_are_refused(folder):
 def test_a_folder_that_has_run_is_not_given_to_a_new_member(folder):
     with pytest.raises(ConfigurationError, match="folder of another node"):
         folder.prepare("n1")
-    folder.retire("n1")
+    retire(folder.where / "n1")
     (folder.where / "n1" / "keys" / "first-start").unlink()
     with pytest.raises(ConfigurationError, match="has run before"):
         folder.prepare("n1")

@@ -68,7 +68,7 @@ def test_a_chain_does_not_begin_with_members_that_form_no_group(members):
     assert "member" in (verdict.problem or "")
 
 
-@pytest.mark.parametrize("content", [b"", b"{}", b"[1]", b'{"format": "bftkit chain 2"}'])
+@pytest.mark.parametrize("content", [b"", b"{}", b"[1]", b'{"format": "bftkit proof 1"}'])
 def test_a_file_that_is_not_a_chain_is_refused(tmp_path, content):
     (tmp_path / "chain.json").write_bytes(content)
     with pytest.raises(ConfigurationError, match="no chain"):

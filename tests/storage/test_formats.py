@@ -11,6 +11,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from bftkit import Node
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.batteries.counter import Counter
 from bftkit.clock import SystemClock
 from bftkit.core.epoch import Genesis
 from bftkit.errors import UnsupportedFormat
@@ -26,6 +29,7 @@ from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.file_header import PREAMBLE_BYTES, encode_preamble
 from bftkit.storage.files import FileStorage
+from bftkit.storage.snapshots.file import MAGIC as SNAPSHOT_MAGIC
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.wire.auth import SignatureVerifier
 from tests.storage.formats.record import DATA_FOLDER, EXPECTED_FILE, GENESIS_FILE, MEMBER, Expected, RecordedSum
@@ -75,3 +79,18 @@ def test_the_error_about_a_newer_format_is_clear(folder, pattern):
         path.write_bytes(encode_preamble(content[:8], 99) + content[PREAMBLE_BYTES:])
     with pytest.raises(UnsupportedFormat, match=r"has format 99 of [\w' ]+, newer than .* use the version of bftkit"):
         start(folder)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("version", "age"), [(0, "older"), (99, "newer")])
+async def test_a_node_changes_nothing_in_data_of_another_format(tmp_path, version, age):
+    write_testnet(tmp_path / "net", NewCluster(replicas=1, engine="solo", base_port=0))
+    async with Node.open(tmp_path / "net" / "n0", Counter()):
+        data = tmp_path / "net" / "n0" / "data"
+    (data / SNAPSHOT_DIRECTORY / "7.snapshot").write_bytes(encode_preamble(SNAPSHOT_MAGIC, version))
+    with max(data.glob("log/*.log")).open("ab") as segment:
+        segment.write(b"what recovery would cut as a torn tail")
+    before = {file: file.read_bytes() for file in data.rglob("*") if file.is_file()}
+    with pytest.raises(UnsupportedFormat, match=f"has format {version} of snapshots, {age} than the 1 that"):
+        await Node.open(tmp_path / "net" / "n0", Counter())
+    assert {file: file.read_bytes() for file in data.rglob("*") if file.is_file()} == before

@@ -6,9 +6,10 @@ from pathlib import Path
 
 from bftkit.admin.node_folder import consensus_key, has_run, keys_folder, write_identity, write_node
 from bftkit.admin.operator import Operator
+from bftkit.admin.retirement import removed_folders, retire
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, choose_ports
 from bftkit.client.config import find_client_file, read_client_file
-from bftkit.config.chain_file import CHAIN_FILE, write_chain
+from bftkit.config.chain_file import CHAIN_FILE, read_chain, write_chain
 from bftkit.config.loader import NODE_FILE, GenesisConfig, load_genesis, split_address
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.membership import Member
@@ -119,18 +120,6 @@ class ClusterFolder:
         write_node(folder, name, genesis, chain=CHAIN_FILE, insecure=self._client.insecure)
         return folder
 
-    def retire(self, name: str) -> None:
-        """Keep a removed member from starting again, if its folder is here; its data stay."""
-        folder = self.node_folder(name)
-        if folder is None:
-            return
-        try:
-            (folder / NODE_FILE).rename(folder / f"{NODE_FILE}.removed")
-        except OSError as error:
-            raise ConfigurationError(
-                f"{folder} is of a removed node, and cannot be retired: {error.strerror}"
-            ) from error
-
     # -- after a change ---------------------------------------------------------------------------
 
     def update(self, operator: Operator) -> None:
@@ -150,14 +139,14 @@ class ClusterFolder:
                 self.problems.append(f"the cluster has changed, but its folder here could not be updated: {error}")
 
     def _write_clients_chain(self, operator: Operator) -> None:
-        write_chain(self._client_folder / CHAIN_FILE, operator.first, operator.links)
+        path = self._client_folder / CHAIN_FILE
+        # The members that have answered may be behind the file.
+        if not path.is_file() or len(read_chain(path).links) <= len(operator.links):
+            write_chain(path, operator.first, operator.links)
 
     def _retire_removed(self, operator: Operator) -> None:
-        present = operator.genesis.config.membership()
-        for genesis in (operator.first, *(link.genesis() for link in operator.links)):
-            for member in genesis.config.members + genesis.config.learners:
-                if present.index(member.name) is None:
-                    self.retire(member.name)
+        for folder in removed_folders(self.where, operator.configs):
+            retire(folder)
 
 
 def check_addresses(member: Member, taken: Collection[str]) -> None:

@@ -116,6 +116,11 @@ class Operator:
         async with Client(**{**parts, "settings": settings}) as client:
             yield cls(client.admin, parts["settings"].genesis, read_operator_keys(Path(where)), parts["key"].public_key)
 
+    @property
+    def configs(self) -> list[EpochConfig]:
+        """Return the configurations of all known epochs, from the first one on."""
+        return [self.first.config, *(link.config for link in self.links)]
+
     # -- what the replicas report -----------------------------------------------------------------
 
     async def refresh(self) -> dict[str, EpochHistory]:

@@ -19,11 +19,16 @@ def config() -> None:
 @click.argument("paths", nargs=-1, required=True, type=click.Path(path_type=Path))
 @json_option
 def check(paths: tuple[Path, ...], as_json: bool) -> int:
-    """Report all errors in the configuration files PATHS, or in those of the folders PATHS."""
-    from bftkit.config.loader import check_files, render
+    """Report all errors in the configuration files PATHS, or in those of the folders PATHS.
+
+    The nodes in one folder, or those that are named one by one, are compared with each other: their settings, keys and
+    certificates.
+    """
+    from bftkit.admin.config_check import check_cluster_files
+    from bftkit.config.loader import render
     from bftkit.plugins import load_engines
 
-    problems = check_files(paths, load_engines())
+    problems = check_cluster_files(paths, load_engines())
     errors = sum(problem.severity == "error" for problem in problems)
     document: dict[str, Any] = {
         "ok": not errors,

@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from bftkit.bench.load.cluster import NodeProcess
     from bftkit.reconfig.policy import EngineProposal
 
-START_TIMEOUT_S = 20.0
-JOIN_TIMEOUT_S = 5.0
 STOP_TIMEOUT_S = 5.0
 WATCH_S = 0.2
 """Pause between two checks of the nodes and the genesis file."""
@@ -34,7 +32,8 @@ def down(directory: Path, as_json: bool) -> None:
     from bftkit.bench.load.cluster import stop_recorded
 
     stopped = stop_recorded(directory.absolute())
-    emit({"stopped": stopped}, f"stopped {', '.join(stopped)}" if stopped else "no node was running", as_json=as_json)
+    none = "no node was running that `up` has started; one of `node run` stops on SIGTERM or Ctrl-C"
+    emit({"stopped": stopped}, f"stopped {', '.join(stopped)}" if stopped else none, as_json=as_json)
 
 
 @click.command()
@@ -46,15 +45,15 @@ def down(directory: Path, as_json: bool) -> None:
 def up(directory: Path, detach: bool, as_json: bool) -> int:
     """Start the nodes in DIRECTORY, each as a process, and stop them on Ctrl-C.
 
-    DIRECTORY is the folder of a cluster or of one node. Nodes that are running already are left alone.
+    DIRECTORY is the folder of a cluster or of one node. Nodes that are running already are left alone, and the
+    folders of members that have left are retired. On a machine without the cluster's client folder, use `node run`.
     """
     from bftkit.bench.load.cluster import NodeProcess, node_folders, read_record
-    from bftkit.client.config import find_client_file
     from bftkit.errors import ConfigurationError
 
     directory = directory.absolute()  # a node is named after its folder, even if that was given as "."
     folders = node_folders(directory)
-    find_client_file(_cluster_around(directory))  # needed below to find out whether the nodes reply
+    _require_client(directory, folders)
     nodes = [NodeProcess(folder, detached=detach) for folder in folders if read_record(folder) is None]
     if not nodes:
         raise ConfigurationError(f"all nodes in {directory} are already running; stop them with `bftkit down`")
@@ -69,6 +68,23 @@ def _cluster_around(directory: Path) -> Path:
     return directory.parent if (directory / NODE_FILE).is_file() else directory
 
 
+def _require_client(directory: Path, folders: list[Path]) -> None:
+    """Raise ConfigurationError unless there are a client's files, with which `up` asks whether nodes have joined."""
+    from bftkit.client.config import client_parts, find_client_file
+    from bftkit.errors import ConfigurationError
+
+    cluster = _cluster_around(directory)
+    try:
+        find_client_file(cluster)
+    except ConfigurationError:
+        raise ConfigurationError(
+            f"`up` asks the nodes whether they have joined, and there is no client folder in {cluster}. Start a node "
+            f"that stands alone with `bftkit node run {folders[0]}`, by hand or as a service; its log names each "
+            "member that connects or refuses"
+        ) from None
+    client_parts(cluster)
+
+
 def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: bool) -> int:
     from bftkit.config.loader import GENESIS_FILE
     from bftkit.node.reconfig.config_watch import RequestedEngines
@@ -77,22 +93,12 @@ def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: 
     try:
         for node in nodes:
             node.start()
-        answering, apart = anyio.run(_wait_until_ready, directory, nodes)
-        document = {
-            "replicas": [{"id": node.name, "pid": node.pid} for node in nodes],
-            "answering": answering,
-            "not_joined": apart,
-        }
-        ready = answering - len(apart)
-        lines = [f"{ready} of {len(nodes)} nodes are ready", *(f"{name}: {reason}" for name, reason in apart.items())]
-        emit(document, "\n".join(lines), as_json=as_json)
-        # A program that reads this through a pipe needs it now, and not when `up` ends.
-        sys.stdout.flush()
+        all_joined = _report_start(directory, nodes, as_json=as_json)
         ended = [node for node in nodes if not node.is_running]
         for node in ended:
             print_progress(node.how_it_ended())
-        if detach:
-            return FINE if ready == len(nodes) else UNREACHABLE
+        if detach or not nodes:
+            return FINE if all_joined else UNREACHABLE
         while not ended:
             time.sleep(WATCH_S)
             requested = genesis_file.newest()
@@ -147,32 +153,32 @@ def _stop(nodes: "list[NodeProcess]") -> None:
             node.wait(STOP_TIMEOUT_S)
 
 
-async def _wait_until_ready(directory: Path, nodes: "list[NodeProcess]") -> tuple[int, dict[str, str]]:
-    """Wait until all nodes that have not ended reply and have joined the others.
+def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool) -> bool:
+    """Wait for the nodes, and print which have joined; return whether all have.
 
-    Return how many reply, and why some have not joined. These get `JOIN_TIMEOUT_S`, all together `START_TIMEOUT_S`.
+    Nodes that turn out to be no members any more are stopped, and removed from the list.
     """
-    from bftkit.client.client import Client
-    from bftkit.errors import NotReady
-    from bftkit.observability.causes import not_joined
-    from bftkit.observability.node_status import NodeStatus
+    from bftkit.admin.retirement import retired_folders
+    from bftkit.bench.load.joining import wait_until_joined
 
-    answering, names, apart = 0, {node.name for node in nodes}, dict[str, str]()
-    answering_since = float("inf")
-    cluster = _cluster_around(directory)
-    with anyio.move_on_after(START_TIMEOUT_S):
-        while any(node.is_running for node in nodes):
-            try:
-                async with Client.open(cluster, sessions=0, open_timeout_s=2.0) as client:
-                    replicas = await client.admin.status()
-            except NotReady:
-                continue
-            here = {status.id for status in replicas if isinstance(status, NodeStatus)} & names
-            answering = len(here)
-            apart = {name: reason for name, reason in not_joined(replicas).items() if name in here}
-            if answering >= sum(node.is_running for node in nodes):
-                answering_since = min(answering_since, anyio.current_time())
-                if not apart or anyio.current_time() - answering_since > JOIN_TIMEOUT_S:
-                    break
-            await anyio.sleep(0.1)
-    return answering, apart
+    outcome = anyio.run(wait_until_joined, _cluster_around(directory), nodes)
+    _stop([node for node in nodes if node.name in outcome.removed])
+    nodes[:] = [node for node in nodes if node.name not in outcome.removed]
+    retired = sorted({*outcome.removed, *(folder.name for folder in retired_folders(directory))})
+    joined = len(nodes) - len(outcome.not_joined)
+    all_joined = bool(nodes) and not outcome.not_joined
+    document = {
+        "replicas": [{"id": node.name, "pid": node.pid} for node in nodes],
+        "answering": outcome.answering,
+        "not_joined": outcome.not_joined,
+        "retired": retired,
+    }
+    reasons = (f"{name}: {reason}" for name, reason in outcome.not_joined.items())
+    lines = [f"{joined} of {len(nodes)} " + ("nodes are ready" if all_joined else "; ".join(["joined", *reasons]))]
+    lines += [f"{name} is retired: it has left the cluster" for name in retired]
+    emit(document, "\n".join(lines), as_json=as_json)
+    # A program that reads this through a pipe needs it now, and not when `up` ends.
+    sys.stdout.flush()
+    for problem in outcome.problems:
+        print_progress(problem)
+    return all_joined

@@ -1,7 +1,7 @@
 """Compare the genesis files of a group's members: members with different settings refuse each other."""
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from bftkit.config.errors import Problem
@@ -9,6 +9,7 @@ from bftkit.config.genesis_schema import GenesisConfig
 from bftkit.config.render import consensus_settings
 from bftkit.config.toml_file import ConfigFile
 from bftkit.config.toml_positions import KeyPath
+from bftkit.wire.shared_settings import differing_keys
 
 
 def differing_settings(files: Mapping[str, tuple[str, GenesisConfig]]) -> list[Problem]:
@@ -18,16 +19,22 @@ def differing_settings(files: Mapping[str, tuple[str, GenesisConfig]]) -> list[P
     """
     settings = {name: dict(consensus_settings(genesis)) for name, (_, genesis) in files.items()}
     problems: list[Problem] = []
-    for key in sorted({key for values in settings.values() for key in values}):
-        held = {name: values.get(key, "nothing") for name, values in settings.items()}
-        usual = Counter(held.values()).most_common(1)[0][0]
-        others = ", ".join(name for name, value in held.items() if value == usual)
-        for name, value in held.items():
-            if value != usual:
-                file = ConfigFile(Path(files[name][0]), problems)
-                message = f"{key}: {name} has {value}, and {others} {usual}"
-                file.note(_place(key, files[name][1]), message, "members with different settings refuse each other")
+    for key in differing_keys(*settings.values()):
+        for name, message in unusual_values(
+            key, {name: values.get(key, "nothing") for name, values in settings.items()}
+        ):
+            file = ConfigFile(Path(files[name][0]), problems)
+            file.note(_place(key, files[name][1]), message, "members with different settings refuse each other")
     return problems
+
+
+def unusual_values(key: str, values: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield each member whose value of a setting is not that of most members, with a message that has both values."""
+    for usual, _ in Counter(values.values()).most_common(1):
+        others = ", ".join(name for name, value in values.items() if value == usual)
+        for name, value in values.items():
+            if value != usual:
+                yield name, f"{key}: {name} has {value}, and {others} {usual}"
 
 
 def _place(key: str, genesis: GenesisConfig) -> KeyPath:

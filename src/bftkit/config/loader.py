@@ -83,6 +83,8 @@ __all__ = [
 
 NODE_FILE = "bftkit.toml"
 """The configuration of one node, in its folder."""
+RETIRED_FILE = f"{NODE_FILE}.removed"
+"""The name of that file once the node has left its cluster."""
 ENVELOPE_BYTES = 256
 """The most that a client request and a batch add to a single command."""
 LONGEST_BATCH_BYTES = min(CAPS[FrameType.BODY] - 4096, CAPS[FrameType.REQUEST] - 4096)
@@ -109,6 +111,7 @@ def load_node_config(path: str | Path, engines: Engines) -> NodeConfig:
     """
     problems: list[Problem] = []
     file = Path(path) / NODE_FILE if Path(path).is_dir() else Path(path)
+    refuse_retired(file.parent)
     config = _read_node(file, engines, problems)
     if config is None:
         raise ConfigurationError(render(problems), problems)
@@ -128,27 +131,43 @@ def load_genesis(path: str | Path, engines: Engines) -> GenesisConfig:
     return genesis
 
 
-def check_files(paths: Sequence[str | Path], engines: Engines) -> list[Problem]:
+def _differing_members(nodes: Sequence[NodeConfig]) -> list[Problem]:
+    # The settings of a member that joined later are in its chain of epochs.
+    return differing_settings(
+        {node.node.name: (node.node.genesis, node.genesis) for node in nodes if not node.node.chain}
+    )
+
+
+def check_files(
+    paths: Sequence[str | Path],
+    engines: Engines,
+    compare: Callable[[Sequence[NodeConfig]], list[Problem]] = _differing_members,
+) -> list[Problem]:
     """Return the problems in these files. A folder stands for the configuration files in it and in its subfolders.
 
-    The members in one folder must have equal settings.
+    `compare` gets the valid nodes in the subfolders of each folder, and then those that `paths` names one by one.
     """
     problems: list[Problem] = []
+    named: dict[str, NodeConfig] = {}
     for path in map(Path, paths):
-        if not path.is_dir():
-            _check_file(path, engines, problems)
-            continue
-        found = [path / GENESIS_FILE, path / NODE_FILE, *sorted(path.glob(f"*/{NODE_FILE}"))]
-        present = [file for file in found if file.is_file()]
-        nodes = [node for file in present if (node := _check_file(file, engines, problems))]
-        # The settings of a member that joined later are in its chain of epochs.
-        first = {node.node.name: (node.node.genesis, node.genesis) for node in nodes if not node.node.chain}
-        problems += differing_settings(first)
-        if not present:
+        own = [file for file in (path / GENESIS_FILE, path / NODE_FILE) if file.is_file()] if path.is_dir() else [path]
+        below = sorted(path.glob(f"*/{NODE_FILE}"))
+        named |= {node.path: node for file in own if (node := _check_file(file, engines, problems))}
+        if nodes := [node for file in below if (node := _check_file(file, engines, problems))]:
+            problems += compare(nodes)
+        if not own and not below:
             message = f"there is no {NODE_FILE} and no {GENESIS_FILE} in this folder"
             problems.append(Problem(file=str(path), message=message))
+    if named:
+        problems += compare(list(named.values()))
     # Every node's file leads to the same genesis file, and so to the same problems.
     return list(dict.fromkeys(problems))
+
+
+def refuse_retired(folder: Path) -> None:
+    """Raise ConfigurationError if this is the folder of a member that has left its cluster."""
+    if (folder / RETIRED_FILE).is_file() and not (folder / NODE_FILE).is_file():
+        raise ConfigurationError(f"{folder} is retired: its member has left the cluster, and does not start again")
 
 
 def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:

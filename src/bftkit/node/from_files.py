@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Mapping
+from datetime import datetime
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -90,7 +91,7 @@ def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
     clock = clock or SystemClock()
     config = load_node_config(path, LazyEngines())
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
-    first_start = FirstStart(Path(config.keys.consensus).parent, Path(config.node.data))
+    first_start = _first_start(config)
     key = read_signing_key(Path(config.keys.consensus))
     chain = read_proved_chain(Path(config.node.chain), Path(config.node.genesis)) if config.node.chain else None
     links = _joined(chain, config, key) if chain else ()
@@ -103,10 +104,7 @@ def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
         first = settings.genesis
         if chain and chain.genesis != first:
             raise ConfigurationError(f"{config.node.chain} begins with another epoch than {config.node.genesis}")
-    if key.public_key != settings.membership.public_key(settings.own):
-        raise ConfigurationError(
-            f"{config.keys.consensus} is not the key that the genesis names for {config.node.name}"
-        )
+    _require_own_key(config, settings, key)
     parts = connected_parts(config, settings, first, key, _credentials(config, clock), clock)
     return msgspec.structs.replace(
         parts,
@@ -116,6 +114,33 @@ def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
         operators=(read_signing_key(Path(config.keys.operator)),) if config.keys.operator else (),
         audit=_audit(config),
     )
+
+
+def checked_start(config: NodeConfig) -> GenesisConfig:
+    """Return the genesis that a node would start with, and change nothing.
+
+    Raises ConfigurationError as `node_parts` does for its key, its chain, and settings that were edited since it ran.
+    """
+    key = read_signing_key(Path(config.keys.consensus))
+    if config.node.chain and _joined(
+        read_proved_chain(Path(config.node.chain), Path(config.node.genesis)), config, key
+    ):
+        return config.genesis
+    _require_own_key(config, _first_settings(config), key)
+    return config.genesis if _first_start(config).is_allowed() else _genesis_in_force(config)
+
+
+def _first_start(config: NodeConfig) -> FirstStart:
+    return FirstStart(Path(config.keys.consensus).parent, Path(config.node.data))
+
+
+def _require_own_key(config: NodeConfig, settings: ReplicaSettings, key: SigningKey) -> None:
+    named = settings.membership.public_key(settings.own)
+    if key.public_key != named:
+        raise ConfigurationError(
+            f"{config.keys.consensus} is not the key that the genesis names for {config.node.name}: "
+            f"its public key begins with {key.public_key.hex()[:16]}, and not with {named.hex()[:16]}"
+        )
 
 
 def connected_parts(
@@ -255,6 +280,11 @@ def _first_genesis(config: NodeConfig, first_start: FirstStart) -> GenesisConfig
             replace_file(FileStorage(kept.parent), kept.name, [Path(config.node.genesis).read_bytes()])
         except (OSError, StorageError) as error:
             raise ConfigurationError(f"{kept} cannot be written: {error}") from error
+    return _genesis_in_force(config)
+
+
+def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
+    kept = Path(config.node.data) / FIRST_GENESIS_FILE
     if not kept.is_file():
         return config.genesis
     first = load_genesis(kept, LazyEngines())
@@ -283,10 +313,13 @@ def _credentials(config: NodeConfig, clock: Clock) -> CredentialFiles | None:
     if config.runtime.insecure:
         log_event(_LOGGER, logging.WARNING, config.node.name, "insecure", "connections are made without TLS")
         return None
+    return checked_credentials(config, clock.wall_time())
+
+
+def checked_credentials(config: NodeConfig, now: datetime | None = None) -> CredentialFiles:
+    """Return a node's TLS files; raises ConfigurationError unless its certificate is its own, and valid `now`."""
     keys = config.keys
-    files = credential_files(
-        Path(keys.tls_certificate), Path(keys.tls_key), Path(keys.authority), now=clock.wall_time()
-    )
+    files = credential_files(Path(keys.tls_certificate), Path(keys.tls_key), Path(keys.authority), now=now)
     if (files.cluster_id, files.role, files.name) != (config.genesis.cluster.id, "node", config.node.name):
         raise ConfigurationError(
             f"{keys.tls_certificate} is for {files.role} {files.name} of cluster {files.cluster_id}, "

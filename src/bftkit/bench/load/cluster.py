@@ -18,7 +18,7 @@ from typing import IO
 import msgspec
 
 from bftkit.bench.load.forked_process import ForkedProcess, can_fork
-from bftkit.config.loader import NODE_FILE
+from bftkit.config.loader import NODE_FILE, refuse_retired
 from bftkit.errors import ConfigurationError
 from bftkit.node import process as node_process
 
@@ -105,6 +105,7 @@ def node_folders(directory: Path) -> list[Path]:
         return [directory]
     found = sorted(path.parent for path in directory.glob(f"*/{NODE_FILE}"))
     if not found:
+        refuse_retired(directory)
         raise ConfigurationError(
             f"there are no nodes in {directory}; create them with `bftkit testnet new {directory}`"
         )
@@ -138,6 +139,7 @@ class NodeProcess:
         self._program = program
         self._arguments = [str(folder)] if arguments is None else list(arguments)
         self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
+        self._log_start = 0
 
     @property
     def pid(self) -> int:
@@ -167,11 +169,18 @@ class NodeProcess:
             reason = ""
         return f"{self.name} ended with code {self.exit_code}{reason}; see {path}"
 
+    def has_logged(self, event: str) -> bool:
+        """Return whether the log has this event among its first lines since `start`."""
+        with (self.folder / LOG_FILE).open("rb") as file:
+            file.seek(self._log_start)
+            return f'"{event}"'.encode() in file.read(LAST_LINES_BYTES)
+
     def start(self) -> None:
         """Start the process; unless it is detached, it ends when this process does."""
         if read_record(self.folder) is not None:
             raise ConfigurationError(f"the node in {self.folder} is already running")
         with (self.folder / LOG_FILE).open("ab") as log:
+            self._log_start = log.tell()
             if not self._detached and can_fork():
                 run: Callable[[], int] = partial(self._program.main, self._arguments)
                 self._process = ForkedProcess(run, stdout=log.fileno(), stderr=log.fileno())

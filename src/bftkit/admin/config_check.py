@@ -1,0 +1,162 @@
+"""Find in a cluster's files, before any node starts, why members or clients would refuse each other."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, read_client_file
+from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.config.comparison import differing_settings, unusual_values
+from bftkit.config.engines import Engines
+from bftkit.config.errors import Problem
+from bftkit.config.loader import GenesisConfig, NodeConfig, check_files, load_genesis
+from bftkit.config.toml_file import ConfigFile
+from bftkit.errors import ConfigurationError
+from bftkit.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials
+from bftkit.node.from_files import checked_credentials, checked_start
+
+_REFUSED = "members with different settings refuse each other"
+
+
+class _Certificates(NamedTuple):
+    """The certificate of a member or client, and the authorities that it trusts."""
+
+    files: CredentialFiles
+    own: x509.Certificate
+    trusted: list[x509.Certificate]
+
+
+def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem]:
+    """Return the problems of `check_files`, and those in keys, certificates, chains and clients' files.
+
+    It reads only. Nodes are compared if they are in one folder, or if `paths` names each of them.
+    """
+    clients = [file for path in paths for file in _client_files(path)]
+    others = [path for path in paths if path not in clients]
+    # A client belongs to the nodes beside it; one that is named alone is compared with the nodes that are named.
+    is_one_cluster = sum(path.is_dir() and any(path.glob(f"*/{CLIENT_FILE}")) for path in paths) <= 1
+
+    def compare(nodes: Sequence[NodeConfig]) -> list[Problem]:
+        around = {Path(node.path).parent.parent for node in nodes}
+        theirs = [file for file in clients if is_one_cluster or file.absolute().parent.parent in around]
+        return _Comparison(nodes, theirs, engines).problems
+
+    alone = [problem for file in clients for problem in _Comparison((), [file], engines).problems]
+    return list(dict.fromkeys([*check_files(others, engines, compare), *alone]))
+
+
+def _client_files(path: Path) -> list[Path]:
+    candidates = (path, path / CLIENT_FILE, path / CLIENT_FOLDER / CLIENT_FILE)
+    return [file for file in candidates if file.name == CLIENT_FILE and file.is_file()]
+
+
+class _Comparison:
+    """The problems of the members and clients of one cluster."""
+
+    def __init__(self, nodes: Sequence[NodeConfig], clients: Sequence[Path], engines: Engines) -> None:
+        self.problems: list[Problem] = []
+        self._members: dict[str, NodeConfig] = {}
+        self._genesis: dict[str, tuple[str, GenesisConfig]] = {}
+        self._insecure: dict[str, str] = {}
+        self._certificates: dict[str, _Certificates] = {}
+        for node in nodes:
+            try:
+                self._add_node(node)
+            except ConfigurationError as error:
+                self._note(node.path, error)
+        self.problems += differing_settings(self._genesis)
+        self._compare_own_files()
+        for file in clients:
+            try:
+                self._add_client(file, engines)
+            except ConfigurationError as error:
+                self._note(str(file), error)
+        self.problems += _distrust(self._certificates)
+
+    def _note(self, file: str, error: ConfigurationError) -> None:
+        self.problems += error.problems or [Problem(file=file, message=str(error))]
+
+    def _add_node(self, node: NodeConfig) -> None:
+        name = node.node.name
+        if name in self._members:
+            raise ConfigurationError(f"{self._members[name].path} is for {name}, too: one member must not run twice")
+        self._members[name] = node
+        if not node.node.chain:  # the settings of a member that joined later are in its chain of epochs
+            self._genesis[name] = node.node.genesis, node.genesis
+        in_force = checked_start(node)
+        if name in self._genesis:
+            self._genesis[name] = node.node.genesis, in_force
+        if not node.runtime.insecure:
+            self._certificates[name] = _read_certificates(checked_credentials(node))
+
+    def _compare_own_files(self) -> None:
+        """Compare the keys of `bftkit.toml` that must be equal."""
+        self._insecure = {name: str(node.runtime.insecure).lower() for name, node in self._members.items()}
+        skipped = {name: f'"{node.node.skipped_text()}"' for name, node in self._members.items()}
+        for place, values in ((("runtime", "insecure"), self._insecure), (("node", "skip"), skipped)):
+            for name, message in unusual_values(".".join(place), values):
+                ConfigFile(Path(self._members[name].path), self.problems).note(place, message, _REFUSED)
+
+    def _add_client(self, path: Path, engines: Engines) -> None:
+        client, name = read_client_file(path), f"the client in {path.parent}"
+        genesis_file = path.parent / client.genesis
+        genesis = load_genesis(genesis_file, engines)
+        read_proved_links(path.parent / CHAIN_FILE, genesis_file)
+        if self._genesis:
+            # A client uses only these settings to recognise its cluster.
+            both = differing_settings({**self._genesis, name: (str(genesis_file), genesis)})
+            self.problems += [
+                problem
+                for problem in both
+                if problem.file == str(genesis_file) and problem.key.endswith((".id", ".group", ".public_key"))
+            ]
+        for odd, message in unusual_values("insecure", {**self._insecure, name: str(client.insecure).lower()}):
+            if odd == name:
+                ConfigFile(path, self.problems).note(("insecure",), message, "the members refuse this client")
+        if not client.insecure:
+            self._certificates[name] = _read_certificates(read_credentials(path.parent / client.keys))
+
+
+def _read_certificates(files: CredentialFiles) -> _Certificates:
+    """Load them as TLS does; raises ConfigurationError, for example if the key is not that of the certificate."""
+    trusted = client_context(files).get_ca_certs(binary_form=True)
+    own = x509.load_pem_x509_certificate(files.certificate.read_bytes())
+    return _Certificates(files, own, [x509.load_der_x509_certificate(der) for der in trusted])
+
+
+def _distrust(parties: dict[str, _Certificates]) -> Iterator[Problem]:
+    """Yield a problem for each party whose certificate or authority keeps it apart from most others."""
+    failures = [
+        (owner, judge)
+        for owner in parties
+        for judge in parties
+        if not any(_has_issued(authority, parties[owner].own) for authority in parties[judge].trusted)
+    ]
+    while failures:
+        name = Counter(party for pair in failures for party in pair).most_common(1)[0][0]
+        owner, judge = next(pair for pair in failures if name in pair)
+        failures = [pair for pair in failures if name not in pair]
+        files = parties[name].files
+        trusts = (f"{party} trusts {_fingerprints(parties[party])}" for party in dict.fromkeys((judge, owner)))
+        yield Problem(
+            file=str(files.certificate if name == owner else files.authority),
+            message=f"another authority: {judge} does not accept the certificate of {owner}; {', '.join(trusts)}",
+            suggestion="all certificates of a cluster come from one authority",
+        )
+
+
+def _has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def _fingerprints(party: _Certificates) -> str:
+    return " and ".join(fingerprint(each.public_bytes(Encoding.DER)) for each in party.trusted) or "none"

@@ -1,0 +1,89 @@
+"""Wait until node processes have joined their cluster, and find out why some do not."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import anyio
+import msgspec
+
+from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.operator import Operator
+from bftkit.admin.retirement import removed_folders
+from bftkit.bench.load.cluster import NodeProcess
+from bftkit.errors import NotReady
+from bftkit.observability.causes import not_joined
+from bftkit.observability.node_status import NodeStatus
+
+START_TIMEOUT_S = 20.0
+"""How long the nodes have in all."""
+JOIN_TIMEOUT_S = 5.0
+"""How long they have once each of them answers, or has logged a refusal."""
+POLL_S = 0.1
+
+
+class Joining(msgspec.Struct, kw_only=True):
+    """What has become of some node processes, by the names of their folders."""
+
+    answering: int = 0
+    """How many reply to a client."""
+    not_joined: dict[str, str] = {}
+    """Why nodes take no part; without those in `removed`."""
+    removed: list[str] = []
+    """The nodes that the cluster has removed."""
+    problems: list[str] = []
+    """What could not be written to the cluster's folder."""
+
+
+async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Joining:
+    """Wait until all nodes that still run have joined, or the time is over; `cluster` has a client's files.
+
+    The members may have changed by a command elsewhere. The folder then gets the new epochs, and the folders of removed
+    members are retired.
+    """
+    outcome = Joining(not_joined={node.name: "it does not answer" for node in nodes})
+    newest: Operator | None = None
+    with anyio.move_on_after(START_TIMEOUT_S) as scope:
+        while any(node.is_running for node in nodes):
+            answering: set[str] = set()
+            try:
+                async with Operator.open(cluster, timeout=2.0) as operator:
+                    await operator.refresh()
+                    newest, (outcome, answering) = operator, await _ask(cluster, operator, nodes)
+            except NotReady as error:
+                outcome.not_joined = dict.fromkeys(outcome.not_joined, str(error))
+            waited_for = [node for node in nodes if node.is_running and node.name in outcome.not_joined]
+            if not waited_for:
+                break
+            if all(node.name in answering or node.has_logged("peer_refused") for node in waited_for):
+                scope.deadline = min(scope.deadline, anyio.current_time() + JOIN_TIMEOUT_S)
+            await anyio.sleep(POLL_S)
+    for node in nodes:
+        if not node.is_running and node.name not in outcome.removed:
+            outcome.not_joined[node.name] = node.how_it_ended().removeprefix(f"{node.name} ")
+    if newest is not None and newest.links:
+        folder = ClusterFolder(cluster)
+        folder.update_if_possible(newest)
+        outcome.problems = folder.problems
+    return outcome
+
+
+async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) -> tuple[Joining, set[str]]:
+    """Return what the members report about the nodes, and the names of those that answer."""
+    statuses, names = await operator.status(), [node.name for node in nodes]
+    removed = [folder.name for folder in removed_folders(cluster, operator.configs) if folder.name in names]
+    answering = {status.id for status in statuses if isinstance(status, NodeStatus)}.intersection(names)
+    reasons, members = not_joined(statuses), {status.id for status in statuses}
+    config, running = operator.genesis.config, [status for status in statuses if isinstance(status, NodeStatus)]
+    # Clients do not connect to learners, so only the members can say how they are.
+    for name in sorted(set(names) - members):
+        if all(learner.name != name for learner in config.learners):
+            reasons[name] = f"it is no member of epoch {config.epoch}"
+        elif all(name not in status.peers for status in running):
+            links = [(status.id, status.unconnected[name]) for status in running if name in status.unconnected]
+            reasons[name] = (
+                f"{links[0][0]} to {name}: {links[0][1].reason}" if links else "no member is connected to it"
+            )
+        elif any(status.change for status in running):
+            reasons[name] = "it is still a learner"
+    apart = {name: reasons[name] for name in names if name in reasons and name not in removed}
+    return Joining(answering=len(answering), not_joined=apart, removed=removed), answering
