@@ -6,6 +6,7 @@ import pytest
 
 from bftkit.admin.cluster_folder import ClusterFolder, check_addresses
 from bftkit.admin.member_changes import with_key, with_learner, with_member, with_member_for, without_member
+from bftkit.admin.node_folder import write_node
 from bftkit.admin.retirement import retire
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.membership import Member
@@ -15,7 +16,7 @@ from tests.client.client_world import make_genesis
 
 GENESIS = make_genesis(4)
 CONFIG = GENESIS.config
-NEW = Member("n4", b"n" * 32, address="127.0.0.1:7", client_address="127.0.0.1:8")
+NEW = Member("n4", b"n" * 32)
 
 
 def names(config) -> list[str]:
@@ -54,13 +55,13 @@ def test_a_removal_below_the_required_fault_tolerance_is_refused():
 
 
 def test_a_member_has_two_addresses_of_its_own():
-    check_addresses(NEW, ())
+    check_addresses("n4", "127.0.0.1:7", "127.0.0.1:8", ())
     with pytest.raises(Rejected, match=r"another member has the address 127\.0\.0\.1:8"):
-        check_addresses(NEW, ("127.0.0.1:8",))
+        check_addresses("n4", "127.0.0.1:7", "127.0.0.1:8", ("127.0.0.1:8",))
     with pytest.raises(Rejected, match="cannot both"):
-        check_addresses(Member("n4", b"", address="h:1", client_address="h:1"), ())
+        check_addresses("n4", "h:1", "h:1", ())
     with pytest.raises(Rejected, match="host:port"):
-        check_addresses(Member("n4", b"", address="h", client_address="h:1"), ())
+        check_addresses("n4", "h", "h:1", ())
 
 
 @pytest.fixture
@@ -81,11 +82,19 @@ def test_a_new_member_has_one_key_however_often_it_is_prepared(folder):
     assert again.new_member(joined, "n4") == member, "what was cut short is completed"
 
 
-def test_other_addresses_for_a_known_learner_are_refused(folder):
-    learning = with_learner(CONFIG, folder.new_member(CONFIG, "n4", "wrong:1", "h:2"))
-    assert folder.new_member(learning, "n4", "wrong:1").address == "wrong:1"
-    with pytest.raises(Rejected, match=r"knows n4 already, at wrong:1 .*cluster remove n4"):
-        folder.new_member(learning, "n4", "right:1", "h:2")
+def test_a_learner_with_a_folder_keeps_its_addresses(folder):
+    learning = with_learner(CONFIG, folder.new_member(CONFIG, "n4", "wrong:1"))
+    assert folder.planned["n4"] == ("wrong:1", "wrong:2")
+    folder.prepare("n4")
+    (folder.where / "n4" / "chain.json").touch()
+    write_node(
+        folder.where / "n4", "n4", (folder.where / "genesis.toml").read_text(), chain="chain.json", address="wrong:1"
+    )
+    folder.new_member(learning, "n4", "wrong:1")
+    with pytest.raises(Rejected, match=r"n4 is at wrong:1, .*change `address` in"):
+        folder.new_member(learning, "n4", "right:1")
+    with pytest.raises(Rejected, match="another member has the address wrong:2"):
+        folder.new_member(learning, "n5", "wrong:2")
 
 
 def test_a_folder_that_has_run_is_not_given_to_a_new_member(folder):

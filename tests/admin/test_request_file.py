@@ -109,14 +109,14 @@ def test_a_request_that_cannot_be_shown_is_refused(change, tmp_path):
 
 def test_every_difference_is_listed():
     old = GENESIS.config.members
-    members = (replace(old[0], weight=3), *old[1:3], replace(old[3], name="n9", address="h:1"))
+    members = (replace(old[0], weight=3), *old[1:3], replace(old[3], name="n9"))
     config = next_config(GENESIS, members=members, operators=Operators((ANN.public_key,)))
     change = change_of(GENESIS, config, at=40, allow_missing=True, allow_downgrade=True, not_before_ms=1_000)
     text = "\n".join(in_words(RequestFile(GENESIS, change)))
     for said in (
         "engine: scripted -> other",
         "n3 leaves",
-        f"n9 joins: name n9, public_key {old[3].public_key.hex()}, weight 1, address h:1",
+        f"n9 joins: name n9, public_key {old[3].public_key.hex()}, weight 1",
         "n0: name n0",
         "weight 3",
         f"keys [{ANN.public_key.hex()}], threshold 1",
@@ -130,7 +130,7 @@ def test_every_difference_is_listed():
 
 
 def test_control_characters_in_names_are_escaped():
-    eraser = Member("n9\x1b[1A\x1b[2K\r", b"9" * 32, address="h\x1b[2K:1")
+    eraser = Member("n9\x1b[1A\x1b[2K\r", b"9" * 32)
     config = next_config(GENESIS, operators=Operators((EVE.public_key,)), learners=(eraser,))
     request = RequestFile(GENESIS, change_of(GENESIS, config))
     assert all(line.isprintable() for line in in_words(request))

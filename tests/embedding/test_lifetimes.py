@@ -24,10 +24,18 @@ Make = Callable[[], Any]
 def make(request: pytest.FixtureRequest, tmp_path: Path) -> Make:
     def node() -> Node:
         key = SigningKey.generate()
-        member = Member("n0", key.public_key, address="127.0.0.1:0", client_address="127.0.0.1:0")
+        member = Member("n0", key.public_key)
         folder = tmp_path / key.public_key.hex()
         setup = NodeSetup(
-            name="n0", key=key, data=folder, is_new=True, tls=None, members=(member,), cluster="c", engine="solo"
+            name="n0",
+            key=key,
+            data=folder,
+            is_new=True,
+            tls=None,
+            members=(member,),
+            addresses={"n0": "127.0.0.1:0"},
+            cluster="c",
+            engine="solo",
         )
         return Node(setup, Journal())
 

@@ -92,9 +92,9 @@ class HostileTransport:
         """Write the queued messages."""
         self._inner.flush()
 
-    def change_members(self, peers: Mapping[str, str], members: Mapping[str, bytes]) -> None:
+    def change_members(self, members: Mapping[str, bytes]) -> None:
         """Apply a change of the group."""
-        self._inner.change_members(peers, members)
+        self._inner.change_members(members)
 
     def statistics(self) -> dict[str, LinkStatistics]:
         """Return the counters of each link."""

@@ -57,9 +57,18 @@ class ProxiedCluster(ProcessCluster):
         for name in self.names:
             between = {other: LinkProxy(peers[other]) for other in self.names if other != name}
             self.links.update({(name, other): link for other, link in between.items()})
+            self._hide(name, peers[name], doors[name])
             await self._redirect(name, PEER_ADDRESS, between, tasks)
         self.client_links = {name: LinkProxy(doors[name]) for name in self.names}
         await self._redirect(CLIENT_FOLDER, CLIENT_ADDRESS, self.client_links, tasks)
+
+    def _hide(self, name: str, listen: str, client_listen: str) -> None:
+        """Let a member announce closed ports, so that members and clients cannot bypass the proxies."""
+        path = self.folder / name / "bftkit.toml"
+        text = path.read_text()
+        for key, value in (("address", "127.0.0.1:1"), ("listen", listen), ("client_listen", client_listen)):
+            text = re.sub(f'^{key} = ".*"', f'{key} = "{value}"', text, count=1, flags=re.MULTILINE)
+        path.write_text(text)
 
     def _genesis(self, folder: str) -> Path:
         return self.folder / folder / "genesis.toml"

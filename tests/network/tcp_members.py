@@ -6,11 +6,14 @@ from contextlib import asynccontextmanager
 import anyio
 
 from bftkit.admin.testnet import choose_ports
+from bftkit.network.addresses.book import AddressBook
+from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.connection import NetworkTuning
 from bftkit.network.credentials import create_authority, issue, read_credentials, write_credentials
 from bftkit.network.dialer import RedialDelays
 from bftkit.network.priority_channel import CONTROL
 from bftkit.network.tcp import TcpTransport
+from bftkit.storage.memory import MemoryStorage
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import FrameType, encode_frame
 from bftkit.wire.handshake import LocalIdentity
@@ -24,7 +27,8 @@ QUICK = NetworkTuning(
     dial_timeout_ms=60_000,
 )
 """Deadlines that no slow machine misses; a test that waits for one sets a shorter one."""
-QUICK_REDIAL = RedialDelays(first_ms=5, longest_ms=20)
+QUICK_REDIAL = RedialDelays(first_ms=5, longest_ms=20, head_start_ms=60_000)
+"""Only the smaller name of a pair dials."""
 
 
 def vote(payload=b"vote"):
@@ -65,16 +69,26 @@ class Cluster:
         fields.update(changes)
         return lambda: LocalIdentity(**fields)
 
-    def transport(self, name, *, tuning=QUICK, credentials=None, listen=None, **changes):
+    def addresses(self, name, peers=None, storage=None):
+        """Return the address exchange of a member, with this table `[peers]`; by default it names all members."""
+        book = AddressBook(GENESIS, peers=self.peers if peers is None else peers)
+        own = (self.peers.get(name, ""), "")
+        return AddressExchange(
+            book, name, self.keys.get(name) or SigningKey.generate(), own, storage or MemoryStorage()
+        )
+
+    def transport(
+        self, name, *, tuning=QUICK, credentials=None, listen=None, addresses=None, redial=QUICK_REDIAL, **changes
+    ):
         """Return a member's transport."""
         return TcpTransport(
             self.identity(name, **changes),
             listen or self.peers[name],
-            self.peers,
+            addresses or self.addresses(name),
             self.members,
             credentials=credentials or self.files("node", name),
             tuning=tuning,
-            redial=QUICK_REDIAL,
+            redial=redial,
         )
 
 

@@ -201,19 +201,6 @@ async def test_differing_settings(cluster):
         assert "settings of epoch 0 differ (view_timeout_ms: n1 has nothing, n0 has " in await refused(victim)
 
 
-async def test_a_connection_from_the_wrong_side(cluster):
-    async with under_attack(cluster) as victim:
-        endpoint = Authenticator(
-            cluster.identity("n2"), cluster.members, credentials=cluster.files("node", "n2"), tuning=QUICK
-        )
-        connection = await dial(endpoint, victim.transport.address, "n1")
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(connection.run)
-            with pytest.raises(Exception, match="the smaller name dials"):
-                await connection.receive()
-        assert "the smaller name dials" in await refused(victim)
-
-
 async def test_another_member_at_the_dialled_address(cluster):
     async with under_attack(cluster) as victim:
         endpoint = Authenticator(

@@ -42,7 +42,7 @@ async def test_all_members_connect_and_exchange_frames(cluster):
                 heard = sorted(await member.seen.payloads(2))
                 assert heard == [(name, name.encode()) for name in cluster.members if name != member.transport.name]
             statistics = members[0].transport.statistics()["n1"]
-            assert (statistics.connected, statistics.connects, statistics.messages_sent) == (True, 1, 1)
+            assert (statistics.connected, statistics.connects, statistics.messages_sent >= 1) == (True, 1, True)
 
 
 async def test_large_and_many_frames_arrive_in_order(cluster):
@@ -51,14 +51,15 @@ async def test_large_and_many_frames_arrive_in_order(cluster):
     with anyio.fail_after(60):
         async with running(cluster.transport("n0"), cluster.transport("n1")) as (first, second):
             await all_up([first, second])
+            before = first.transport.statistics()["n1"].writes
             for buffers in (*small, large):
                 assert first.transport.send("n1", 1, buffers)
             first.transport.flush()
             payloads = [payload for _, payload in await second.seen.payloads(5_001)]
             assert [int.from_bytes(payload) for payload in payloads[:5_000]] == list(range(5_000))
             assert payloads[5_000] == b"x" * 1_500_000
-            # A turn's messages share writes: here one of 60 kB and one of 1.5 MB.
-            assert first.transport.statistics()["n1"].writes <= 3
+            # A turn's messages share writes: here one of 60 kB and one of 1.5 MB, beside address records.
+            assert first.transport.statistics()["n1"].writes - before <= 5
 
 
 async def test_a_restarted_peer_is_reconnected_from_either_side(cluster):
@@ -168,21 +169,21 @@ async def test_an_unresolvable_name_does_not_affect_other_links(cluster):
 @pytest.mark.parametrize("address", ["", "n2", "127.0.0.1:70000", "127.0.0.1:" + "9" * 5_000, "\udc80:7000"])
 async def test_a_malformed_address_does_not_affect_other_links(tmp_path, address):
     cluster = Cluster(tmp_path, ("n0", "n1"), secure=False)
+    cluster.peers["n2"] = address
     with anyio.fail_after(60):
         async with running(cluster.transport("n0"), cluster.transport("n1")) as members:
             await all_up(members)
             first = members[0]
-            first.transport.change_members(cluster.peers | {"n2": address}, cluster.members | {"n2": bytes(32)})
+            first.transport.change_members(cluster.members | {"n2": bytes(32)})
             while not first.transport.statistics()["n2"].last_reason:
                 await anyio.sleep(0.005)
             assert "cannot connect" in first.transport.statistics()["n2"].last_reason
             assert first.say("n1")
 
 
-def without(cluster, gone: str) -> tuple[dict[str, str], dict[str, bytes]]:
-    """The addresses and keys of all members but one."""
-    peers = {name: address for name, address in cluster.peers.items() if name != gone}
-    return peers, {name: key for name, key in cluster.members.items() if name != gone}
+def without(cluster, gone: str) -> dict[str, bytes]:
+    """The keys of all members but one."""
+    return {name: key for name, key in cluster.members.items() if name != gone}
 
 
 async def test_removed_members_are_disconnected_and_added_ones_are_dialled(cluster):
@@ -191,13 +192,13 @@ async def test_removed_members_are_disconnected_and_added_ones_are_dialled(clust
         async with running(cluster.transport("n0"), cluster.transport("n1")) as (staying, leaving):
             await all_up([staying, leaving])
             staying.say("n1", b"last word")
-            staying.transport.change_members(*without_n1)
+            staying.transport.change_members(without_n1)
             assert await leaving.seen.payloads(1) == [("n0", b"last word")]
             await leaving.seen.until(lambda: leaving.seen.downs)
             assert leaving.seen.downs == [("n0", "the other side refused: no member any more")]
             await staying.seen.until(lambda: staying.seen.downs)
             assert staying.seen.downs == [("n1", "no member any more")]
-            staying.transport.change_members(cluster.peers, cluster.members)
+            staying.transport.change_members(cluster.members)
             await leaving.seen.until(lambda: len(leaving.seen.ups) == 2)
             leaving.say("n0", b"again")
             assert await staying.seen.payloads(1) == [("n1", b"again")]
@@ -209,8 +210,8 @@ async def test_a_member_removed_and_added_in_one_turn_is_dialled_once(cluster):
         async with running(cluster.transport("n0"), cluster.transport("n1")) as (changing, other):
             await all_up([changing, other])
             for _ in range(2):
-                changing.transport.change_members(*without_n1)
-                changing.transport.change_members(cluster.peers, cluster.members)
+                changing.transport.change_members(without_n1)
+                changing.transport.change_members(cluster.members)
             await other.seen.until(lambda: len(other.seen.ups) == 2)
             await anyio.sleep(10 * QUICK_REDIAL.longest_ms / 1_000)
             assert len(other.seen.ups) == 2
@@ -224,7 +225,7 @@ async def test_a_member_with_a_new_key_is_disconnected_at_once(cluster):
             staying.seen.pause()
             changed.say("n1")
             await staying.seen.until(lambda: staying.seen.waiting)
-            staying.transport.change_members(cluster.peers, rekeyed)
+            staying.transport.change_members(rekeyed)
             assert staying.seen.downs == [("n0", "it is known by a new key")]
             staying.seen.resume()
             await staying.seen.payloads(1)
@@ -246,7 +247,7 @@ async def test_a_key_replaced_during_the_handshake_is_refused(tmp_path):
                         word for frame in decoder.feed(await stream.receive()) for word in handshake.receive(frame)
                     ]
                 rekeyed = cluster.members | {"n0": SigningKey.generate().public_key}
-                member.transport.change_members(cluster.peers, rekeyed)
+                member.transport.change_members(rekeyed)
                 await stream.send(b"".join(proof))
                 (refusal,) = decoder.accept({FrameType.REFUSE}) + decoder.feed(await stream.receive())
                 assert b"is known by a new key" in refusal.payload

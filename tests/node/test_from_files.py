@@ -117,7 +117,7 @@ def test_a_later_member_starts_from_a_chain_file_that_lists_it(tmp_path):
         node_parts(str(file))
 
 
-def test_a_member_can_join_beside_one_without_an_address(tmp_path, monkeypatch):
+def test_a_later_member_needs_only_its_own_address(tmp_path, monkeypatch):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     first = node_parts(str(tmp_path / "net" / "n0" / "bftkit.toml")).settings.genesis
     ClusterFolder(tmp_path / "net").prepare("n4")
@@ -126,12 +126,15 @@ def test_a_member_can_join_beside_one_without_an_address(tmp_path, monkeypatch):
     file = tmp_path / "net" / "n4" / "bftkit.toml"
     write_chain(file.with_name("chain.json"), first, ())
     own_key = read_signing_key(file.with_name("keys") / "consensus.key").public_key
-    learners = Member("n4", own_key, address="127.0.0.1:7014"), Member("n5", b"5" * 32)
+    learners = Member("n4", own_key), Member("n5", b"5" * 32)
     link = chain_of("pbft", "hotstuff")[1][0]
     config = replace(first.config, epoch=1, learners=learners)
     change = replace(link.request.change, config=config)
     joined = ChainFile(first, (replace(link, request=replace(link.request, change=change)),))
     monkeypatch.setattr(node_files, "read_proved_chain", lambda *files: joined)
+    with pytest.raises(ConfigurationError, match="n4 has no address: set `address`"):
+        node_parts(str(file))
+    write_node(file.parent, "n4", genesis, chain="chain.json", insecure=True, address="127.0.0.1:7014")
     assert node_parts(str(file)).settings.name == "n4"
 
 

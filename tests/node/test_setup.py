@@ -27,9 +27,17 @@ KEY = SigningKey.generate()
 
 
 def setup_in(folder: Path, **changes: Any) -> NodeSetup:
-    member = Member("n0", KEY.public_key, address="127.0.0.1:0", client_address="127.0.0.1:0")
+    member = Member("n0", KEY.public_key)
     setup = NodeSetup(
-        name="n0", key=KEY, data=folder / "data", is_new=True, tls=None, cluster="c", members=(member,), engine="raft"
+        name="n0",
+        key=KEY,
+        data=folder / "data",
+        is_new=True,
+        tls=None,
+        cluster="c",
+        members=(member,),
+        addresses={"n0": "127.0.0.1:0"},
+        engine="raft",
     )
     return msgspec.structs.replace(setup, **changes)
 
@@ -42,10 +50,6 @@ def test_members_accept_each_other_however_they_are_described(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(replicas=4, engine="pbft", base_port=0, insecure=True))
     folder = tmp_path / "net" / "n1"
     genesis = load_node_config(folder, LazyEngines()).genesis
-    members = tuple(
-        msgspec.structs.replace(each.member(), address=each.peer_address, client_address=each.client_address)
-        for each in genesis.members
-    )
     setup = NodeSetup(
         name="n1",
         key=read_signing_key(folder / "keys" / "consensus.key"),
@@ -53,7 +57,8 @@ def test_members_accept_each_other_however_they_are_described(tmp_path):
         is_new=True,
         tls=None,
         cluster=genesis.cluster.id,
-        members=members,
+        members=tuple(each.member() for each in genesis.members),
+        addresses={each.name: each.peer_address for each in genesis.members},
         operators=genesis.operators.operators(),
     )
     in_code, in_files = identity_in(setup.components()), identity_in(node_parts(folder))
@@ -66,6 +71,7 @@ def test_members_accept_each_other_however_they_are_described(tmp_path):
     [
         ({"name": "n7"}, "n7 is no member"),
         ({"key": SigningKey.generate()}, "another public key for n0"),
+        ({"addresses": {}}, "no address of n0"),
         ({"engine": "nonsense"}, "nonsense"),
         ({"options": {"heartbeat_ms": "soon"}}, "heartbeat_ms"),
         ({"engine": "pbft"}, "at least 4 members"),

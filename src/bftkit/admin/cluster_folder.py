@@ -9,11 +9,14 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders, retire
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, choose_ports
 from bftkit.client.config import find_client_file, read_client_file
+from bftkit.config.addresses import address_hints, next_port, own_addresses
 from bftkit.config.chain_file import CHAIN_FILE, read_chain, write_chain
-from bftkit.config.loader import NODE_FILE, GenesisConfig, load_genesis, split_address
+from bftkit.config.loader import NODE_FILE, GenesisConfig, load_genesis, load_node_config, split_address
+from bftkit.config.schema import address_rule, reachable_address_rule
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError, Rejected
+from bftkit.network.addresses.book import Hints
 from bftkit.network.credentials import AUTHORITY_KEY_FILE, read_authority
 from bftkit.plugins import load_engines
 from bftkit.wire.auth import SigningKey
@@ -30,6 +33,8 @@ class ClusterFolder:
         self.where = where
         self._keys: dict[str, SigningKey] = {}
         """Keys of new members by name; they may not be written yet."""
+        self.planned: dict[str, tuple[str, str]] = {}
+        """The address for members and that for clients of each new member."""
         self.problems: list[str] = []
         """What `update_if_possible` could not write, as messages for the operator."""
         client = find_client_file(where)
@@ -41,37 +46,47 @@ class ClusterFolder:
 
     # -- members ----------------------------------------------------------------------------------
 
-    def addresses(self, config: EpochConfig) -> dict[str, tuple[str, str]]:
-        """Return the peer address and the client address of each member and learner of an epoch."""
-        first = {member.name: (member.peer_address, member.client_address) for member in self.genesis.members}
-        return {
-            member.name: (member.address, member.client_address) if member.address else first.get(member.name, ("", ""))
-            for member in config.members + config.learners
-        }
-
     def new_member(
-        self, config: EpochConfig, name: str, address: str = "", client_address: str = "", public_key: bytes = b""
+        self,
+        config: EpochConfig,
+        name: str,
+        address: str = "",
+        client_address: str = "",
+        public_key: bytes = b"",
+        *,
+        others: Hints | None = None,
     ) -> Member:
-        """Describe a member that is to join, or that the group already knows while its folder here is incomplete.
+        """Describe a member that is to join, or that the group knows already; `planned` then has its addresses.
 
-        Without a public key, the member gets a folder here, with a key of its own. Without addresses, it gets free
-        ports of this machine, if all others are here, too. Raises Rejected if an address is taken, or differs from the
-        one that the group has for this member.
+        Without a public key, the member gets a folder here, with a key of its own. Without an address, it gets free
+        ports of this machine, if all others are here, too. `others` are the addresses that the group has announced.
+        Raises Rejected if it has joined, or if an address is taken or differs from the one in its folder.
         """
-        key = public_key or self._key_of(name).public_key
-        # An interrupted attempt may have added the member to the group before its folder here was complete.
-        incomplete = config.members if self.node_folder(name) is None else ()
-        for member in config.learners + incomplete:
-            if (member.name, member.public_key) == (name, key):
-                _require_same_addresses(name, self.addresses(config)[name], (address, client_address))
-                return member
-        taken = [used for pair in self.addresses(config).values() for used in pair if used]
-        if not (address and client_address):
-            free = _free_addresses(taken)
-            address, client_address = address or free[0], client_address or free[1]
-        member = Member(name, key, address=address, client_address=client_address)
-        check_addresses(member, taken)
+        member = Member(name, public_key or self._key_of(name).public_key)
+        if member in config.members and self.node_folder(name) is not None:
+            raise Rejected(f"{name} is a member or a learner already")
+        here = self._addresses_here(config)
+        if name in here and member in config.learners:
+            _require_same_addresses(self.where / name, here[name], (address, client_address))
+            self.planned[name] = here[name]
+        elif address or not public_key:
+            known = {**address_hints(self.genesis), **here, **(others or {})}
+            replicas = [replica.name for replica in config.members + config.learners if replica.name != name]
+            taken = [used for replica in replicas for used in known.get(replica, ()) if used]
+            first, second = (address, next_port(address)) if address else _free_addresses(taken)
+            self.planned[name] = first, client_address or second
+            check_addresses(name, *self.planned[name], taken)
         return member
+
+    def _addresses_here(self, config: EpochConfig) -> dict[str, tuple[str, str]]:
+        """Return the addresses in the files of the learners that have a folder here: they may not have started yet."""
+        found = {}
+        for learner in config.learners:
+            if (folder := self.node_folder(learner.name)) is not None:
+                node = load_node_config(folder, load_engines())
+                own = own_addresses(node.node, node.genesis)
+                found[learner.name] = own.address, own.client_address
+        return found
 
     def _key_of(self, name: str) -> SigningKey:
         return self._keys.setdefault(name, consensus_key(self.where / name))
@@ -115,9 +130,20 @@ class ClusterFolder:
     def write_node(self, name: str, operator: Operator) -> Path:
         """Complete the folder of a member that the group knows now; return it."""
         folder = self.where / name
-        write_chain(folder / CHAIN_FILE, operator.first, operator.links)
+        write_chain(folder / CHAIN_FILE, operator.first, operator.links, operator.addresses())
+        address, client_address = self.planned[name]
+        # With the default, the client address follows when an operator changes `address`.
+        client_address = "" if client_address == next_port(address) else client_address
         genesis = self._genesis_file.read_text(encoding="utf-8")
-        write_node(folder, name, genesis, chain=CHAIN_FILE, insecure=self._client.insecure)
+        write_node(
+            folder,
+            name,
+            genesis,
+            chain=CHAIN_FILE,
+            insecure=self._client.insecure,
+            address=address,
+            client_address=client_address,
+        )
         return folder
 
     # -- after a change ---------------------------------------------------------------------------
@@ -142,32 +168,30 @@ class ClusterFolder:
         path = self._client_folder / CHAIN_FILE
         # The members that have answered may be behind the file.
         if not path.is_file() or len(read_chain(path).links) <= len(operator.links):
-            write_chain(path, operator.first, operator.links)
+            write_chain(path, operator.first, operator.links, operator.addresses() | self.planned)
 
     def _retire_removed(self, operator: Operator) -> None:
         for folder in removed_folders(self.where, operator.configs):
             retire(folder)
 
 
-def check_addresses(member: Member, taken: Collection[str]) -> None:
+def check_addresses(name: str, address: str, client_address: str, taken: Collection[str]) -> None:
     """Raise Rejected if an address of a new member is malformed, or another member has it."""
-    for address in (member.address, member.client_address):
-        try:
-            split_address(address)
-        except ValueError as error:
-            raise Rejected(f"{address!r}: {error}") from error
-        if address in taken:
-            raise Rejected(f"another member has the address {address}")
-    if member.address == member.client_address:
-        raise Rejected(f"other members and clients cannot both reach {member.name} at {member.address}")
+    for each in (address, client_address):
+        if (problem := address_rule(each) or reachable_address_rule(each)) is not None:
+            raise Rejected(f"{each!r}: {problem}")
+        if each in taken:
+            raise Rejected(f"another member has the address {each}")
+    if address == client_address:
+        raise Rejected(f"other members and clients cannot both reach {name} at {address}")
 
 
-def _require_same_addresses(name: str, known: tuple[str, str], requested: tuple[str, str]) -> None:
-    """Raise Rejected if other addresses are requested for a member than the group has: those cannot change."""
+def _require_same_addresses(folder: Path, known: tuple[str, str], requested: tuple[str, str]) -> None:
+    """Raise Rejected if other addresses are requested for a member than its finished folder has."""
     if any(new not in ("", old) for new, old in zip(requested, known, strict=True)):
         raise Rejected(
-            f"the group knows {name} already, at {known[0]} and for clients at {known[1]}: "
-            f"`bftkit cluster remove {name}` comes first"
+            f"{folder.name} is at {known[0]}, and for clients at {known[1]}: "
+            f"to move it, change `address` in {folder / NODE_FILE}"
         )
 
 
@@ -176,8 +200,8 @@ def _free_addresses(taken: Sequence[str]) -> tuple[str, str]:
     places = [split_address(address) for address in taken]
     elsewhere = next((host for host, _ in places if host != HOST), None)
     if elsewhere is not None:
-        raise Rejected(f"other members are at {elsewhere}: pass --peer-address and --client-address for the new one")
-    behind = max(port for _, port in places) + 1
+        raise Rejected(f"other members are at {elsewhere}: pass --peer-address for the new one")
+    behind = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1
     is_usable = behind + 1 < FIRST_EPHEMERAL_PORT and _are_free(behind, behind + 1)
     ports = (behind, behind + 1) if is_usable else choose_ports(0, 2)
     return f"{HOST}:{ports[0]}", f"{HOST}:{ports[1]}"

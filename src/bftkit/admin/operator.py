@@ -48,6 +48,7 @@ from bftkit.client.reconfigure import (
 from bftkit.clock import SystemClock
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
+from bftkit.network.addresses.book import AddressBook
 from bftkit.node.monitoring.profiler import ORDERS, ProfileOrder
 from bftkit.node.reconfig.dry_run import CHANGES, DryRun, engine_problem
 from bftkit.observability.cpu_profile import PROFILES, CpuProfile
@@ -91,7 +92,12 @@ class Operator:
     """One operator, or several whose keys are in one place, connected to all replicas."""
 
     def __init__(
-        self, replicas: ClientAdmin, genesis: Genesis, keys: Sequence[SigningKey] = (), connects_as: bytes = b""
+        self,
+        replicas: ClientAdmin,
+        genesis: Genesis,
+        keys: Sequence[SigningKey] = (),
+        connects_as: bytes = b"",
+        book: AddressBook | None = None,
     ) -> None:
         """Start from the genesis of the first epoch; `connects_as` is the public key of the client."""
         self.first = genesis
@@ -100,6 +106,7 @@ class Operator:
         self.links: tuple[EpochTransition, ...] = ()
         """The verified transitions from the first epoch to that one."""
         self._replicas = replicas
+        self._book = book or AddressBook(genesis.cluster_digest())
         self._keys = tuple(keys)
         self._connects_as = connects_as
         self._pauses: dict[int, dict[str, tuple[int, int]]] = {}
@@ -114,7 +121,8 @@ class Operator:
         # operator may want to repair.
         settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)
         async with Client(**{**parts, "settings": settings}) as client:
-            yield cls(client.admin, parts["settings"].genesis, read_operator_keys(Path(where)), parts["key"].public_key)
+            keys, book = read_operator_keys(Path(where)), parts["connector"].book
+            yield cls(client.admin, parts["settings"].genesis, keys, parts["key"].public_key, book)
 
     @property
     def configs(self) -> list[EpochConfig]:
@@ -154,6 +162,11 @@ class Operator:
         except BrokenChain:
             return  # from a faulty replica; a correct one has the valid chain
         self.links += tuple(links)
+
+    def addresses(self) -> dict[str, tuple[str, str]]:
+        """Return where members and clients reach each replica of the newest known epoch, as far as that is known."""
+        replicas = self.genesis.config.membership().replicas
+        return self._book.newest({replica.name: replica.public_key for replica in replicas})
 
     def history(self) -> list[EpochRecord]:
         """Return all epochs up to the last `refresh`, the first one first."""

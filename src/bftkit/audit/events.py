@@ -141,8 +141,7 @@ def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
         yield "engine to fall back to", f"{config.fallback.engine} after {config.fallback.after_ms} ms"
     for place, replicas in (("member", config.members), ("learner", config.learners)):
         for replica in sorted_by_name(replicas):
-            address = {"address": replica.address} if replica.address else {}
-            yield f"{place} {replica.name}", {"key": replica.public_key.hex(), "weight": replica.weight, **address}
+            yield f"{place} {replica.name}", {"key": replica.public_key.hex(), "weight": replica.weight}
     yield "operators", {"keys": [key.hex() for key in config.operators.keys], "threshold": config.operators.threshold}
 
 

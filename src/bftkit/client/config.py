@@ -2,7 +2,7 @@
 
 ::
 
-    client/client.toml               the client's name, and the paths of the other files
+    client/client.toml               the client's name, the paths of the other files, and `[peers]`
     client/chain.json                the epochs known when it was written, if any: see `engine history`
     client/genesis.toml              the cluster: members, addresses, engine
     client/keys/signing.key          the key that signs commands: the client's identity
@@ -10,7 +10,7 @@
 """
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,18 +19,21 @@ import msgspec
 
 from bftkit.client.connector import RemoteConnector
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.config.addresses import address_hints, peer_problem
+from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.loader import GenesisConfig, epoch_config, load_genesis
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
-from bftkit.errors import ConfigurationError, HandshakeRefused, Rejected
+from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.requests import client_domain
+from bftkit.network.addresses.book import AddressBook
+from bftkit.network.addresses.search import MemberSearch
+from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import FramedConnection
 from bftkit.network.credentials import CredentialFiles, read_credentials, read_signing_key
-from bftkit.network.dialer import connect_client
 from bftkit.plugins import load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.sync.read_index import single_reply_suffices
@@ -115,6 +118,13 @@ class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Folder of the signing key and the TLS files."""
     insecure: bool = False
     """Connect without TLS; for tests on one machine only."""
+    peers: dict[str, str] = {}
+    """Client addresses of members, "host:port" by name; they are tried first. One that answers leads to the others."""
+
+    def __post_init__(self) -> None:
+        for name, address in self.peers.items():
+            if (problem := peer_problem(name, address)) is not None:
+                raise ValueError(f"peers.{name}: {problem}")
 
 
 def find_client_file(where: Path) -> Path:
@@ -155,7 +165,9 @@ def client_parts(where: Path) -> dict[str, Any]:
     engines = load_engines()
     genesis = load_genesis(path.parent / file.genesis, engines)
     first = Genesis(epoch_config(genesis, engines[genesis.cluster.engine], 0), EMPTY_CHECKPOINT)
-    links = read_proved_links(path.parent / CHAIN_FILE, path.parent / file.genesis)
+    chain_file = path.parent / CHAIN_FILE
+    chain = read_proved_chain(chain_file, path.parent / file.genesis) if chain_file.is_file() else None
+    links = chain.links if chain else ()
     # The members of the first epoch may all have left. Connect to those of the newest epoch that the chain proves.
     config = links[-1].config if links else first.config
     members = config.membership().members
@@ -172,12 +184,13 @@ def client_parts(where: Path) -> dict[str, Any]:
         nonce=b"",
         genesis=first.cluster_digest(),
     )
-    addresses = {member.name: member.client_address for member in genesis.members}
+    hints = (chain.addresses if chain else {}, address_hints(genesis))
+    book = AddressBook(first.cluster_digest(), peers=file.peers, hints=hints, for_clients=True)
     return {
         "key": key,
         "domain": client_domain(first),
         "quorum": Quorum.of(config.fault_model, len(members)),
-        "connector": RemoteConnector(members, partial(_dial, addresses, identity, credentials)),
+        "connector": RemoteConnector(members, partial(_dial, book, identity, credentials), book, config.learners),
         "settings": ClientSettings(
             names=tuple(member.name for member in members),
             max_command_bytes=limits.max_command_bytes,
@@ -189,20 +202,12 @@ def client_parts(where: Path) -> dict[str, Any]:
 
 
 async def _dial(
-    addresses: Mapping[str, str], identity: LocalIdentity, credentials: CredentialFiles | None, member: Member
+    book: AddressBook, identity: LocalIdentity, credentials: CredentialFiles | None, member: Member
 ) -> FramedConnection:
-    """Connect to a member at its address in the newest epoch, or else in the genesis file."""
-    # The signed configuration has no addresses for the members of the first epoch. The genesis file has them, and
-    # operators may edit it when a machine moves (decision 0023).
-    address = member.client_address or addresses.get(member.name)
-    if address is None:
-        raise HandshakeRefused(
-            f"the client address of {member.name} is unknown: neither its epoch nor the genesis file has one"
-        )
-    return await connect_client(
-        address,
-        lambda: identity,
-        {member.name: member.public_key},
-        expected_name=member.name,
-        credentials=credentials,
-    )
+    """Connect to a member at one of its addresses; raises as `MemberSearch.run`."""
+    endpoint = Authenticator(lambda: identity, {member.name: member.public_key}, credentials=credentials)
+    connection = await MemberSearch(
+        endpoint, member.name, partial(book.candidates, member.name, member.public_key)
+    ).run()
+    book.worked[member.name] = connection.address
+    return connection

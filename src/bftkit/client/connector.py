@@ -1,6 +1,7 @@
 """Connections of a client to all replicas: the `Connector` protocol, and its implementation over the network."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -11,13 +12,18 @@ from anyio.abc import TaskGroup, TaskStatus
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.clock import SystemClock
 from bftkit.core.membership import Member
-from bftkit.errors import BftkitError, MalformedMessage
+from bftkit.errors import BftkitError, MalformedMessage, WireError
+from bftkit.network.addresses.book import AddressBook
+from bftkit.network.addresses.record import AddressRecord
 from bftkit.network.connection import FramedConnection
 from bftkit.network.dialer import RedialDelays, keep_connected
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import Frame, FrameType, frame_header
 
 _responses: Codec[AdminResponse] = Codec(AdminResponse)
+
+FIRST_RECORDS_S = 1.0
+"""How long a member that is not at its known addresses stays unreported, while another may still send its new one."""
 
 
 class ClientSink(Protocol):
@@ -56,7 +62,7 @@ class Connector(Protocol):
         ...
 
     def follow(self, members: Sequence[Member], changed: Sequence[int]) -> None:
-        """Connect to the members of another epoch; `changed` are the indices whose member or address differs."""
+        """Connect to the members of another epoch; `changed` are the indices whose member or key differs."""
         ...
 
 
@@ -118,7 +124,17 @@ class _Link:
 class RemoteConnector:
     """Keeps one connection to each replica; a `Connector`."""
 
-    def __init__(self, members: Sequence[Member], dial: Dial) -> None:
+    def __init__(self, members: Sequence[Member], dial: Dial, book: AddressBook, learners: Sequence[Member]) -> None:
+        """Prepare; `dial` takes its addresses from `book`, to which the replicas' records are added.
+
+        `learners` are those of the newest known epoch, which may be members by now.
+        """
+        self.book = book
+        """What this client knows about the addresses of members."""
+        self._guides = [learner for learner in learners if learner.name in book.peers]
+        self._untried = {member.name for member in (*members, *self._guides)}
+        self._informed: anyio.Event | None = None
+        """Set once a replica has sent its records, or none will soon."""
         self._dial = dial
         self._members = tuple(members)
         self._links: dict[int, _Link] = {}
@@ -128,7 +144,9 @@ class RemoteConnector:
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Keep all connections until cancelled."""
         async with anyio.create_task_group() as tasks:
-            self._tasks, self._sink = tasks, sink
+            self._tasks, self._sink, self._informed = tasks, sink, anyio.Event()
+            for learner in self._guides:
+                tasks.start_soon(self._ask_for_records, learner)
             self.follow(self._members, range(len(self._members)))
             task_status.started()
 
@@ -153,14 +171,58 @@ class RemoteConnector:
 
         with link.scope:
             await keep_connected(
-                partial(self._dial, link.member),
+                partial(self._connect, link.member),
                 lambda connection: self._serve(link, connection, sink),
                 on_failure,
                 SystemClock(),
                 RedialDelays(),
             )
 
+    async def _connect(self, member: Member) -> FramedConnection:
+        """Dial a member. While the client opens, a failure counts only if no other member knows a newer address."""
+        if self._informed is None or self._informed.is_set():
+            return await self._dial(member)
+        known = self.book.candidates(member.name, member.public_key)
+        try:
+            return await self._dial(member)
+        except BftkitError:
+            self._on_tried(member)
+            with anyio.move_on_after(FIRST_RECORDS_S):
+                await self._informed.wait()
+            self._informed.set()
+            if set(self.book.candidates(member.name, member.public_key)) <= set(known):
+                raise
+        return await self._dial(member)
+
+    async def _ask_for_records(self, learner: Member) -> None:
+        """Fetch the records from a learner that `[peers]` names: it may be the only replica that the client finds."""
+
+        async def on_addresses(records: tuple[AddressRecord, ...]) -> None:
+            await self._on_addresses(learner, records)
+            tasks.cancel_scope.cancel()
+
+        # Without its records, the members are dialled at the known addresses, and their failures are reported.
+        with suppress(BftkitError):
+            connection = await self._dial(learner)
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(connection.run)
+                with suppress(WireError):
+                    while True:
+                        await connection.receive(on_addresses)
+        self._on_tried(learner)
+
+    def _on_tried(self, member: Member) -> None:
+        self._untried.discard(member.name)
+        if not self._untried and self._informed is not None:
+            self._informed.set()
+
+    async def _on_addresses(self, sender: Member, records: tuple[AddressRecord, ...]) -> None:
+        self.book.offer(sender.name, records)
+        if self._informed is not None:
+            self._informed.set()
+
     async def _serve(self, link: _Link, connection: FramedConnection, sink: ClientSink) -> None:
+        on_addresses = partial(self._on_addresses, link.member)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(connection.run)
             try:
@@ -170,7 +232,7 @@ class RemoteConnector:
                 # Cancellation takes effect at the next await only. Until then, frames of a member that has lost its
                 # index must not be credited to its successor.
                 while not link.scope.cancel_called:
-                    self._deliver(link, await connection.receive(), sink)
+                    self._deliver(link, await connection.receive(on_addresses), sink)
             except MalformedMessage as error:
                 connection.close(str(error), tell=True)
             except BftkitError as error:

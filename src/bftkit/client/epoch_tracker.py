@@ -29,7 +29,7 @@ SETTLE_S = 0.5
 
 
 FollowMembers = Callable[[Sequence[Member], Sequence[int]], None]
-"""Takes the members of a later epoch, by index, and the indices at which the member or its address changed."""
+"""Takes the members of a later epoch, by index, and the indices at which the member or its key changed."""
 
 
 class EpochTracker:
@@ -204,12 +204,12 @@ def stable_indices(before: Sequence[Member], config: EpochConfig) -> tuple[Membe
 
 
 def changed_indices(before: Sequence[Member], after: Sequence[Member]) -> tuple[int, ...]:
-    """Return the indices at which the name, the key or the client address differs, or a member was added or removed."""
+    """Return the indices at which the name or the key differs, or a member was added or removed."""
 
-    def endpoint(members: Sequence[Member], index: int) -> tuple[str, bytes, str] | None:
+    def endpoint(members: Sequence[Member], index: int) -> tuple[str, bytes] | None:
         if index >= len(members):
             return None
-        return members[index].name, members[index].public_key, members[index].client_address
+        return members[index].name, members[index].public_key
 
     return tuple(
         index for index in range(max(len(before), len(after))) if endpoint(before, index) != endpoint(after, index)

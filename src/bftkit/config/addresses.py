@@ -76,4 +76,6 @@ def address_hints(genesis: GenesisConfig) -> dict[str, tuple[str, str]]:
 def next_port(address: str) -> str:
     """Return "host:port" with the next port; empty for an empty address and for the last port."""
     host, _, port = address.rpartition(":")
+    if port == "0":
+        return address  # the system chooses both ports
     return f"{host}:{int(port) + 1}" if port.isdecimal() and int(port) < 65_535 else ""

@@ -5,7 +5,7 @@ first genesis is also compared with the `genesis.toml` of the cluster that is me
 """
 
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, Literal
 
@@ -33,6 +33,8 @@ class ChainFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The genesis of the first epoch."""
     links: tuple[EpochTransition, ...]
     format: Literal["bftkit chain 1"] = CHAIN_FORMAT
+    addresses: dict[str, tuple[str, str]] = {}
+    """Where members and clients reached each member when the file was written; hints, which no signature covers."""
 
 
 class ChainVerdict(msgspec.Struct, frozen=True):
@@ -57,9 +59,14 @@ class ChainVerdict(msgspec.Struct, frozen=True):
     """Whether the first genesis was compared with a genesis file. If not, the user has to compare the digest."""
 
 
-def write_chain(path: Path, genesis: Genesis, links: Sequence[EpochTransition]) -> None:
+def write_chain(
+    path: Path,
+    genesis: Genesis,
+    links: Sequence[EpochTransition],
+    addresses: Mapping[str, tuple[str, str]] | None = None,
+) -> None:
     """Write a chain to a file; ConfigurationError if that fails."""
-    write_json(path, ChainFile(genesis, tuple(links)))
+    write_json(path, ChainFile(genesis, tuple(links), addresses=dict(addresses or {})))
 
 
 def read_chain(path: Path) -> ChainFile:

@@ -19,19 +19,13 @@ def name_problem(name: str) -> str | None:
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The name, key and addresses of one replica."""
+    """The name and key of one replica. Its addresses are no part of the configuration (decision 0056)."""
 
     name: str
     public_key: bytes
     """Raw Ed25519 public key, 32 bytes. It verifies everything that the replica signs."""
     weight: int = 1
     """How often the member leads, compared with the others. Quorums ignore it."""
-    # Members that join later are in no genesis file. So the operators sign their addresses with the configuration
-    # (decision 0023).
-    address: str = ""
-    """Address for other replicas, "host:port"; empty if all nodes have it in their configuration files."""
-    client_address: str = ""
-    """Address for clients, in the same form."""
 
 
 class Membership:

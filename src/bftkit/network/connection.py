@@ -1,7 +1,7 @@
 """A framed, authenticated connection: it sends, receives, pings and enforces deadlines until it ends."""
 
 import ssl
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -10,7 +10,8 @@ import msgspec
 from anyio.abc import AsyncResource
 
 from bftkit.clock import Clock, SystemClock
-from bftkit.errors import WireError
+from bftkit.errors import MalformedMessage, WireError
+from bftkit.network.addresses.record import RECORDS, AddressRecord
 from bftkit.network.outbox import OUTBOX_BYTES, OUTBOX_MESSAGES, WRITE_BYTES, Outbox
 from bftkit.network.priority_channel import CLIENTS, CONTROL
 from bftkit.network.tls_stream import CONNECTION_ERRORS, RECEIVE_BYTES, ByteStream, linger
@@ -27,6 +28,9 @@ _PING: Final = (frame_header(FrameType.PING, 0),)
 _PONG: Final = (frame_header(FrameType.PONG, 0),)
 _FIRST_MESSAGE: Final = FrameType.CONTROL
 """Frames of a lower type belong to the connection itself and are not passed on."""
+
+OnAddresses = Callable[[tuple[AddressRecord, ...]], Awaitable[None]]
+"""Takes the address records that a replica has sent; the connection is not read meanwhile."""
 
 
 class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,8 +135,10 @@ class FramedConnection:
         except CONNECTION_ERRORS as error:
             self.close(loss_reason(error))
 
-    async def receive(self) -> list[Frame]:
+    async def receive(self, on_addresses: OnAddresses | None = None) -> list[Frame]:
         """Return the next frames, at least one, in the order in which the peer sent them.
+
+        Address records that arrive meanwhile go to `on_addresses`, or are dropped.
 
         Raises:
             WireError: the connection has ended; `reason` says why.
@@ -140,6 +146,8 @@ class FramedConnection:
         while self.reason is None:
             frames = await self._read()
             if any(frame.type < _FIRST_MESSAGE for frame in frames):
+                if on_addresses is not None:
+                    await self._handle_addresses(frames, on_addresses)
                 frames = self._handle_signals(frames)
             if frames:
                 return frames
@@ -210,6 +218,15 @@ class FramedConnection:
         statistics.frames_received += len(frames)
         statistics.bytes_received += len(data)
         return frames
+
+    async def _handle_addresses(self, frames: list[Frame], on_addresses: OnAddresses) -> None:
+        # Each frame has all records of its sender, so the last one is enough.
+        last = next((frame for frame in reversed(frames) if frame.type is FrameType.ADDRESSES), None)
+        if last is not None:
+            try:
+                await on_addresses(RECORDS.decode(last.payload))
+            except MalformedMessage as error:
+                self.close(f"malformed ADDRESSES: {error}", tell=True)
 
     def _handle_signals(self, frames: list[Frame]) -> list[Frame]:
         """Handle PING and REFUSE frames, and return the frames that are for the owner."""

@@ -6,6 +6,7 @@ from typing import NoReturn
 
 import anyio
 import msgspec
+from anyio.abc import SocketStream
 
 from bftkit.clock import Clock
 from bftkit.errors import BftkitError, ConfigurationError
@@ -22,6 +23,8 @@ class RedialDelays(msgspec.Struct, frozen=True, kw_only=True):
     """Before the first new attempt; doubled for each further one."""
     longest_ms: int = 1_000
     """Upper bound of the delay, and how long a connection must last to reset it."""
+    head_start_ms: int = 500
+    """How long of two members the one with the greater name waits for the other to dial, before it dials too."""
 
 
 async def keep_connected(
@@ -59,20 +62,25 @@ async def dial(endpoint: Authenticator, address: str, expected_name: str | None)
         NoHandshake: the address is unusable or unreachable, or the other side did not respond in time.
         HandshakeRefused: the other side is another member than expected, or one side refuses the other.
     """
-    timeout_ms = endpoint.tuning.dial_timeout_ms
+    stream = await open_stream(address, endpoint.tuning)
+    return await endpoint.authenticate(stream, address, initiator=True, expected_name=expected_name)
+
+
+async def open_stream(address: str, tuning: NetworkTuning) -> SocketStream:
+    """Resolve "host:port" and connect to it; raises `NoHandshake` if that fails or takes too long."""
+    timeout_ms = tuning.dial_timeout_ms
     try:
         host, port = host_and_port(address)
         with anyio.fail_after(timeout_ms / 1_000):
-            stream = await anyio.connect_tcp(host, port)
+            return await anyio.connect_tcp(host, port)
     except TimeoutError:
         raise NoHandshake(f"no connection within {timeout_ms} ms") from None
     except OSError as error:
         raise NoHandshake(f"cannot connect: {_connect_reason(error)}") from error
     except (ConfigurationError, ValueError, RuntimeError) as error:
-        # The operators may have signed a malformed address. It makes one member unreachable, and must not stop others.
+        # A malformed address makes one member unreachable, and must not stop others.
         # asyncio raises `RuntimeError` for host names once the main thread has ended; other threads may go on.
         raise NoHandshake(f"cannot connect: {error}") from error
-    return await endpoint.authenticate(stream, address, initiator=True, expected_name=expected_name)
 
 
 async def connect_client(

@@ -2,9 +2,11 @@
 
 import errno
 import ipaddress
+import logging
+import socket
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -17,7 +19,12 @@ from bftkit.embedding.forks import close_in_children, forget
 from bftkit.errors import ConfigurationError, HandshakeRefused
 from bftkit.network.authenticator import Authenticator, NoHandshake
 from bftkit.network.connection import FramedConnection, NetworkTuning, close_stream
+from bftkit.observability.log_lines import log_event
 
+_LOGGER = logging.getLogger("bftkit.node")
+
+ADDRESS_POLL_S: Final = 0.5
+"""Pause before a port is opened again whose address this machine does not have yet."""
 REFUSALS_KEPT: Final = 64
 """Number of different refusals that are kept."""
 _ACCEPT_PAUSE_S: Final = 0.1
@@ -26,6 +33,10 @@ _LAST_PORT: Final = 65_535
 
 OnRefused = Callable[[str, str], None]
 """Called with the address and the reason when either side has refused the other."""
+
+
+class AddressMissing(ConfigurationError):
+    """A port cannot be opened, because its host name does not resolve or this machine does not have its address."""
 
 
 class ConnectionRefusal(msgspec.Struct):
@@ -116,20 +127,41 @@ class Listener:
         self._port = AsyncExitStack()
         self._listeners: Sequence[SocketListener] = ()
         self.address = listen_address
-        """The listening address; with the real port once `open` has returned."""
+        """The listening address; with the real port once it listens."""
 
     async def open(self) -> None:
-        """Start to listen.
+        """Start to listen; if this machine does not have the name or the address yet, `run` waits for it.
 
         Raises:
-            ConfigurationError: the address cannot be used.
+            ConfigurationError: the address cannot be used for another reason.
         """
+        try:
+            await self._bind()
+        except AddressMissing as error:
+            self._note(str(error))
+            text = (
+                f"{error}; the node keeps trying. If the machine has moved, correct `address`; behind NAT, set `listen`"
+            )
+            log_event(_LOGGER, logging.WARNING, self._endpoint.hello().name, "waits_for_address", text)
+
+    @property
+    def is_open(self) -> bool:
+        """Return whether the port listens."""
+        return bool(self._listeners)
+
+    async def _bind(self) -> None:
         self._listeners = await self._port.enter_async_context(listening(self._listen_address))
         self.address = _address_text(self._listeners[0].extra(SocketAttribute.local_address))
 
     async def run(self, serve: Callable[[FramedConnection], Awaitable[None]], on_refused: OnRefused) -> None:
         """Accept until cancelled, then stop to listen; `serve` owns the connection and returns when it has ended."""
         try:
+            while not self.is_open:
+                await anyio.sleep(ADDRESS_POLL_S)
+                with suppress(AddressMissing):
+                    await self._bind()
+                    name = self._endpoint.hello().name
+                    log_event(_LOGGER, logging.INFO, name, "listening", f"listens at {self.address}")
             async with anyio.create_task_group() as tasks:
                 for listener in self._listeners:
                     tasks.start_soon(accept_all, listener, partial(self._authenticate, serve, on_refused), self._note)
@@ -169,13 +201,17 @@ async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
     """Listen at "host:port", with host "*" on all interfaces; forked children close the port.
 
     Raises:
-        ConfigurationError: the address cannot be used.
+        ConfigurationError: the address cannot be used; an `AddressMissing` if that may change by itself.
     """
     host, port = host_and_port(address)
     try:
         multi = await anyio.create_tcp_listener(local_host=None if host == "*" else host, local_port=port)
     except OSError as error:
-        raise ConfigurationError(f"cannot listen at {address}: {error.strerror or error}") from error
+        is_missing = isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
+        kind = AddressMissing if is_missing else ConfigurationError
+        raise kind(f"cannot listen at {address}: {error.strerror or error}") from error
+    except UnicodeError as error:
+        raise ConfigurationError(f"cannot listen at {address}: this is no host name") from error
     listeners = [listener for listener in multi.listeners if isinstance(listener, SocketListener)]
     files = [close_in_children(listener.extra(SocketAttribute.raw_socket).fileno()) for listener in listeners]
     try:

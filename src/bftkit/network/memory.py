@@ -101,9 +101,9 @@ class MemoryTransport:
             return False
         return outbox.push(priority, buffers)
 
-    def change_members(self, peers: Mapping[str, str], members: Mapping[str, bytes]) -> None:
+    def change_members(self, members: Mapping[str, bytes]) -> None:
         """Cut the links to nodes that are no longer members."""
-        for peer in [peer for peer in self.peers if peer not in peers]:
+        for peer in [peer for peer in self.peers if peer not in members]:
             self._network.disconnect(self.name, peer)
 
     def flush(self) -> None:

@@ -9,10 +9,13 @@ from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.clock import Clock
 from bftkit.errors import BftkitError, HandshakeRefused, WireError
+from bftkit.network.addresses.exchange import ROUND_S, AddressExchange
+from bftkit.network.addresses.record import AddressRecord
+from bftkit.network.addresses.search import MemberSearch
 from bftkit.network.authenticator import Authenticator, HelloFactory, NoHandshake
 from bftkit.network.connection import FramedConnection, NetworkTuning
 from bftkit.network.credentials import CredentialFiles
-from bftkit.network.dialer import RedialDelays, dial, keep_connected
+from bftkit.network.dialer import RedialDelays, keep_connected
 from bftkit.network.listener import Listener, Refusals, host_and_port
 from bftkit.network.transport import LinkStatistics, PeerHandler
 
@@ -20,20 +23,26 @@ _REPLACED = "replaced by a newer connection"
 _STOPPED = "this side has stopped"
 _REMOVED = "no member any more"
 _REKEYED = "it is known by a new key"
+_DUPLICATE = "both sides have dialled, and the other connection stays"
+_SAME_MOMENT_MS = 2_000
+"""Two connections of a pair that are established within this time count as dialled at the same moment."""
+_HASTY_PAUSE_S = 0.02
+"""How long a connection is not read after address records that follow the previous ones too soon."""
 
 
 class TcpTransport:
     """Keeps one connection to each other member; a `Transport`.
 
-    Of two members the one with the smaller name dials, and the other accepts. A second connection from the same peer
-    replaces the first: the peer has restarted before this side noticed that the old connection was dead.
+    Both members of a pair dial while they are not connected, since only one may know where the other is, or be able to
+    reach it. The one with the smaller name has a head start, and its connection stays if both arrive together. Any
+    other second connection replaces the first: the peer has restarted before this side noticed the old one's end.
     """
 
     def __init__(
         self,
         hello: HelloFactory,
         listen_address: str,
-        peers: Mapping[str, str],
+        addresses: AddressExchange,
         members: Mapping[str, bytes],
         *,
         credentials: CredentialFiles | None,
@@ -43,7 +52,7 @@ class TcpTransport:
     ) -> None:
         """Prepare to listen at "host:port".
 
-        `peers` maps the other members' names to their addresses, `members` all names to public keys. Without
+        `addresses` knows where the others are, and `members` maps all names to public keys. Without
         `credentials` there is no TLS: for tests, or on an explicit insecure setting.
         """
         self.name = hello().name
@@ -53,9 +62,9 @@ class TcpTransport:
         self._endpoint = Authenticator(hello, members, credentials=credentials, tuning=tuning, clock=clock)
         self._listener = Listener(listen_address, self._endpoint, self.refusals)
         self._redial = redial or RedialDelays()
-        self._links: dict[str, _Link] = {
-            name: _Link(name, address) for name, address in sorted(peers.items()) if name != self.name
-        }
+        self._addresses = addresses
+        self._links = {name: _Link(name) for name in sorted(members) if name != self.name}
+        addresses.change_members(members)
         self._handler: PeerHandler | None = None
         self._tasks: TaskGroup | None = None
 
@@ -86,12 +95,14 @@ class TcpTransport:
         Raises:
             ConfigurationError: the listening address cannot be used.
         """
+        self._addresses.open()
         await self._listener.open()
         self._handler = handler
         try:
             async with anyio.create_task_group() as tasks:
                 self._tasks = tasks
                 tasks.start_soon(self._listener.run, self._serve_accepted, handler.on_refused)
+                tasks.start_soon(self._addresses.run)
                 for link in self._links.values():
                     self._start_dialling(link)
                 task_status.started()
@@ -106,24 +117,21 @@ class TcpTransport:
             link.statistics.outbox_messages = outbox.waiting_messages if outbox is not None else 0
         return {name: link.statistics for name, link in self._links.items()}
 
-    def change_members(self, peers: Mapping[str, str], members: Mapping[str, bytes]) -> None:
-        """Apply a change of members, keys or addresses; removed members and old keys are disconnected at once."""
+    def change_members(self, members: Mapping[str, bytes]) -> None:
+        """Apply a change of members or keys; removed members and old keys are disconnected at once."""
         before, self._endpoint.members = self._endpoint.members, members
         for name, link in list(self._links.items()):
             # With a new key, the old connection no longer proves the identity of the peer.
-            if name not in peers or before.get(name) != members.get(name):
-                link.end(reason := _REKEYED if name in peers else _REMOVED)
+            if before.get(name) != members.get(name):
+                link.end(reason := _REKEYED if name in members else _REMOVED)
                 # Not when `_serve` ends: the node may be slow to handle the last frames, and the peer may reconnect
                 # before that.
                 self._take_down(link, link.connection, reason)
                 del self._links[name]
-        for name, address in sorted(peers.items()):
-            if name == self.name:
-                continue
-            if name in self._links:
-                self._links[name].address = address
-            else:
-                self._links[name] = link = _Link(name, address)
+        self._addresses.change_members(members)
+        for name in sorted(members):
+            if name != self.name and name not in self._links:
+                self._links[name] = link = _Link(name)
                 self._start_dialling(link)
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
@@ -140,11 +148,8 @@ class TcpTransport:
         elif connection.peer.public_key != self._endpoint.members.get(name):
             # The members have changed since the handshake began.
             await self._refuse(connection, f"{name!r} is known by a new key")
-        elif name > self.name:
-            # If both sides dialled, each new connection would replace the other one, again and again.
-            await self._refuse(connection, f"of {name!r} and {self.name!r} the smaller name dials")
         else:
-            await self._serve(link, connection)
+            await self._serve(link, connection, is_preferred=name < self.name)
 
     async def _refuse(self, connection: FramedConnection, reason: str) -> None:
         self._note_refusal(host_and_port(connection.address)[0], reason)
@@ -157,7 +162,7 @@ class TcpTransport:
             self._handler.on_refused(address, reason)
 
     def _start_dialling(self, link: "_Link") -> None:
-        if self._tasks is not None and self.name < link.name:
+        if self._tasks is not None:
             # Created here and not in the task, as the link may end before the task has started.
             link.dialling = anyio.CancelScope()
             self._tasks.start_soon(self._keep_dialled, link, link.dialling)
@@ -166,28 +171,62 @@ class TcpTransport:
         def on_failure(error: BftkitError | OSError) -> None:
             if not isinstance(error, HandshakeRefused):
                 raise error  # This node is misconfigured, and dialling again would not help.
-            if isinstance(error, NoHandshake):
-                self.refusals.note(link.address, str(error))
-            else:
-                self._note_refusal(link.address, str(error))
-            link.statistics.last_reason = str(error)
-            link.statistics.refused = not isinstance(error, NoHandshake)
 
         with dialling:
             await keep_connected(
-                lambda: dial(self._endpoint, link.address, link.name),
-                partial(self._serve, link),
+                partial(self._dial, link),
+                partial(self._serve, link, is_preferred=self.name < link.name),
                 on_failure,
                 self._endpoint.clock,
                 self._redial,
             )
 
-    async def _serve(self, link: "_Link", connection: FramedConnection) -> None:
-        """Pass the peer's frames to the node until the connection ends."""
+    async def _dial(self, link: "_Link") -> FramedConnection:
+        """Wait until a link needs a connection, and return one; raises as `MemberSearch.run`."""
+        while link.connection is not None or (self.name > link.name and not link.has_waited):
+            if link.connection is not None:
+                await link.down.wait()
+            else:
+                link.has_waited = True
+                await anyio.sleep(self._redial.head_start_ms / 1_000)
+        search = MemberSearch(self._endpoint, link.name, partial(self._candidates, link))
+        try:
+            connection = await search.run()
+        except HandshakeRefused as error:
+            # If the peer has dialled meanwhile, the failures have no consequence.
+            if link.connection is None:
+                self._note_failures(search.failures)
+                link.statistics.last_reason = str(error)
+                link.statistics.refused = not isinstance(error, NoHandshake)
+            raise
+        self._addresses.on_answered(link.name, connection.address)
+        return connection
+
+    def _candidates(self, link: "_Link") -> list[str]:
+        key = self._endpoint.members.get(link.name)
+        return [] if key is None or link.connection is not None else self._addresses.book.candidates(link.name, key)
+
+    def _note_failures(self, failures: Mapping[str, BftkitError]) -> None:
+        for address, error in failures.items():
+            if isinstance(error, NoHandshake):
+                self.refusals.note(address, str(error))
+            else:
+                self._note_refusal(address, str(error))
+
+    async def _serve(self, link: "_Link", connection: FramedConnection, *, is_preferred: bool) -> None:
+        """Pass the peer's frames to the node until the connection ends; `is_preferred` if the smaller name dialled."""
+        now = self._endpoint.clock.now_ms()
+        if link.connection is not None and not is_preferred and now < link.preferred_until_ms:
+            # If each side kept the connection that it got last, each might close the one that the other has kept.
+            connection.close(_DUPLICATE, tell=True)
+            await connection.run()
+            return
         self._take_down(link, link.connection, _REPLACED)
+        link.preferred_until_ms = now + _SAME_MOMENT_MS if is_preferred else now
         # The counters of a link cover all its connections.
         connection.outbox.statistics = link.statistics
         link.connection = connection
+        self._addresses.greet(connection)
         self._mark_up(link)
         waiting = anyio.CancelScope()
         try:
@@ -201,7 +240,7 @@ class TcpTransport:
                 if connection.reason is None:
                     link.free = anyio.Event()
                     try:
-                        await self._read(link.name, connection)
+                        await self._read(link, connection)
                     finally:
                         link.free.set()
         finally:
@@ -213,20 +252,28 @@ class TcpTransport:
         await connection.run()
         waiting.cancel()
 
-    async def _read(self, name: str, connection: FramedConnection) -> None:
-        handler = self._handler
+    async def _read(self, link: "_Link", connection: FramedConnection) -> None:
+        handler, on_addresses = self._handler, partial(self._on_addresses, link)
         while handler is not None:
             try:
-                frames = await connection.receive()
+                frames = await connection.receive(on_addresses)
             except WireError:
                 return
             try:
-                await handler.on_frames(name, frames)
+                await handler.on_frames(link.name, frames)
             except WireError as error:
                 # The next `receive` raises, which ends the loop.
                 connection.close(str(error), tell=True)
 
+    async def _on_addresses(self, link: "_Link", records: tuple[AddressRecord, ...]) -> None:
+        self._addresses.on_records(link.name, records)
+        before, link.records_at = link.records_at, anyio.current_time()
+        # A correct member sends once in a round. These frames bypass the node's rate limit, so a flood is slowed here.
+        if link.records_at - before < ROUND_S / 2:
+            await anyio.sleep(_HASTY_PAUSE_S)
+
     def _mark_up(self, link: "_Link") -> None:
+        link.down, link.has_waited = anyio.Event(), False
         link.statistics.connected, link.statistics.refused = True, False
         link.statistics.connects += 1
         if self._handler is not None:
@@ -238,6 +285,7 @@ class TcpTransport:
             return
         connection.close(reason)
         link.connection = None
+        link.down.set()
         link.statistics.connected = False
         link.statistics.last_reason = connection.reason or reason
         if self._handler is not None:
@@ -245,13 +293,18 @@ class TcpTransport:
 
 
 class _Link:
-    """One peer: its address, its statistics and its current connection."""
+    """One peer: its statistics and its current connection."""
 
-    def __init__(self, name: str, address: str) -> None:
+    def __init__(self, name: str) -> None:
         self.name = name
-        self.address = address
         self.statistics = LinkStatistics()
         self.connection: FramedConnection | None = None
+        self.down = anyio.Event()
+        """Set when that connection ends."""
+        self.has_waited = False
+        """Whether the peer has had its head start since the last connection."""
+        self.preferred_until_ms = 0
+        self.records_at = -ROUND_S
         self.dialling: anyio.CancelScope | None = None
         self.free = anyio.Event()
         """Set while no connection is being read: the node has handled all frames of the previous one."""

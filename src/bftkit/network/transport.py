@@ -97,8 +97,8 @@ class Transport(Protocol):
         """Serve until cancelled; calls `task_status.started()` once peers can connect."""
         ...
 
-    def change_members(self, peers: Mapping[str, str], members: Mapping[str, bytes]) -> None:
-        """Apply a change of the group: `peers` maps the other members to addresses, `members` all to public keys.
+    def change_members(self, members: Mapping[str, bytes]) -> None:
+        """Apply a change of the group: `members` maps the names of all members and learners to their public keys.
 
         Peers that are removed, or have a new key, are disconnected at once.
         """

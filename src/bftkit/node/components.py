@@ -10,6 +10,7 @@ from bftkit.clock import Clock, SystemClock
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.failpoints.failpoints import Hit, pass_by
+from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.listener import Refusals
 from bftkit.network.tcp import TcpTransport
 from bftkit.network.transport import Transport
@@ -52,8 +53,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Signs the votes."""
     later_keys: Callable[[], Sequence[SigningKey]] = tuple
     """Returns the keys for epochs after a key rotation, the newest last."""
-    addresses: Mapping[str, str] = {}
-    """Addresses of the members in the genesis file, "host:port" by name."""
+    addresses: AddressExchange | None = None
+    """Announces where this node is, and learns where the others are; None without a network."""
     storage: Storage
     evidence: Storage | None = None
     """Where a node that freezes writes its evidence, for people to read; None for `storage`."""

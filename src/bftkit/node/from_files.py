@@ -1,7 +1,7 @@
 """Assemble the components of a node from its configuration, genesis, chain and key files."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from hashlib import sha256
@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from bftkit.clock import Clock, SystemClock
-from bftkit.config.addresses import own_addresses
+from bftkit.config.addresses import address_hints, own_addresses
 from bftkit.config.chain_file import ChainFile, read_proved_chain
 from bftkit.config.loader import (
     GENESIS_FILE,
@@ -28,8 +28,9 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import canonical
-from bftkit.core.membership import Member, Membership
 from bftkit.errors import ConfigurationError, EngineError, StorageError
+from bftkit.network.addresses.book import AddressBook, Hints
+from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.connection import NetworkTuning
 from bftkit.network.credentials import (
     AUTHORITY_FILE,
@@ -105,7 +106,9 @@ def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
         if chain and chain.genesis != first:
             raise ConfigurationError(f"{config.node.chain} begins with another epoch than {config.node.genesis}")
     _require_own_key(config, settings, key)
-    parts = connected_parts(config, settings, first, key, _credentials(config, clock), clock)
+    parts = connected_parts(
+        config, settings, first, key, _credentials(config, clock), clock, chain.addresses if chain else None
+    )
     return msgspec.structs.replace(
         parts,
         links=links,
@@ -150,40 +153,33 @@ def connected_parts(
     key: SigningKey,
     credentials: CredentialFiles | None,
     clock: Clock,
+    hints: Hints | None = None,
 ) -> NodeComponents:
     """Return components with a disk, and with connections to members and clients; `first` is the first epoch's genesis.
 
-    Without `credentials`, the connections have no TLS.
+    Without `credentials`, the connections have no TLS. `hints` are addresses of members beside those of the genesis.
     """
-    addresses = _addresses(config.genesis, settings.membership)
     own = own_addresses(config.node, config.genesis)
+    if not (own.listen and own.client_listen):
+        raise ConfigurationError(f"{config.node.name} has no address: set `address` in [node] of {config.path}")
     hello = _presence(config, first, key)
     members = {member.name: member.public_key for member in settings.membership.replicas}
+    storage = open_data_folder(Path(config.node.data), config.storage.kind)
+    book = AddressBook(first.cluster_digest(), peers=config.peers, hints=(hints or {}, address_hints(config.genesis)))
+    files = FileStorage(config.node.data)
+    addresses = AddressExchange(book, config.node.name, key, (own.address, own.client_address), files)
     tuning = NetworkTuning(outbox_bytes=config.runtime.outbox_bytes, gather_ms=config.runtime.gather_ms)
-    transport = TcpTransport(
-        hello,
-        own.listen or addresses[config.node.name].address,
-        {name: config.peers.get(name, each.address) for name, each in addresses.items() if name != config.node.name},
-        members,
-        credentials=credentials,
-        tuning=tuning,
-        clock=clock,
-    )
+    transport = TcpTransport(hello, own.listen, addresses, members, credentials=credentials, tuning=tuning, clock=clock)
     # Not with `tuning`: the outbox of a peer would be too large for each of a thousand clients.
-    port = ClientListener(
-        hello,
-        own.client_listen or addresses[config.node.name].client_address,
-        members,
-        credentials=credentials,
-        clock=clock,
-    )
+    port = ClientListener(hello, own.client_listen, members, credentials=credentials, addresses=addresses, clock=clock)
+    others = [address for name, (address, _) in book.newest(members).items() if name != config.node.name]
     return NodeComponents(
         settings=settings,
         first=first,
         key=key,
         later_keys=hello.rotated_keys,
-        addresses={member.name: member.peer_address for member in config.genesis.members} | config.peers,
-        storage=open_data_folder(Path(config.node.data), config.storage.kind),
+        addresses=addresses,
+        storage=storage,
         transport=transport,
         port=port,
         evidence=FileStorage(config.node.data),
@@ -191,7 +187,7 @@ def connected_parts(
         certificate_expires_at=credentials.expires_at if credentials is not None else None,
         metrics_address=config.metrics.address,
         lanes=config.runtime.lanes,
-        workers=_workers(config, addresses),
+        workers=_workers(config, own.address, others),
         clock=clock,
         on_epoch=hello.enter,
         present_program=hello.present,
@@ -209,12 +205,12 @@ def _first_settings(config: NodeConfig) -> ReplicaSettings:
     return ReplicaSettings(own, spec, first, engine_options(config.genesis, spec))
 
 
-def _workers(config: NodeConfig, addresses: Mapping[str, Member]) -> int:
-    """Return the number of signature workers; "auto" divides the cores among the members on this machine."""
+def _workers(config: NodeConfig, address: str, others: Sequence[str]) -> int:
+    """Return the number of signature workers; "auto" divides the cores among the members with this node's host."""
     if config.runtime.workers != "auto":
         return config.runtime.workers
-    hosts = {name: member.address.rpartition(":")[0] for name, member in addresses.items()}
-    return workers_for(cores() // list(hosts.values()).count(hosts[config.node.name]))
+    hosts = [other.rpartition(":")[0] for other in others]
+    return workers_for(cores() // (1 + hosts.count(address.rpartition(":")[0])))
 
 
 def _audit(config: NodeConfig) -> AuditParts:
@@ -252,19 +248,6 @@ def _joined(chain: ChainFile, config: NodeConfig, key: SigningKey) -> tuple[Epoc
         f"{config.node.chain} ends with epoch {len(chain.links)}, and no epoch up to there has a member {name} with "
         "this key: add it with `bftkit cluster add`, then write a new chain with `bftkit engine history --export`"
     )
-
-
-def _addresses(genesis: GenesisConfig, membership: Membership) -> dict[str, Member]:
-    """Return the replicas of an epoch with addresses: those of the first epoch have theirs in the genesis file only."""
-    known = {member.name: member for member in genesis.members}
-    return {
-        member.name: member
-        if member.address or member.name not in known
-        else msgspec.structs.replace(
-            member, address=known[member.name].peer_address, client_address=known[member.name].client_address
-        )
-        for member in membership.replicas
-    }
 
 
 def _first_genesis(config: NodeConfig, first_start: FirstStart) -> GenesisConfig:

@@ -33,6 +33,7 @@ from bftkit.failpoints.failpoints import VARIABLE, parse_failpoints
 from bftkit.failpoints.storage import FailpointStorage
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.from_files import LazyEngines, node_parts
+from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
 from bftkit.node.reconfig.config_watch import watch_genesis_file
@@ -117,7 +118,7 @@ async def _serve(
                 gc.collect()
                 gc.freeze()
                 gc.set_threshold(GC_THRESHOLD, 50, 50)
-                _log_ready(node, parts.port.address if parts.port is not None else None)
+                _log_ready(node, parts.port)
                 await node.run_until_stopped()
         except Exception as error:
             # Raise it only after the task group has ended, which would wrap it in an exception group.
@@ -128,8 +129,11 @@ async def _serve(
     return failure
 
 
-def _log_ready(node: Node, address: str | None) -> None:
-    text = f"serves clients at {address}" if address else "serves its own program"
+def _log_ready(node: Node, port: ClientListener | None) -> None:
+    address, text = None, "serves its own program"
+    if port is not None:
+        address = port.address
+        text = f"serves clients at {address}" if port.is_open else f"waits until it can serve clients at {address}"
     engine = node.runtime.settings.spec.name
     log_event(_LOGGER, logging.INFO, node.name, "ready", text, pid=os.getpid(), engine=engine, clients=address)
 

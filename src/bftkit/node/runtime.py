@@ -248,6 +248,7 @@ class NodeRuntime:
             expiry=self.expiry,
             transport=self._parts.transport,
             refusals=self._parts.refusals(),
+            addresses=self._parts.addresses,
             damage=self.damage,
             uses_tls=self._parts.uses_tls,
         )
@@ -278,7 +279,9 @@ class NodeRuntime:
         if parts.port is not None:
             await tasks.start(self._guarded, parts.port.run, self.request_handler, self.on_refused)
         if parts.metrics_address:
-            await tasks.start(MetricsServer(parts.metrics_address, lambda: self.metrics.page(self._view)).run)
+            await tasks.start(
+                MetricsServer(parts.metrics_address, partial(self.metrics.page, self._view), self.name).run
+            )
         parts.hit("node.after_listen")
         self.is_running = True
         if not self._stopped.is_set():

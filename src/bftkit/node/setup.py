@@ -41,7 +41,13 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
     for tests on one machine."""
 
     members: tuple[Member, ...]
-    """All members of the group, with their addresses."""
+    """All members of the group."""
+    addresses: Mapping[str, str]
+    """Where members reach each other, "host:port" by name: this member, and at least one other that knows the rest."""
+    listen: str = ""
+    """Where this member listens, if not at its address. This and the next two are the keys of `[node]`."""
+    client_address: str = ""
+    client_listen: str = ""
     cluster: str
     """Name of the group. It is part of everything that is signed."""
     engine: str = "pbft"
@@ -64,6 +70,8 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigurationError(str(error)) from error
         if self.key.public_key != settings.membership.public_key(settings.own):
             raise ConfigurationError(f"`members` has another public key for {self.name} than that of `key`")
+        if not (self.listen or self.addresses.get(self.name)):
+            raise ConfigurationError(f"`addresses` has no address of {self.name}")
         parts = connected_parts(config, settings, genesis, self.key, self.tls, SystemClock())
         return msgspec.structs.replace(
             parts,
@@ -77,8 +85,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
         members = (
             MemberSection(
                 name=member.name,
-                peer_address=member.address,
-                client_address=member.client_address,
+                peer_address=self.addresses.get(member.name, ""),
                 public_key=member.public_key.hex(),
                 weight=member.weight,
             )
@@ -86,7 +93,15 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
         )
         return NodeConfig(
             path="",
-            node=NodeSection(name=self.name, data=str(self.data)),
+            node=NodeSection(
+                name=self.name,
+                data=str(self.data),
+                address=self.addresses.get(self.name, ""),
+                listen=self.listen,
+                client_address=self.client_address,
+                client_listen=self.client_listen,
+            ),
+            peers=dict(self.addresses),
             genesis=GenesisConfig(
                 cluster=ClusterSection(id=self.cluster, engine=self.engine),
                 engine_options=options,

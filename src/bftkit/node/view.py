@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.certificate_expiry import Expiry
 from bftkit.network.listener import Refusals
 from bftkit.network.transport import Transport
@@ -42,6 +43,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     transport: Transport
     refusals: Sequence[Refusals]
     """Refused connections, by port."""
+    addresses: AddressExchange | None
     damage: str
     """Damage that was found on the disk at the start; empty if there was none."""
     uses_tls: bool | None

@@ -151,6 +151,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     disk_full: bool
     different_states: str | None
     """Why the node takes no commands, if so many members have different states that none gets a quorum."""
+    address: str | None = None
+    """Where the node announces that members reach it; None if it announces no address."""
+    client_address: str | None = None
+    """The same for clients."""
+    peer_addresses: dict[str, str] = {}
+    """The newest address that the node has of each other member."""
     clients: int
     """Connected clients."""
     counters: dict[str, int]

@@ -52,6 +52,8 @@ class FrameType(IntEnum):
     """Asks for a sign of life."""
     PONG = 5
     """The response to a PING."""
+    ADDRESSES = 6
+    """The address records that a replica has."""
     CONTROL = 16
     """Checkpoint votes, status, requests for synchronisation."""
     VOTE = 17
@@ -79,6 +81,7 @@ CAPS: Final[dict[FrameType, int]] = {
     FrameType.REFUSE: 4 * _KIB,
     FrameType.PING: 64,
     FrameType.PONG: 64,
+    FrameType.ADDRESSES: 64 * _KIB,
     FrameType.CONTROL: 64 * _KIB,
     FrameType.VOTE: 64 * _KIB,
     FrameType.PROPOSAL: 1 * _MIB,
@@ -97,6 +100,7 @@ ALL_FRAMES: Final = frozenset(FrameType)
 """All types; a connection accepts only those of the peer's role."""
 _ALWAYS = frozenset({FrameType.REFUSE, FrameType.PING, FrameType.PONG})
 PEER_FRAMES: Final = _ALWAYS | {
+    FrameType.ADDRESSES,
     FrameType.CONTROL,
     FrameType.VOTE,
     FrameType.PROPOSAL,
@@ -108,7 +112,7 @@ CLIENT_FRAMES: Final = _ALWAYS | {FrameType.REQUEST, FrameType.ADMIN}
 """What a client may send to a replica: commands, and requests for information."""
 ADMIN_FRAMES: Final = CLIENT_FRAMES
 """What an operator may send to a replica."""
-REPLY_FRAMES: Final = _ALWAYS | {FrameType.REPLY, FrameType.ADMIN_REPLY}
+REPLY_FRAMES: Final = _ALWAYS | {FrameType.ADDRESSES, FrameType.REPLY, FrameType.ADMIN_REPLY}
 """What a replica may send to a client or an operator."""
 
 _HEADER = Layout(">II")

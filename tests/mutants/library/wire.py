@@ -5,6 +5,8 @@ from typing import Any
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage, WireError
+from bftkit.network.addresses.book import AddressBook
+from bftkit.network.addresses.record import AddressRecord
 from bftkit.replica.messages import FetchCommits
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.codec import Codec
@@ -91,7 +93,21 @@ def _look_at_small_keys() -> str | None:
     return "a member has the neutral point as its key"
 
 
+def _look_at_forged_addresses() -> str | None:
+    """Only a member itself can announce its address."""
+    key, book = SigningKey.generate().public_key, AddressBook(bytes(32))
+    book.offer("n2", [AddressRecord("n1", key, 1, "elsewhere:1", "", bytes(64))])
+    return "an unsigned address is dialled" if book.candidates("n1", key) else None
+
+
 MUTANTS = (
+    Mutant(
+        "addresses: records are not verified",
+        "A faulty member can hide a correct one for good, by a record with the greatest counter.",
+        "bftkit.network.addresses.record:AddressRecord.is_valid",
+        lambda original: lambda record, cluster: True,
+        (DirectCheck(_look_at_forged_addresses),),
+    ),
     Mutant(
         "wire: the length of a frame is not looked at",
         "A header may announce more than its type allows.",

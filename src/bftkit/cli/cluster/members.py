@@ -32,7 +32,12 @@ def public_key_of(_: click.Context, __: click.Parameter, value: str) -> bytes:
 def _new_member_options(function: F) -> F:
     options = (
         click.option("--peer-address", default="", metavar="HOST:PORT", help="Where other members reach it."),
-        click.option("--client-address", default="", metavar="HOST:PORT", help="Where clients reach it."),
+        click.option(
+            "--client-address",
+            default="",
+            metavar="HOST:PORT",
+            help="Where clients reach it; by default the next port.",
+        ),
         click.option(
             "--public-key",
             default="",
@@ -116,7 +121,10 @@ class _Joining(EpochChange):
 
     async def _member(self, operator: "Operator") -> "Member":
         await operator.refresh()
-        return self.folder.new_member(operator.genesis.config, self.name, *self.place)
+        others = operator.addresses()
+        if self.place[0] and self.old:
+            others[self.old] = ("", "")  # a replacement may stand on the same machine
+        return self.folder.new_member(operator.genesis.config, self.name, *self.place, others=others)
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
         from bftkit.admin.member_changes import LEARNING, learning
@@ -139,13 +147,14 @@ class _Joining(EpochChange):
         else:
             record = await join(operator, self.folder, member, self.old, conditions, timeout)
         folder = self.folder.node_folder(self.name)
+        address, client_address = self.folder.planned.get(self.name, (None, None))
         return {
             "member": self.name,
             "replaced": self.old or None,
             "was_under_way": was_under_way,
             "folder": str(folder) if folder is not None else None,
-            "peer_address": member.address,
-            "client_address": member.client_address,
+            "peer_address": address,
+            "client_address": client_address,
             "public_key": member.public_key.hex(),
             **await reported(operator, record),
         }
@@ -154,7 +163,10 @@ class _Joining(EpochChange):
         if report["folder"] is not None:
             following = f"next: bftkit node run {report['folder']}"
         else:
-            following = "next: give its folder the chain that `bftkit engine history --export` writes, and start it"
+            following = (
+                "next: give its folder the chain that `bftkit engine history --export` writes, "
+                "set `address` in its bftkit.toml, and start it"
+            )
         if report["was_under_way"]:
             learns = f"{self.name} is a learner already, and a change is under way"
             return f"{learns}\n{following}\nif it is no member once that change is over, repeat this command"

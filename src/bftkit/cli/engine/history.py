@@ -43,5 +43,5 @@ async def _history(cluster_path: Path, timeout: float, file: Path | None) -> lis
     async with Operator.open(cluster_path, timeout=timeout) as operator:
         await operator.refresh()
         if file is not None:
-            write_chain(file, operator.first, operator.links)
+            write_chain(file, operator.first, operator.links, operator.addresses())
         return [msgspec.to_builtins(record) for record in operator.history()]

@@ -13,6 +13,7 @@ from anyio.abc import TaskStatus
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.clock import Clock
 from bftkit.errors import WireError
+from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.authenticator import Authenticator, HelloFactory
 from bftkit.network.connection import FramedConnection, NetworkTuning
 from bftkit.network.credentials import CredentialFiles
@@ -99,6 +100,7 @@ class ClientListener:
         members: Mapping[str, bytes],
         *,
         credentials: CredentialFiles | None,
+        addresses: AddressExchange | None = None,
         tuning: NetworkTuning | None = None,
         max_connections: int = MAX_CONNECTIONS,
         clock: Clock | None = None,
@@ -106,7 +108,7 @@ class ClientListener:
         """Prepare to listen at "host:port"; `hello` identifies this replica in handshakes.
 
         Without `credentials` there is no TLS, and the name of a client is not verified: for tests, or with the setting
-        `insecure`.
+        `insecure`. Clients receive the records of `addresses`.
         """
         self.refusals = Refusals()
         """The latest refused connections."""
@@ -117,6 +119,7 @@ class ClientListener:
             hello, members, credentials=credentials, accepted_roles=CLIENT_ROLES, tuning=tuning, clock=clock
         )
         self._listener = Listener(listen_address, self._endpoint, self.refusals)
+        self._addresses = addresses
         self._max_connections = room_for_clients(max_connections)
         self._per_key: Counter[bytes] = Counter()
         self._handler: ClientHandler | None = None
@@ -126,13 +129,18 @@ class ClientListener:
         """The address "host:port"; port 0 is replaced by the real one once it listens."""
         return self._listener.address
 
+    @property
+    def is_open(self) -> bool:
+        """Whether it listens; not while it waits for its name or address."""
+        return self._listener.is_open
+
     async def run(
         self, handler: ClientHandler, on_refused: OnRefused, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED
     ) -> None:
         """Serve until cancelled; calls `task_status.started()` once clients can connect.
 
         Raises:
-            ConfigurationError: the address is in use or not available.
+            ConfigurationError: the address is in use.
         """
         await self._listener.open()
         self._handler = handler
@@ -160,6 +168,8 @@ class ClientListener:
             connection.close(fault, tell=True)
             await connection.run()
             return
+        if self._addresses is not None:
+            self._addresses.greet(connection)
         client = ClientConnection(connection)
         self.connections.append(client)
         self._per_key[client.public_key] += 1

@@ -1,5 +1,6 @@
 """HTTP server for the metrics page; it serves nothing else."""
 
+import logging
 from collections.abc import Callable
 
 import anyio
@@ -7,8 +8,11 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import SocketStream, TaskStatus
 
 from bftkit.network.connection import close_stream
-from bftkit.network.listener import accept_all, listening
+from bftkit.network.listener import ADDRESS_POLL_S, AddressMissing, accept_all, listening
 from bftkit.network.socket_stream import DirectStream
+from bftkit.observability.log_lines import log_event
+
+_LOGGER = logging.getLogger("bftkit.node")
 
 REQUEST_BYTES = 8192
 """Largest request head."""
@@ -22,17 +26,29 @@ _PAGE = "text/plain; version=0.0.4; charset=utf-8"
 class MetricsServer:
     """Answers ``GET /metrics``, and all other requests with an error; closes the connection after each."""
 
-    def __init__(self, listen_address: str, page: Callable[[], str]) -> None:
+    def __init__(self, listen_address: str, page: Callable[[], str], node: str = "") -> None:
         """Prepare to listen at "host:port"; `page` is called for each request and returns the text."""
         self._listen_address = listen_address
         self._page = page
+        self._node = node
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Listen until cancelled; ConfigurationError if the address is not available."""
-        async with listening(self._listen_address) as listeners, anyio.create_task_group() as tasks:
-            for listener in listeners:
-                tasks.start_soon(accept_all, listener, self._serve)
-            task_status.started()
+        """Listen until cancelled, as soon as the machine has the address; ConfigurationError if it is in use."""
+        is_waiting = False
+        while True:
+            try:
+                async with listening(self._listen_address) as listeners, anyio.create_task_group() as tasks:
+                    for listener in listeners:
+                        tasks.start_soon(accept_all, listener, self._serve)
+                    task_status.started()
+            except AddressMissing as error:
+                if not is_waiting:
+                    log_event(
+                        _LOGGER, logging.WARNING, self._node, "waits_for_address", f"{error}; metrics wait for it"
+                    )
+                task_status.started()
+                is_waiting, task_status = True, TASK_STATUS_IGNORED
+                await anyio.sleep(ADDRESS_POLL_S)
 
     async def _serve(self, stream: SocketStream) -> None:
         opened: SocketStream | DirectStream = stream

@@ -264,13 +264,9 @@ class Changes:
             raise ConfigurationError(
                 f"epoch {settings.epoch} knows {settings.name} by the key {registered.hex()}, which is not here"
             )
-        members = {member.name: member.public_key for member in membership.replicas}
-        peers = {
-            member.name: member.address or parts.addresses.get(member.name, "")
-            for member in membership.replicas
-            if member.name != settings.name
-        }
-        parts.transport.change_members(peers, members)
+        parts.transport.change_members({member.name: member.public_key for member in membership.replicas})
+        if parts.addresses is not None:
+            parts.addresses.use_key(key)
         parts.on_epoch(settings.genesis.config, key)
         return key
 
