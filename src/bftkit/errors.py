@@ -10,7 +10,7 @@
     │   ├── StorageFull
     │   ├── StorageLocked
     │   ├── UnsupportedFormat
-    │   └── DiskRolledBack        the disk was restored from a backup: the node is frozen
+    │   └── DiskRolledBack        the disk was emptied or restored: the node is frozen
     ├── WireError                 a peer sent bytes that are not valid: the connection closes
     │   ├── FrameTooLarge
     │   ├── MalformedMessage
@@ -74,7 +74,7 @@ class UnsupportedFormat(StorageError):
 
 
 class DiskRolledBack(StorageError):
-    """The disk was restored from a backup, so it lacks votes that this node has cast."""
+    """The disk was emptied or restored from a backup, so it lacks votes that this node has cast."""
 
 
 class WireError(BftkitError):

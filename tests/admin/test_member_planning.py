@@ -101,7 +101,7 @@ def test_a_folder_that_has_run_is_not_given_to_a_new_member(folder):
     with pytest.raises(ConfigurationError, match="folder of another node"):
         folder.prepare("n1")
     retire(folder.where / "n1")
-    (folder.where / "n1" / "keys" / "first-start").unlink()
+    (folder.where / "n1" / "data" / "started").touch()
     with pytest.raises(ConfigurationError, match="has run before"):
         folder.prepare("n1")
 

@@ -30,7 +30,6 @@ def make(request: pytest.FixtureRequest, tmp_path: Path) -> Make:
             name="n0",
             key=key,
             data=folder,
-            is_new=True,
             tls=None,
             members=(member,),
             addresses={"n0": "127.0.0.1:0"},

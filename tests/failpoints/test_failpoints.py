@@ -221,10 +221,9 @@ def test_the_other_failpoints_kill_real_nodes_which_recover(tmp_path, part):
 
 
 def forget(folder) -> None:
-    """Let a node's identity be one that has never started."""
+    """Empty the data folder of a node that has never reached a peer."""
     subprocess.run(["rm", "-rf", str(folder / "data")], check=True)
     (folder / "data").mkdir(mode=0o700)
-    (folder / "keys" / "first-start").touch(mode=0o600)
 
 
 def wait_for(condition, seconds: float = 60) -> bool:

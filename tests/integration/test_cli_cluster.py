@@ -167,7 +167,7 @@ def test_up_says_why_a_node_does_not_start_and_leaves_the_others_running(tmp_pat
     assert bftkit("testnet", "new", directory, "--base-port", "0").returncode == 0
     assert document_of(bftkit("up", directory, "--detach", "--json"))["answering"] == 4
     assert len(document_of(bftkit("down", directory, "--json"))["stopped"]) == 4
-    (directory / "n1" / "data").rename(tmp_path / "lost")
+    (directory / "n1" / "data" / "log").rename(tmp_path / "lost")
     try:
         again = bftkit("up", directory, "--detach", "--json")
         assert document_of(again, 3)["answering"] == 3

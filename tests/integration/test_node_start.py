@@ -230,13 +230,13 @@ def refusal(folder: Path) -> str:
     return line["reason"]
 
 
-def test_a_disk_that_was_emptied_keeps_the_node_down_until_it_is_restored(tmp_path):
+def test_a_lost_log_keeps_the_node_down_until_it_is_restored(tmp_path):
     folder = lone(tmp_path)
     with run(folder) as (node,):
         submit(node.ready().folder.parent)
         assert node.stop()[0] == 0
-    (folder / "data").rename(tmp_path / "lost")
-    for empty in ((), ("data",), ("data", "data/log")):
+    (folder / "data" / "log").rename(tmp_path / "lost")
+    for empty in ((), ("data/log",)):
         for name in empty:
             (folder / name).mkdir(exist_ok=True)
         reason = refusal(folder)
@@ -244,9 +244,9 @@ def test_a_disk_that_was_emptied_keeps_the_node_down_until_it_is_restored(tmp_pa
             assert words in reason
     (folder / "data" / "log" / "lock").touch()
     assert "has run before" in refusal(folder)
-    for path in (folder / "data" / "log" / "lock", folder / "data" / "log", folder / "data"):
+    for path in (folder / "data" / "log" / "lock", folder / "data" / "log"):
         path.unlink() if path.is_file() else path.rmdir()
-    (tmp_path / "lost").rename(folder / "data")
+    (tmp_path / "lost").rename(folder / "data" / "log")
     with run(folder) as (node,):
         node.ready()
         assert node.stop()[0] == 0

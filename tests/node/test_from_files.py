@@ -79,7 +79,7 @@ def test_an_edited_engine_does_not_change_the_first_epoch(tmp_path):
     assert node_parts(str(folder / "bftkit.toml")).settings.genesis != first, "it has never started"
     (folder / "genesis.toml").write_text(genesis)
     node_parts(str(folder / "bftkit.toml"))
-    (folder / "keys" / "first-start").unlink()
+    (folder / "data" / "started").touch()
     (folder / "genesis.toml").write_text(genesis.replace('engine = "pbft"', 'engine = "hotstuff"'))
     assert node_parts(str(folder / "bftkit.toml")).settings.genesis == first
     (folder / "genesis.toml").write_text(genesis.replace("checkpoint_interval = 128", "checkpoint_interval = 64"))

@@ -27,7 +27,6 @@ from bftkit.replica.message_cost import DATA_BYTES_PER_US
 from bftkit.replica.messages import FetchBodies, PeerStatus, SnapshotChunk
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, Report, SendSnapshotChunk, StoreChunk
 from bftkit.replica.recovery import recover
-from bftkit.replica.rollback.incarnation import NO_MARK
 from bftkit.storage.memory import MemoryStorage
 from bftkit.storage.snapshots.file import CHUNK_BYTES
 from bftkit.storage.snapshots.store import SnapshotStore
@@ -96,10 +95,10 @@ class Rig:
         self.charged[peer] += us
 
     def start(self, tasks) -> None:
-        """Start the shard, and let the others say at once that they know of no vote that may be forgotten."""
+        """Start the shard, and let the others say at once that they have stored the mark of its new log."""
         self.shard.start(tasks, ())
         for peer in (1, 2):
-            self.shard.handle(Received(0, peer, PeerStatus(0, 0, 0, receiver_mark=NO_MARK)))
+            self.shard.handle(Received(0, peer, PeerStatus(0, 0, 0, receiver_mark=self.replica.incarnations.mark())))
 
     def let(self, *outputs) -> None:
         """Run one turn in which the engine returns these outputs."""

@@ -32,7 +32,6 @@ def setup_in(folder: Path, **changes: Any) -> NodeSetup:
         name="n0",
         key=KEY,
         data=folder / "data",
-        is_new=True,
         tls=None,
         cluster="c",
         members=(member,),
@@ -54,7 +53,6 @@ def test_members_accept_each_other_however_they_are_described(tmp_path):
         name="n1",
         key=read_signing_key(folder / "keys" / "consensus.key"),
         data=tmp_path / "data",
-        is_new=True,
         tls=None,
         cluster=genesis.cluster.id,
         members=tuple(each.member() for each in genesis.members),
@@ -82,10 +80,12 @@ def test_mistakes_are_named(tmp_path, changes, problem):
         Node(setup_in(tmp_path, **changes), Sum())
 
 
-async def test_only_a_new_member_starts_without_a_log(tmp_path):
-    with pytest.raises(ConfigurationError, match="holds no log"):
-        await Node(setup_in(tmp_path, is_new=False), Sum()).__aenter__()
+async def test_a_member_continues_with_its_log_and_does_not_start_without_it(tmp_path):
     async with Node(setup_in(tmp_path), Sum()) as node:
         assert (await node.submit(b"5")).result == b"5"
-    async with Node(setup_in(tmp_path, is_new=False), Sum()) as node:
+    log = (tmp_path / "data" / "log").rename(tmp_path / "lost")
+    with pytest.raises(ConfigurationError, match="holds no log"):
+        await Node(setup_in(tmp_path), Sum()).__aenter__()
+    log.rename(tmp_path / "data" / "log")
+    async with Node(setup_in(tmp_path), Sum()) as node:
         assert (await node.submit(b"1")).result == b"6"

@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack
 from types import TracebackType
 from typing import Any, Self
 
+import anyio
 import msgspec
 
 from bftkit.client.receipt import CommandId, Receipt
@@ -27,6 +28,9 @@ from bftkit.storage.interface import Storage
 from bftkit.storage.memory import MemoryStorage
 from bftkit.typed.calls import TypedCalls
 from bftkit.wire.auth import SigningKey
+
+_WITNESSES_S = 5.0
+"""How long a new cluster waits at most until its nodes have stored each other's first marks."""
 
 
 class Cluster(Openable, TypedCalls):
@@ -134,10 +138,21 @@ class Cluster(Openable, TypedCalls):
         try:
             for name in sorted(self._keys):
                 await self.start(name)
+            await self._wait_for_witnesses()
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
         return self
+
+    async def _wait_for_witnesses(self) -> None:
+        """Wait until every node may vote, if its first vote needs more than a quorum: then any node may be stopped."""
+        quorum = self.genesis.config.membership().quorum
+        if quorum.witnesses() < quorum.quorum:
+            return
+        # Not for ever: `adapt` may have broken a disk or a transport on purpose.
+        with anyio.move_on_after(_WITNESSES_S):
+            while any(node.runtime.replica.incarnations.awaits_witnesses for node in self.nodes):
+                await anyio.sleep(0.001)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

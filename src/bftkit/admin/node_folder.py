@@ -28,7 +28,7 @@ from bftkit.network.credentials import (
     write_credentials,
     write_signing_key,
 )
-from bftkit.node.safety.first_start import FIRST_START_FILE, allow_first_start
+from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engines
 from bftkit.storage.plain_file import replace_file
 from bftkit.wire.auth import SigningKey
@@ -51,8 +51,7 @@ def consensus_key(folder: Path) -> SigningKey:
 
 def has_run(folder: Path) -> bool:
     """Return whether the node of a folder was started before: then its identity must not start with an empty log."""
-    keys = folder / KEYS_FOLDER
-    return (keys / CONSENSUS_KEY_FILE).is_file() and not (keys / FIRST_START_FILE).is_file()
+    return not FirstStart(folder / "data").is_allowed()
 
 
 def write_identity(folder: Path, name: str, key: SigningKey, authority: Authority) -> None:
@@ -65,9 +64,6 @@ def write_identity(folder: Path, name: str, key: SigningKey, authority: Authorit
             (keys / half_done).unlink(missing_ok=True)
         write_credentials(issue(authority, "node", name), keys)
     if not (keys / CONSENSUS_KEY_FILE).is_file():
-        # The permission for a first start comes first: a node that has its key and no log refuses to start without it.
-        if not (keys / FIRST_START_FILE).is_file():
-            allow_first_start(keys)
         write_signing_key(keys / CONSENSUS_KEY_FILE, key)
 
 

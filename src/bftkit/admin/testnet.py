@@ -4,7 +4,6 @@
 
     net/genesis.toml                 the configuration that all members share (each folder has a copy)
     net/n0/bftkit.toml, n0/keys/     a node: everything it needs, so the folder can be moved to its machine
-    net/n0/keys/first-start          exists until n0 is started for the first time
     net/client/client.toml, keys/    a client
     net/operator/signing.key         signs reconfigurations, such as another engine; it stays with the operator
     net/operator-2/signing.key       the same for a second operator, where there are several

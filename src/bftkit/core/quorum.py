@@ -44,6 +44,17 @@ class Quorum(msgspec.Struct, frozen=True):
         # member sends false ones.
         return cls(members, (members - 1) // 2, members // 2 + 1, 1)
 
+    def witnesses(self, *, is_member: bool = True) -> int:
+        """Return how many other members must store the mark of a new log before its replica votes (decision 0057).
+
+        Any two such sets share a member, and a correct one if the replica counts among the f faulty members. A learner
+        chooses among all n members, so it needs a quorum. The only member of a group needs none.
+        """
+        if not is_member:
+            return self.quorum
+        others = self.members - 1
+        return min(others, max(others // 2 + 1, self.quorum - 1))
+
 
 def members_needed(fault_model: FaultModel, faults: int) -> int:
     """Return how many members a group needs to survive this number of faults."""

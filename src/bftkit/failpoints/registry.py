@@ -51,8 +51,8 @@ def failpoint(name: str) -> Failpoint:
 
 
 _OF_THE_RUNTIME = {
-    "node.before_first_start": "The log of a new node is durable; the file that permits its first start still exists.",
-    "node.after_first_start": "The file that permits the first start is removed; nothing was signed yet.",
+    "node.before_first_start": "The log of a new node is durable; its data folder does not record a first start yet.",
+    "node.after_first_start": "The data folder records the first start; nothing was signed yet.",
     "node.after_recovery": "The replica has read its state from the disk; it has not started.",
     "node.before_listen": "The replica has started; no peer and no client can connect yet.",
     "node.after_listen": "Peers and clients can connect; the node has not reported yet that it has started.",

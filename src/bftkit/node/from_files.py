@@ -134,7 +134,7 @@ def checked_start(config: NodeConfig) -> GenesisConfig:
 
 
 def _first_start(config: NodeConfig) -> FirstStart:
-    return FirstStart(Path(config.keys.consensus).parent, Path(config.node.data))
+    return FirstStart(Path(config.node.data))
 
 
 def _require_own_key(config: NodeConfig, settings: ReplicaSettings, key: SigningKey) -> None:
@@ -259,7 +259,7 @@ def _first_genesis(config: NodeConfig, first_start: FirstStart) -> GenesisConfig
     kept = Path(config.node.data) / FIRST_GENESIS_FILE
     if first_start.is_allowed():
         try:
-            # Write it durably before the permission for the first start is removed: every later start reads it.
+            # Write it durably before the first start is recorded: every later start reads it.
             replace_file(FileStorage(kept.parent), kept.name, [Path(config.node.genesis).read_bytes()])
         except (OSError, StorageError) as error:
             raise ConfigurationError(f"{kept} cannot be written: {error}") from error

@@ -33,9 +33,6 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
     """Signs its votes; `members` has the public key."""
     data: Path
     """Folder for the log and snapshots."""
-    is_new: bool
-    """Whether this member starts for the first time. Later it must be false: a member that has lost its log could vote
-    against its earlier votes, so it does not start without one."""
     tls: CredentialFiles | None
     """Certificate and keys for connections, see `bftkit.admin.read_credentials`. None for connections without TLS: only
     for tests on one machine."""
@@ -75,8 +72,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
         parts = connected_parts(config, settings, genesis, self.key, self.tls, SystemClock())
         return msgspec.structs.replace(
             parts,
-            # There is no file that permits a first start, so without `is_new` the log must exist.
-            first_start=None if self.is_new else FirstStart(self.data, self.data),
+            first_start=FirstStart(self.data),
             audit=AuditParts(storage=FileStorage(str(self.data)), keep_files=config.audit.keep_files),
         )
 

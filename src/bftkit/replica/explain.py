@@ -14,6 +14,8 @@ def explain(replica: Replica) -> list[str]:
     lines = [f"It is in view {status.view} ({status.mode}), {leader}; position {status.position} is decided."]
     if status.waiting_for:
         lines.append(f"The engine waits for {status.waiting_for}{_from(replica, status.waiting_on)}.")
+    if lack := lack_of_witnesses(replica):
+        lines.append(f"It casts no vote yet: {lack}.")
     if replica.bodies.missing:
         lines.append(f"It is fetching {len(replica.bodies.missing)} missing batch bodies.")
     if replica.checkpoints.divergence:
@@ -62,6 +64,18 @@ def lack_of_members(replica: Replica) -> str:
     if present >= quorum.quorum:
         return ""
     return f"only {present} of {quorum.members} members are connected, but {quorum.quorum} are needed to decide"
+
+
+def lack_of_witnesses(replica: Replica) -> str:
+    """Say how many members a replica needs before its first vote; returns an empty string if it has had them."""
+    if not replica.incarnations.awaits_witnesses:
+        return ""
+    settings = replica.settings
+    needed = settings.membership.quorum.witnesses(is_member=settings.has_vote)
+    return (
+        f"it has started without a log, so {needed} of the {len(settings.other_members)} other members must be up and "
+        f"confirm that it had none before; {needed - replica.incarnations.missing(settings)} did"
+    )
 
 
 def _list(replica: Replica, members: tuple[ReplicaIndex, ...]) -> str:

@@ -36,6 +36,10 @@ class IncarnationsRecord(msgspec.Struct, frozen=True, array_like=True, forbid_un
     """The newest mark of each other replica, by name."""
     lost_mark: ProgressMark | None = None
     """Proof that the disk was rolled back. With it, the replica never votes again."""
+    log: bytes = b""
+    """Identity of this log, which every mark of the replica names."""
+    is_witnessed: bool = False
+    """Whether enough members have stored a mark of this log, so that the replica may have voted."""
 
 
 class SnapshotManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -1,14 +1,23 @@
-"""Mutants: the detection of disks that were restored from a backup."""
+"""Mutants: the detection of disks that were emptied, or restored from a backup."""
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from bftkit.testing.faults.profile import Profile
-from tests.mutants.runner import Mutant, Schedules
+from tests.mutants.runner import DirectCheck, Mutant, Schedules
+from tests.replica.rollback.new_logs import (
+    answer_before_the_disk,
+    second_log_replaces_the_first,
+    vote_after_a_restart,
+)
 
 SET_BACK = Profile(
     duration_ms=3_000, set_backs=1, clients=4, envelopes=40, think_ms=60, checkpoint_interval=2, snapshot_positions=8
 )
 """A member continues from an early backup of its disk."""
+WIPED = replace(SET_BACK, set_backs=0, wipes=1)
+"""A member continues with an empty disk."""
 
 
 def _at_once(original: Any) -> Any:
@@ -19,7 +28,68 @@ def _at_once(original: Any) -> Any:
     return begin
 
 
+def _without_a_mark(original: Any) -> Any:
+    def confirm(self: Any, name: str, mark: Any) -> None:
+        self._confirmed_by[name] = None
+
+    return confirm
+
+
+def _witnessed_by_a_restart(original: Any) -> Any:
+    return lambda self, index: replace(original(self, index), is_witnessed=True)
+
+
+def _without_a_barrier(original: Any) -> Any:
+    return lambda self, *, barrier=False: original(self)
+
+
+def _in_any_log(original: Any) -> Any:
+    return lambda self, later: original(self, replace(later, log=self.log))
+
+
 MUTANTS = (
+    Mutant(
+        "new log: a quorum of witnesses, with the replica itself",
+        "Two sets of witnesses need not share a member in a crash-tolerant group of three or five.",
+        "bftkit.core.quorum:Quorum.witnesses",
+        lambda original: lambda self, is_member=True: self.quorum - 1,
+        (Schedules(engine="raft", replicas=3, profile=WIPED),),
+    ),
+    Mutant(
+        "new log: one witness too few",
+        "A replica casts its first vote when half of the other members have stored its mark, or fewer.",
+        "bftkit.core.quorum:Quorum.witnesses",
+        lambda original: lambda self, is_member=True: original(self, is_member=is_member) - 1,
+        (Schedules(engine="pbft", profile=WIPED),),
+    ),
+    Mutant(
+        "new log: a member without a mark counts as a witness",
+        "A replica casts its first vote when enough members know no earlier log, before they have stored the new one.",
+        "bftkit.replica.rollback.tracker:IncarnationTracker.confirm",
+        _without_a_mark,
+        (DirectCheck(vote_after_a_restart),),
+    ),
+    Mutant(
+        "new log: a restart replaces the witnesses",
+        "A replica that restarts before its first vote waits for a quorum only.",
+        "bftkit.replica.rollback.tracker:IncarnationTracker.record",
+        _witnessed_by_a_restart,
+        (DirectCheck(vote_after_a_restart),),
+    ),
+    Mutant(
+        "new log: a witness answers before its disk",
+        "A member returns the first mark of a peer while a crash could still lose it.",
+        "bftkit.replica.context:ReplicaContext.append_incarnations",
+        _without_a_barrier,
+        (DirectCheck(answer_before_the_disk),),
+    ),
+    Mutant(
+        "new log: a longer log replaces the first",
+        "A member accepts the mark of a peer's second log if its numbers are higher.",
+        "bftkit.replica.rollback.incarnation:ProgressMark.precedes",
+        _in_any_log,
+        (DirectCheck(second_log_replaces_the_first),),
+    ),
     Mutant(
         "rollback: lost votes are not noticed",
         "A replica whose disk was restored from a backup goes on, even if peers return newer marks.",

@@ -1,14 +1,15 @@
-"""The one start without a log: allowed once, and only to an identity that has never started."""
+"""The first start in a data folder creates the log; a folder that has lost only its log is refused."""
 
-import stat
+import shutil
 from pathlib import Path
 
+import anyio
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.errors import ConfigurationError, StorageError, StorageLocked
+from bftkit.errors import ConfigurationError, DiskRolledBack, StorageError
 from bftkit.node.node import Node
-from bftkit.node.safety.first_start import FIRST_START_FILE, FirstStart, allow_first_start
+from bftkit.node.safety.first_start import STARTED_FILE, FirstStart
 from tests.machines import KeyValue
 
 
@@ -23,28 +24,21 @@ def node_of(folder: Path) -> Node:
 
 
 def marker_of(folder: Path) -> Path:
-    return folder / "keys" / FIRST_START_FILE
+    return folder / "data" / STARTED_FILE
 
 
-def test_a_new_identity_may_start_once(tmp_path):
-    first = FirstStart(tmp_path / "keys", tmp_path / "data")
-    assert not first.is_allowed()
-    allow_first_start(tmp_path / "keys")
-    assert stat.S_IMODE((tmp_path / "keys" / FIRST_START_FILE).stat().st_mode) == 0o600
-    assert first.is_allowed()
-    first.use_up()
-    assert not first.is_allowed()
-    first.use_up()
+def outside_data(folder: Path) -> dict[Path, bytes]:
+    files = [path for path in folder.rglob("*") if path.is_file() and folder / "data" not in path.parents]
+    return {path: path.read_bytes() for path in files}
 
 
 @pytest.mark.anyio
-async def test_the_first_start_creates_a_log_and_removes_the_permission(folder):
-    assert marker_of(folder).is_file()
+async def test_the_first_start_creates_a_log_and_changes_nothing_outside_the_data_folder(folder):
+    before = outside_data(folder)
     async with node_of(folder):
-        assert not marker_of(folder).exists()
+        assert marker_of(folder).is_file()
         assert list((folder / "data" / "log").iterdir())
-    async with node_of(folder):
-        pass
+    assert outside_data(folder) == before
 
 
 @pytest.mark.anyio
@@ -66,7 +60,7 @@ async def test_a_missing_log_is_not_created_again(folder, lost, error):
 
 
 @pytest.mark.anyio
-async def test_a_crash_before_the_permission_is_removed_is_harmless(folder, monkeypatch):
+async def test_a_crash_before_the_first_start_is_recorded_is_harmless(folder, monkeypatch):
     def crash(self: FirstStart) -> None:
         raise KeyboardInterrupt
 
@@ -74,30 +68,24 @@ async def test_a_crash_before_the_permission_is_removed_is_harmless(folder, monk
         patch.setattr(FirstStart, "use_up", crash)
         with pytest.raises(KeyboardInterrupt):
             await node_of(folder).__aenter__()
-    assert marker_of(folder).is_file()
+    assert not marker_of(folder).exists()
     assert list((folder / "data" / "log").iterdir())
     async with node_of(folder):
-        assert not marker_of(folder).exists()
-
-
-@pytest.mark.anyio
-async def test_a_node_does_not_start_if_the_permission_cannot_be_removed(folder, monkeypatch):
-    def refuse(self: Path, missing_ok: bool = False) -> None:
-        raise PermissionError(13, "Permission denied")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(Path, "unlink", refuse)
-        with pytest.raises(ConfigurationError, match=r"first-start must be removed .* Permission denied"):
-            await node_of(folder).__aenter__()
-    # The log was given up, too: nothing stands in the way of another start.
-    async with node_of(folder):
-        pass
-
-
-@pytest.mark.anyio
-async def test_a_second_process_does_not_remove_the_permission(folder):
-    async with node_of(folder):
-        allow_first_start(folder / "keys")
-        with pytest.raises(StorageLocked):
-            await node_of(folder).__aenter__()
         assert marker_of(folder).is_file()
+
+
+@pytest.mark.anyio
+async def test_a_folder_that_is_copied_again_from_its_template_freezes_and_the_others_go_on(tmp_path):
+    net = tmp_path / "net"
+    write_testnet(net, NewCluster(replicas=3, engine="raft", base_port=0))
+    template = shutil.copytree(net / "n2", tmp_path / "template")
+    with anyio.fail_after(60):
+        async with node_of(net / "n0") as first, node_of(net / "n1"):
+            assert "first log" in (await first.status()).waiting_for
+            async with node_of(net / "n2") as last:
+                await last.ready()
+            with pytest.raises(DiskRolledBack, match=r"has run before with another log.*bftkit cluster replace"):
+                async with node_of(template) as copy:
+                    await copy.runtime.freezer.begun.wait()
+                    assert (await copy.status()).waiting_for == "an operator: its data folder was emptied"
+            await first.ready()

@@ -14,7 +14,7 @@ from bftkit.errors import MalformedMessage
 from bftkit.replica.inputs import LinkUp
 from bftkit.replica.message_validation import validate_message
 from bftkit.replica.messages import Commits, PeerStatus
-from bftkit.replica.records import IncarnationsRecord, RecordKind
+from bftkit.replica.records import RecordKind
 from bftkit.replica.rollback.incarnation import NO_MARK, RUN_BYTES, ProgressMark, with_signed_mark
 from bftkit.replica.rollback.tracker import INCARNATIONS_KEPT, IncarnationTracker
 from bftkit.replica.sync.timers import PROGRESS_TIMER
@@ -47,7 +47,7 @@ def name(number: int) -> bytes:
 
 def life(past: IncarnationTracker | None, run: int, next_index: int) -> IncarnationTracker:
     """Begin a life from what an earlier one has recorded."""
-    record = None if past is None else IncarnationsRecord((*past.earlier, past.current)[-INCARNATIONS_KEPT:])
+    record = None if past is None else past.record(0)
     lives = IncarnationTracker(record)
     lives.begin(name(run), next_index, settings_of())
     return lives
@@ -100,8 +100,8 @@ def test_of_many_lives_the_last_ones_are_judged():
         lives = life(lives, run, 10 * run + 1)
         lives.last_barrier = 10 * run + 9
     other_run = name(1_000)
-    assert lives.covers(ProgressMark(3, other_run, 21, 25)), "too long ago"
-    assert not lives.covers(ProgressMark(INCARNATIONS_KEPT, other_run, 321, 325))
+    assert lives.covers(ProgressMark(3, other_run, 21, 25, log=lives.log)), "too long ago"
+    assert not lives.covers(ProgressMark(INCARNATIONS_KEPT, other_run, 321, 325, log=lives.log))
 
 
 def test_two_processes_that_go_on_from_one_disk_convict_each_other():
@@ -128,7 +128,7 @@ def signed(mark: ProgressMark, signer: int) -> ProgressMark:
     return message.mark
 
 
-MARK = ProgressMark(1, name(1), 1, 7)
+MARK = ProgressMark(1, name(1), 1, 7, log=name(1))
 
 
 def test_a_mark_counts_only_with_the_signature_of_the_one_whom_it_is_about():
@@ -142,7 +142,7 @@ def test_a_mark_counts_only_with_the_signature_of_the_one_whom_it_is_about():
 
 
 @pytest.mark.parametrize(
-    "changes", [{"number": 0}, {"since": 0}, {"index": 0}, {"run": b""}, {"signature": b""}, {"number": -1}]
+    "changes", [{"number": 0}, {"since": 0}, {"index": 0}, {"run": b""}, {"signature": b""}, {"log": b""}]
 )
 def test_a_malformed_mark_is_refused(changes):
     mark = msgspec.structs.replace(signed(MARK, 2), **changes)
@@ -162,7 +162,7 @@ def voted(members: int = 4, **more) -> Host:
     host = Host(settings_of(0, members, **more))
     host.start(name(1))
     for peer in range(1, members):
-        host.hear(peer, shows())
+        host.hear(peer, shows(host.replica.incarnations.mark() or NO_MARK))
     host.do(Persist(Mark(1)), Broadcast(Vote(0, 1, A)))
     host.do(Persist(Mark(2)), Broadcast(Vote(0, 2, A)))
     return host
@@ -179,7 +179,7 @@ def again(host: Host, records: int | None = None, run: int = 2) -> Host:
 def test_a_life_is_recorded_before_its_first_vote():
     host = voted()
     assert host.messages(Vote)
-    assert [record.kind for record in host.records[:2]] == [RecordKind.INCARNATIONS, RecordKind.STEP]
+    assert [record.kind for record in host.records[:3]] == [RecordKind.INCARNATIONS] * 2 + [RecordKind.STEP]
 
 
 @pytest.mark.parametrize(
@@ -193,10 +193,8 @@ def test_a_life_is_recorded_before_its_first_vote():
         (7, FaultModel.BYZANTINE, 4),
     ],
 )
-@pytest.mark.parametrize("is_first", [True, False])
-def test_a_life_says_nothing_until_it_has_heard_from_a_quorum_with_itself(members, fault_model, needed, is_first):
-    """Nor does the first one, which may go on from a copy that was made before anything was written."""
-    host = again(voted(members, spec=scripted_spec(fault_model)), 0 if is_first else None)
+def test_a_life_says_nothing_until_it_has_heard_from_a_quorum_with_itself(members, fault_model, needed):
+    host = again(voted(members, spec=scripted_spec(fault_model)))
     for peer in range(1, needed + 1):
         assert host.replica.status().waiting_on == tuple(range(peer, members))
         host.hear(peer, Note("for the engine"))
@@ -272,7 +270,7 @@ def test_a_member_that_has_not_returned_its_mark_is_asked_again():
 def test_a_replica_that_was_set_back_falls_silent_for_good():
     host = voted()
     mark = host.replica.incarnations.mark()
-    later = again(host, records=2)
+    later = again(host, records=3)
     later.hear(1, shows())
     later.hear(2, shows(mark))
     (report,) = later.reports("forgot")
@@ -288,7 +286,7 @@ def test_a_replica_that_was_set_back_falls_silent_for_good():
 
 
 def test_it_falls_silent_too_if_only_the_last_one_knows():
-    later = again(host := voted(), records=2)
+    later = again(host := voted(), records=3)
     later.hear(1, shows())
     later.hear(2, shows())
     assert later.messages(Note)
@@ -320,15 +318,3 @@ def test_what_is_known_of_lives_does_not_keep_the_log_from_being_trimmed():
     own = host.replica.checkpoints.own_checkpoint(4)
     host.replica.checkpointing.on_certificate(certified(own or checkpoint_at(4)))
     assert (host.replica.incarnations.index or 0) > before > 0
-
-
-def test_a_log_of_a_version_that_knew_no_lives_goes_on_with_the_first():
-    host = Host(settings_of())
-    host.start()
-    host.do(Persist(Mark(1)), Broadcast(Vote(0, 1, A)))
-    assert all(record.kind != RecordKind.INCARNATIONS for record in host.records)
-    later = again(host)
-    later.hear(1, shows())
-    later.hear(2, shows())
-    later.do(Persist(Mark(2)), Broadcast(Vote(0, 2, A)))
-    assert later.replica.incarnations.mark().number == 1

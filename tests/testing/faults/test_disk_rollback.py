@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from bftkit.testing.faults.damage_map import Spare
 from bftkit.testing.simulation import finish, run_schedule, seeded_world
-from tests.mutants.library.rollback import SET_BACK
+from tests.mutants.library.rollback import SET_BACK, WIPED
 
 PROMISED = "set back, to be recognised"
 
@@ -20,6 +20,18 @@ def test_a_rollback_is_detected_if_enough_peers_hold_a_mark(engine, replicas, se
     assert outcome.faults_hit["set_backs"] == outcome.counters[PROMISED] == outcome.counters["forgot"] == 1
     (stopped,) = [node.stopped for node in world.nodes if node.stopped]
     assert "restored from a backup" in stopped
+
+
+@pytest.mark.parametrize(("engine", "replicas"), [("raft", 3), ("raft", 4), ("raft", 5), ("pbft", 4), ("hotstuff", 4)])
+def test_a_member_with_an_empty_disk_never_votes_again(engine, replicas):
+    for seed in range(20):
+        world = seeded_world(seed, engine=engine, replicas=replicas, profile=WIPED)
+        outcome = finish(world)
+        assert outcome.violations == ()
+        if "wipes" in outcome.faults_hit:
+            break
+    (stopped,) = [node.stopped for node in world.nodes if node.stopped]
+    assert "has run before with another log" in stopped
 
 
 def test_no_disk_is_rolled_back_if_the_group_could_not_tolerate_it():

@@ -44,7 +44,7 @@ def test_early_messages_are_held_back_and_late_ones_dropped():
 @pytest.mark.parametrize("frames", [False, True])
 def test_each_member_checks_marks_with_its_own_signature_itself(frames):
     """A Byzantine member may quote the mark of another receiver, so one member's check does not count for all."""
-    opened, mark = {}, ProgressMark(1, bytes(RUN_BYTES), 1, 34, bytes(SIGNATURE_BYTES))
+    opened, mark = {}, ProgressMark(1, bytes(RUN_BYTES), 1, 34, bytes(SIGNATURE_BYTES), bytes(RUN_BYTES))
     signer = FIRST.membership.public_key(0)
     here, there = (
         EpochContext(place(own), lambda key, statement, signature: key == signer, opened, frames=frames)

@@ -20,7 +20,7 @@ from bftkit.errors import NotReady, OutcomeUnknown
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.request_handler import RequestHandler
 from bftkit.replica.batching.dissemination import NO_VOTE
-from bftkit.replica.explain import lack_of_members
+from bftkit.replica.explain import lack_of_members, lack_of_witnesses
 from bftkit.replica.outputs import Execute
 from bftkit.replica.replica import Replica
 from bftkit.wire.auth import SigningKey
@@ -100,7 +100,7 @@ class LocalClient:
         try:
             yield
         except (NotReady, OutcomeUnknown) as error:
-            lack = lack_of_members(self._replica)
+            lack = lack_of_members(self._replica) or lack_of_witnesses(self._replica)
             if not lack or self._requests.closed:
                 raise
             if isinstance(error, OutcomeUnknown):

@@ -1,8 +1,7 @@
-"""Allow a node to start without a log only once: at the first start of its identity.
+"""Create the log at the first start in a data folder, and refuse a data folder that has lost only its log.
 
-A replica whose log is lost can vote against its earlier votes, which makes it Byzantine. So a new identity gets a file
-beside its key, which permits the first start. That start creates the log, makes it durable, and only then removes the
-file. A crash in between leaves both, which is harmless. Afterwards, the node refuses to start without its log.
+The first start creates the log, makes it durable, and only then writes the file `started` beside it. A folder that is
+empty altogether cannot be judged here: the other members do that, see `bftkit.replica.rollback.tracker`.
 """
 
 import os
@@ -12,18 +11,16 @@ from pathlib import Path
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
 from bftkit.failpoints.failpoints import Hit, pass_by
-from bftkit.network.credentials import write_private_file
 from bftkit.replica.records import RecordKind
+from bftkit.storage.files import sync_directory
 from bftkit.storage.interface import Storage
+from bftkit.storage.plain_file import replace_file
 from bftkit.storage.wal.log import SEGMENT_BYTES, Log
 from bftkit.storage.wal.segment import list_segments
 
-FIRST_START_FILE = "first-start"
-"""Name of the file, which lies beside the key that signs votes."""
-_CONTENT = """\
-This identity has never started. The node removes this file at its first start, and then refuses to start without its
-log. Never restore this file: a replica that has lost its log can break the cluster's safety.
-"""
+STARTED_FILE = "started"
+"""Name of the file in a data folder that says that the folder has had a log."""
+_CONTENT = b"A node has run in this folder. It refuses to start here without its log.\n"
 
 
 def identity_of(genesis: Genesis, name: str) -> bytes:
@@ -31,22 +28,15 @@ def identity_of(genesis: Genesis, name: str) -> bytes:
     return sha256(b"bftkit/node\x00" + genesis.digest() + name.encode()).digest()
 
 
-def allow_first_start(keys: Path) -> None:
-    """Permit the first start of a new identity, whose keys are in this folder."""
-    write_private_file(keys / FIRST_START_FILE, _CONTENT.encode())
-
-
 class FirstStart:
-    """The permission of one identity to start without a log."""
+    """Whether a node has ever started in one data folder."""
 
-    def __init__(self, keys: Path, data: Path) -> None:
-        """`keys` is the folder of the key that signs votes, `data` the data folder."""
-        self._file = keys / FIRST_START_FILE
+    def __init__(self, data: Path) -> None:
         self._data = data
 
     def is_allowed(self) -> bool:
-        """Return whether this identity has never started."""
-        return self._file.is_file()
+        """Return whether no node has started in this folder."""
+        return not (self._data / STARTED_FILE).is_file()
 
     def refusal(self) -> ConfigurationError:
         """Return the error for a missing log, with what an operator can do."""
@@ -58,20 +48,12 @@ class FirstStart:
         )
 
     def use_up(self) -> None:
-        """Remove the permission durably. The log must be durable before.
-
-        Raises:
-            ConfigurationError: it cannot be removed. Then the node must not start: it could lose its log unnoticed.
-        """
-        try:
-            # The contents of the data folder are durable already, but not its own name in its parent.
-            _sync(self._data.parent)
-            self._file.unlink(missing_ok=True)
-            _sync(self._file.parent)
-        except OSError as error:
-            raise ConfigurationError(
-                f"{self._file} must be removed before this identity votes, and cannot be: {error.strerror}"
-            ) from error
+        """Record durably that the folder has a log, which must be durable before; raises ConfigurationError."""
+        replace_file(self._data / STARTED_FILE, _CONTENT)
+        # The contents of the data folder are durable now, but not its own name. A parent that the node may not write
+        # to, such as a read-only mount, had that name before the node ran.
+        if os.access(self._data.parent, os.R_OK | os.W_OK):
+            sync_directory(str(self._data.parent))
 
 
 def open_log(
@@ -83,7 +65,7 @@ def open_log(
     *,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> Log:
-    """Open the log of a node; create it only if its identity cannot have voted before.
+    """Open the log of a node; create it only at the first start in its data folder.
 
     `first` is None for a node in memory, whose identity ends with its storage: it may always create a log. Damaged
     batch bodies are tolerated, for other members have them, too.
@@ -117,11 +99,3 @@ def open_log(
 
 def _holds_log(storage: Storage, directory: str) -> bool:
     return storage.exists(directory) and bool(list_segments(storage, directory))
-
-
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -1,6 +1,6 @@
 """Freeze a node that must not take part any more, and keep the evidence.
 
-A node freezes if its state differs from the certified one, or if its disk was restored from a backup, so that its log
+A node freezes if its state differs from the certified one, or if its disk was emptied or restored, so that its log
 lacks votes that it has cast. Its further votes, results and answers could be wrong: it executes nothing more and
 disconnects from its peers. It still answers admin requests, so that operators can find out what happened.
 """
@@ -32,9 +32,9 @@ FROZEN_VERBS = ("status", "explain", "lineage")
 PAIRS_IN_BLOCK = 1024
 """Keys with their digests in one block of the bundle."""
 WAY_OUT = (
-    "Its disk was restored from an older copy, or another process runs with its identity. A replica whose log lacks "
-    "votes that it has cast could break the cluster's safety, so it takes no part. Restore the newest state of its "
-    "data folder; or replace this member by one with a new identity: `bftkit cluster replace`."
+    "A replica whose log lacks votes that it has cast could break the cluster's safety, so it takes no part. If its "
+    "newest data folder still exists, put that back; otherwise replace this member by one with a new identity: "
+    "`bftkit cluster replace`."
 )
 """What an operator can do about a rolled back disk."""
 
@@ -42,7 +42,8 @@ WAY_OUT = (
 def refuse_rolled_back(replica: Replica) -> None:
     """Raise DiskRolledBack if an earlier run of this replica has found that its disk was rolled back."""
     if replica.incarnations.lost_mark is not None:
-        raise DiskRolledBack(f"an earlier run has found that the log in this data folder lacks votes. {WAY_OUT}")
+        found = "an earlier run has found that this data folder was emptied or restored from a backup"
+        raise DiskRolledBack(f"{found}. {WAY_OUT}")
 
 
 class Freezer:
@@ -70,7 +71,8 @@ class Freezer:
     def status(self, status: NodeStatus) -> NodeStatus:
         """Return the status of the node, which is another one if the node is frozen."""
         if self.forgot is not None:
-            reason = "its disk was rolled back"
+            was_emptied = self.forgot.log != self._replica.incarnations.log
+            reason = "its data folder was emptied" if was_emptied else "its disk was rolled back"
             frozen = Freeze(forgot=True, life=self.forgot.number, records=self.forgot.index)
         elif self.states is not None:
             own, certified = self.states.own, self.states.certified

@@ -1,1 +1,1 @@
-"""Detects a replica whose disk was restored from a backup, and keeps it from voting."""
+"""Detects a replica whose disk was emptied or restored from a backup, and keeps it from voting."""

@@ -1,4 +1,4 @@
-"""Start to vote once enough members have returned this replica's marks, or stop if its disk was rolled back."""
+"""Start to vote once enough members have returned this replica's marks, or stop if its log lacks votes."""
 
 from dataclasses import dataclass
 
@@ -15,6 +15,9 @@ from bftkit.replica.rollback.incarnation import ProgressMark
 from bftkit.replica.rollback.tracker import IncarnationTracker
 from bftkit.replica.sync.checkpoints import Checkpoints
 from bftkit.replica.sync.peers import Peers
+
+AWAITS_WITNESSES = "confirmations that this is its first log"
+"""What a replica that has started without a log waits for, in its status."""
 
 
 @dataclass(eq=False)
@@ -42,23 +45,43 @@ class RollbackDetector:
                 self._context.append_incarnations(barrier=True)
                 self._stop(f"{name} has shown", message.receiver_mark)
                 return
-            if incarnations.confirm(name, settings):
-                self._start_voting()
-        if message.mark is not None and not incarnations.store_mark(name, message.mark):
-            # The sender's disk was rolled back: return the newer mark, so that the sender stops.
-            self._peers.send_status(sender)
+            incarnations.confirm(name, message.receiver_mark)
+        if message.mark is not None:
+            self._store_mark(sender, name, message.mark)
+        # After any status: another epoch may need fewer members.
+        is_first_vote = incarnations.awaits_witnesses
+        if incarnations.end_wait(settings):
+            if is_first_vote:
+                self._context.append_incarnations()  # the next run need not wait for witnesses
+            self._start_voting()
         self._peers.on_status(sender, message)
 
+    def _store_mark(self, sender: ReplicaIndex, name: str, mark: ProgressMark) -> None:
+        """Store the mark of a peer; answer at once if it is the first one, or contradicts the stored one."""
+        is_first = name not in self._incarnations.peer_marks
+        if not self._incarnations.store_mark(name, mark):
+            # The sender's disk was emptied or rolled back: return the stored mark, so that the sender stops.
+            self._peers.send_status(sender)
+        elif is_first:
+            # The sender counts this replica as a witness when it gets the mark back, so no crash may lose it.
+            self._context.append_incarnations(barrier=True)
+            self._peers.send_status(sender)
+
     def resume(self) -> None:
-        """Stop again if a previous run found that the disk was rolled back."""
+        """Stop again if a previous run found that the disk was rolled back; give a new log its first mark."""
         if self._incarnations.lost_mark is not None:
             self._stop("an earlier start has found", self._incarnations.lost_mark)
+        elif self._incarnations.awaits_witnesses:
+            # Peers must not store the identity of a log that a crash could lose.
+            self._context.append_incarnations(barrier=True)
 
     def waiting_for_marks(self, status: EngineStatus) -> EngineStatus:
         """Return an engine's status, with the members that have not returned this replica's mark yet."""
         settings, lacks_mark_from = self._context.settings, self._incarnations.lacks_mark_from
         missing = tuple(peer for peer in settings.other_members if lacks_mark_from(settings.membership.name(peer)))
         what = "members to confirm that its disk was not rolled back"
+        if self._incarnations.awaits_witnesses:
+            what = AWAITS_WITNESSES
         return msgspec.structs.replace(status, waiting_for=what, waiting_on=missing)
 
     def _start_voting(self) -> None:
@@ -72,8 +95,15 @@ class RollbackDetector:
             self._next_epoch.on_timer()  # send the votes that the reconfiguration waits for
 
     def _stop(self, witness: str, mark: ProgressMark) -> None:
-        reason = (
-            f"{witness} that this replica signed messages in its run {mark.number}, when its log had {mark.index} "
-            "records; its log lacks them, so its disk was restored from a backup, or another process uses its identity"
-        )
+        if mark.log != self._incarnations.log:
+            reason = (
+                f"{witness} that this replica has run before with another log, so its data folder was emptied or is "
+                "not mounted, or another process uses its identity"
+            )
+        else:
+            reason = (
+                f"{witness} that this replica signed messages in its run {mark.number}, when its log had {mark.index} "
+                "records; its log lacks them, so its disk was restored from a backup, or another process uses its "
+                "identity"
+            )
         self._context.stop("forgot", reason, mark)

@@ -38,14 +38,18 @@ class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     index: int
     """Log index of the newest record that had to be durable before a message left."""
     signature: bytes = b""
+    log: bytes = b""
+    """Identity of the log: that of the run that began it."""
 
     def covered(self, config: EpochConfig) -> bytes:
         """Return the bytes that the signature covers. They are the same in every epoch of a group."""
-        fields = (config.cluster, config.group, self.number, self.run, self.since, self.index)
+        fields = (config.cluster, config.group, self.log, self.number, self.run, self.since, self.index)
         return _PREFIX + canonical(fields)
 
     def precedes(self, later: "ProgressMark") -> bool:
         """Return whether a replica with an intact disk can have signed `later` after this mark."""
+        if later.log != self.log:
+            return False
         # Two processes that continue from copies of one disk use the same number, but each draws its own random
         # identity.
         if later.number == self.number:
@@ -64,7 +68,7 @@ def mark_problem(mark: ProgressMark) -> str | None:
         return None
     if mark.number < 1 or not 1 <= mark.since <= mark.index:
         return "a progress mark is out of range"
-    if len(mark.run) != RUN_BYTES or len(mark.signature) != SIGNATURE_BYTES:
+    if len(mark.run) != RUN_BYTES or len(mark.log) != RUN_BYTES or len(mark.signature) != SIGNATURE_BYTES:
         return "an identity or a signature in a progress mark has the wrong length"
     return None
 

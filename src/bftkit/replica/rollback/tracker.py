@@ -8,8 +8,11 @@ votes again, not even after a restart, and must be replaced by a new member.
 A mark is signed with the key of the replica that it stops, so a Byzantine member cannot stop others.
 
 In each run, a replica casts no vote until enough members for a quorum, with itself, have returned its marks. Fewer
-could decide nothing with its vote anyway. This holds in the first run too, because its disk may be a copy from before
-the first record.
+could decide nothing with its vote anyway.
+
+An empty disk does not say whether the replica is new or has lost its log. So each log has a random identity, a member
+stores marks of only one log of each peer, and a replica casts its first vote only when more than half of the other
+members have durably stored a mark of its log: its *witnesses*. A second log would need one of them (decision 0057).
 """
 
 from itertools import pairwise
@@ -37,7 +40,9 @@ class IncarnationTracker:
         "current",
         "earlier",
         "index",
+        "is_witnessed",
         "last_barrier",
+        "log",
         "lost_mark",
         "peer_marks",
     )
@@ -55,6 +60,10 @@ class IncarnationTracker:
         """The newest mark of each other replica, by name."""
         self.lost_mark: ProgressMark | None = record.lost_mark
         """A mark of this replica that its log does not cover: proof that the disk was rolled back."""
+        self.log = record.log
+        """Identity of this replica's log; empty until a run has begun it."""
+        self.is_witnessed = record.is_witnessed
+        """Whether enough members have stored a mark of this log. Until then the replica has never voted."""
         self.last_barrier = 0
         """Log index of the newest record in this run that had to be durable before a message left."""
         self._confirmed_by: dict[str, None] = {}
@@ -68,8 +77,22 @@ class IncarnationTracker:
         """Begin a run with this random identity; without one, rollback detection is off."""
         if run:
             self.current = Incarnation(self.earlier[-1].number + 1 if self.earlier else 1, run, next_index)
+            self.log = self.log or run
             # A group of one has no peers that could return a mark.
-            self.awaits_marks = settings.membership.quorum.quorum > 1
+            self.awaits_marks = self.missing(settings) > 0
+            self.is_witnessed = self.is_witnessed or not self.awaits_marks
+
+    @property
+    def awaits_witnesses(self) -> bool:
+        """Return whether this replica may not cast its first vote yet."""
+        return self.awaits_marks and not self.is_witnessed
+
+    def missing(self, settings: ReplicaSettings) -> int:
+        """Return how many more members must return this replica's mark before it votes in this run."""
+        quorum = settings.membership.quorum
+        # Once the log has its witnesses, this replica counts as one member of a quorum.
+        needed = quorum.quorum - 1 if self.is_witnessed else quorum.witnesses(is_member=settings.has_vote)
+        return needed - sum(settings.membership.name(peer) in self._confirmed_by for peer in settings.other_members)
 
     def with_marks(self, status: PeerStatus, peer: str = "") -> PeerStatus:
         """Return a status with this replica's mark and, if it is for a single peer, the stored mark of that peer."""
@@ -85,12 +108,14 @@ class IncarnationTracker:
         run = self.current
         if run is None or not self.last_barrier:
             return None
-        return ProgressMark(run.number, run.run, run.since, self.last_barrier)
+        return ProgressMark(run.number, run.run, run.since, self.last_barrier, log=self.log)
 
     def covers(self, mark: ProgressMark) -> bool:
         """Return whether the log contains everything that it contained when this replica signed a mark."""
         if self.current is None or mark == NO_MARK:
             return True
+        if mark.log != self.log:
+            return False
         # The numbers rise, so only this run can have signed such a mark. Otherwise it comes from a run that the disk
         # does not contain, or from a second process with the same identity.
         if mark.number >= self.current.number:
@@ -119,14 +144,17 @@ class IncarnationTracker:
         kept = {replica.name for replica in after.replicas if _key_of(before, replica.name) == replica.public_key}
         self.peer_marks = {name: mark for name, mark in self.peer_marks.items() if name in kept}
 
-    def confirm(self, name: str, settings: ReplicaSettings) -> bool:
-        """Record that a member has returned this replica's mark; return whether enough have, so that voting starts."""
-        self._confirmed_by[name] = None
-        confirmed = sum(settings.membership.name(peer) in self._confirmed_by for peer in settings.other_members)
-        # This replica counts as one member of the quorum.
-        if not self.awaits_marks or confirmed + 1 < settings.membership.quorum.quorum:
+    def confirm(self, name: str, mark: ProgressMark) -> None:
+        """Record that a member has returned a mark that the log covers, or `NO_MARK`."""
+        # A member without a mark is no witness: it would accept a second log as well.
+        if self.is_witnessed or mark != NO_MARK:
+            self._confirmed_by[name] = None
+
+    def end_wait(self, settings: ReplicaSettings) -> bool:
+        """Let the replica vote if it waits and enough members have returned its mark; return whether it starts now."""
+        if not self.awaits_marks or self.missing(settings) > 0:
             return False
-        self.awaits_marks = False
+        self.awaits_marks, self.is_witnessed = False, True
         return True
 
     def stop_voting(self, mark: ProgressMark) -> None:
@@ -142,7 +170,8 @@ class IncarnationTracker:
         """Return the runs of this replica and the marks of its peers, to be logged at an index."""
         self._is_recorded, self._has_news, self.index = True, False, index
         runs = self.earlier if self.current is None else (*self.earlier, self.current)
-        return IncarnationsRecord(runs[-INCARNATIONS_KEPT:], tuple(self.peer_marks.items()), self.lost_mark)
+        marks = tuple(self.peer_marks.items())
+        return IncarnationsRecord(runs[-INCARNATIONS_KEPT:], marks, self.lost_mark, self.log, self.is_witnessed)
 
     def note_barrier(self, index: int) -> None:
         """Note that the log record at an index must be durable before later messages leave."""

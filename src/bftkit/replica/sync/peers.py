@@ -41,6 +41,9 @@ class Peers:
         for old, new in enumerate(places):
             if new is not None:
                 self.status[new], self.connected[new], self.epochs[new] = status[old], connected[old], epochs[old]
+        # New members have no mark of this replica, and after a key rotation no member has one.
+        self._last_broadcast = None
+        arm_progress(self._context)
 
     def note_epoch(self, peer: ReplicaIndex, epoch: int) -> None:
         """Record the epoch of a peer's last message."""

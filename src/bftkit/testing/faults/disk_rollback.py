@@ -1,8 +1,9 @@
-"""Members whose disk is replaced by an older copy: a restored backup, or a virtual machine's snapshot.
+"""Members whose disk is replaced by an older copy (a backup, a virtual machine's snapshot), or by an empty one.
 
 Such a member has forgotten votes and counts as faulty. If enough peers hold a signed mark of its newer log position, it
 must detect the rollback before it votes again (decision 0034). Otherwise it may vote again and the group must survive
-that; so the run only rolls back members that may be faulty anyway.
+that; so the run only rolls back members that may be faulty anyway. A member with an empty disk must never vote
+again, whichever peers it meets (decision 0057).
 """
 
 from collections.abc import Sequence
@@ -26,6 +27,7 @@ from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.plan import Fault
 from bftkit.testing.sim.members import SimulatedMembers
+from bftkit.testing.sim.network import Network
 from bftkit.testing.sim.run_context import RunContext
 
 if TYPE_CHECKING:
@@ -33,6 +35,9 @@ if TYPE_CHECKING:
 
 LONGEST_DOWN_US = 400_000
 """How long a member is down at most while its disk is replaced."""
+
+WITH_STRANGERS_US = 1_000_000
+"""How long a member with an empty disk reaches only peers that have never met it: enough for an election."""
 
 _UNSIGNED = frozenset(
     kind for kind in (*AnyReplicaMessage.__args__, BatchBody) if "signature" not in kind.__struct_fields__
@@ -43,10 +48,14 @@ _incarnations = msgspec.msgpack.Decoder(IncarnationsRecord)
 
 
 class DiskRollbacks:
-    """Copies disks, and later replaces them by their copies."""
+    """Copies disks and later replaces them by their copies, or empties them."""
 
-    def __init__(self, context: RunContext, members: SimulatedMembers, victims: Sequence[int], tolerated: int) -> None:
+    def __init__(
+        self, context: RunContext, members: SimulatedMembers, network: Network, victims: Sequence[int], tolerated: int
+    ) -> None:
         self._context = context
+        self._network = network
+        self._wiped: list[int] = []
         self._members = members
         self._victims = victims
         """Members that may lose their log."""
@@ -56,7 +65,10 @@ class DiskRollbacks:
         """Members that stopped because their disk was rolled back, in a group that tolerates crashes only."""
 
     def plan(self) -> None:
-        """Choose which disks are copied, when, and when the copy replaces the disk."""
+        """Choose which disks are copied, when, and when the copy replaces the disk; and which are emptied."""
+        for number in range(self._context.profile.wipes):
+            if self._context.choices.backup.chance("wipe", number, 1.0):
+                self._plan_wipe(number)
         for number in range(self._context.profile.set_backs):
             if not self._context.choices.backup.chance("set back", number, 1.0):
                 continue
@@ -71,6 +83,59 @@ class DiskRollbacks:
                 down_us = random.randrange(1, LONGEST_DOWN_US)
                 fault = Fault(copied_us + after_us, "set_backs", (node.index,), 1, down_us, CrashMode.KILL, number)
                 self._context.events.after(copied_us, self._context.unless_healed, self._copy, node, fault)
+
+    def _plan_wipe(self, number: int) -> None:
+        """Plan the worst order: some peers never meet a member's first log, and only they meet its empty disk."""
+        context, candidates = self._context, self._candidates()
+        if not candidates:
+            return
+        random = context.choices.random("wipe", number)
+        node = self._members.nodes[random.choice(candidates)]
+        others = [other.index for other in self._members.nodes if other is not node]
+        strangers = random.sample(others, random.randrange(len(others) // 2 + 1))
+        at_us = random.randrange(1, context.profile.duration_ms * 500)
+        fault = Fault(at_us, "wipes", (node.index,), 1, random.randrange(1, LONGEST_DOWN_US), CrashMode.KILL, number)
+        self._separate(node.index, strangers, at_us)
+        context.events.after(at_us, context.unless_healed, self._wipe, node, fault, strangers)
+
+    def _separate(self, member: int, peers: Sequence[int], lasts_us: int) -> None:
+        for peer in peers:
+            for link in ((member, peer), (peer, member)):
+                self._network.cut(*link)
+                self._context.events.after(lasts_us, self._network.heal, *link)
+
+    def _wipe(self, node: "SimulatedNode", fault: Fault, strangers: Sequence[int]) -> None:
+        """Replace the disk of a member that may have voted by an empty one."""
+        context = self._context
+        if node.stopped or node.left or node.log_unreliable or not self._is_witnessed(node) or not self._excuse(node):
+            return
+        if node.alive:
+            self._members.crashed(node, fault)
+        context.hits["wipes"] += 1
+        self._wiped.append(node.index)
+        # Peers delete the marks of a member that leaves, and the simulator may add it again under the same key.
+        check = None if context.drawn.swaps else partial(_expect_no_votes, node.index)
+        node.replace_disk(SimulatedDisk(context.choices.random("empty disk", fault.number)), check)
+        context.checkers.suspects.setdefault(node.index, "its disk was emptied")
+        known = [other.index for other in self._members.nodes if other is not node and other.index not in strangers]
+        self._separate(node.index, known, fault.lasts_us + WITH_STRANGERS_US)
+
+    def _is_witnessed(self, node: "SimulatedNode") -> bool:
+        """Return whether the disk of a member says that it may vote."""
+        log = self._read_log(node, self._durable(node.disk))
+        return log is not None and log[0] is not None and log[0].is_witnessed
+
+    def _excuse(self, node: "SimulatedNode") -> bool:
+        """Return whether the group can go on without a member; a crash-tolerant group spares one, which is noted."""
+        if self._tolerated:
+            return True
+        # A member that has never voted may need this one as a witness.
+        quorum = node.first.membership.quorum
+        is_needed = quorum.witnesses() > quorum.members - 2 and not all(map(self._is_witnessed, self._members.nodes))
+        if is_needed or self.excused not in ((), (node.index,)):
+            return False
+        self.excused = (node.index,)
+        return True
 
     def _candidates(self) -> list[int]:
         """Return members whose disk may be rolled back: those that may forget votes, or whose peers will detect it."""
@@ -101,10 +166,8 @@ class DiskRollbacks:
         if node.stopped or node.left or before is None or after is None or before[1] == after[1]:
             return  # nothing was logged since the copy
         must_be_detected = self._must_be_detected(node, before[1])
-        if not self._tolerated:
-            if not must_be_detected or self.excused not in ((), (node.index,)):
-                return
-            self.excused = (node.index,)
+        if node.index in self._wiped or not (self._tolerated or must_be_detected) or not self._excuse(node):
+            return
         if node.alive:
             self._members.crashed(node, fault)
         self._context.hits["set_backs"] += 1
@@ -149,10 +212,8 @@ class DiskRollbacks:
 
 
 def _expect_no_votes(member: ReplicaIndex, outputs: list[Any]) -> list[Any]:
-    """Raise Violation if a member votes though its peers can prove that its disk was rolled back."""
+    """Raise Violation if a member votes though its peers can prove that its log lacks votes."""
     for output in outputs:
         if type(output) in (Send, Broadcast) and type(output.message) not in _UNSIGNED:
-            raise Violation(
-                f"n{member} sends {output.message}, though its peers can prove that its disk was rolled back"
-            )
+            raise Violation(f"n{member} sends {output.message}, though its peers can prove that its log lacks votes")
     return outputs

@@ -28,7 +28,7 @@ NOT_SIMULATED = (
     "application.before_commit",
     "application.after_commit",
 )
-"""Failpoints in parts that a simulated member lacks: first-start mark, outboxes, audit log, external database."""
+"""Failpoints in parts that a simulated member lacks: data folder, outboxes, audit log, external database."""
 
 FAILPOINTS = tuple(point.name for point in registered() if point.name not in NOT_SIMULATED)
 """Failpoints at which a simulated member may crash."""

@@ -82,6 +82,8 @@ class Profile(msgspec.Struct, frozen=True):
     """What disk damage must leave intact. With `Spare.NOTHING`, the group may stop making progress after a loss."""
     set_backs: int = 0
     """Disks that are rolled back to an older copy, if the member may forget its votes or its peers will detect it."""
+    wipes: int = 0
+    """Disks that are emptied after their member may have voted; it must never vote again."""
     pauses: int = 0
     """Members that freeze for a while and then continue."""
     clock_leaps: int = 0
@@ -281,7 +283,8 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
         return profile
     # These have random sources of their own, so that they do not change which other faults a seed draws.
     swaps = Random(f"{seed}/swaps").choice(_MANY_SWAPS if profile == "changes" else _SWAPS)
-    set_backs = profile in _WITH_BACKUPS and Random(f"{seed}/disk images").random() < _SET_BACKS
+    image = Random(f"{seed}/disk images").random() if profile in _WITH_BACKUPS else 1.0
+    set_backs, wipes = int(image < _SET_BACKS), int(_SET_BACKS <= image < _SET_BACKS + _WIPES)
     hand_overs = Random(f"{seed}/hand-overs").choice(_HAND_OVERS)
     drawn = draw_profile(profile, Random(f"{seed}/profile"))
     if profile == "changes":
@@ -295,7 +298,7 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
             envelopes=2,
             think_ms=30,
         )
-    return msgspec.structs.replace(drawn, swaps=swaps, set_backs=int(set_backs), hand_overs=hand_overs)
+    return msgspec.structs.replace(drawn, swaps=swaps, set_backs=set_backs, wipes=wipes, hand_overs=hand_overs)
 
 
 _SWAPS = (0, 0, 1, 1, 2, 4)
@@ -313,6 +316,8 @@ _WITH_BACKUPS = ("crash", "disk", "changes", "all")
 _SET_BACKS = 0.2
 """Share of their runs that roll back a disk."""
 
+_WIPES = 0.1
+"""Share of their runs that empty a disk instead."""
 
 _SMALL = 0.25
 """Share of runs that may have small limits."""

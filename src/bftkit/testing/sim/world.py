@@ -144,7 +144,7 @@ class World:
         of_members = MemberFaults(context, self.members, self.atlas).handlers()
         self.injector = FaultInjector(context, of_members | LinkFaults(context, self.network, self.clients).handlers())
         self.faults = chosen_faults(draw_faults(profile, members, choices.random("plan")), choices.crash)
-        self.rollbacks = DiskRollbacks(context, self.members, self.atlas.victims, self.tolerated)
+        self.rollbacks = DiskRollbacks(context, self.members, self.network, self.atlas.victims, self.tolerated)
         version = supported_version(workload.make_machine())
         self.operators = SimulatedOperators(
             context, self.nodes, self.signatures, self.settings, engine, version, self.tolerated
