@@ -316,7 +316,7 @@ def test_an_authority_with_the_wrong_key_is_refused(authority, other_authority, 
 def test_a_certificate_with_the_wrong_key_is_refused(authority, files_of):
     files, other = files_of("node", "n0"), files_of("node", "n1")
     files.key.write_bytes(other.key.read_bytes())
-    with pytest.raises(ConfigurationError, match="KEY_VALUES_MISMATCH"):
+    with pytest.raises(ConfigurationError, match="is not the key of"):
         server_context(files)
 
 

@@ -308,12 +308,12 @@ async def test_records_without_waiting_outputs_are_synced_soon():
     rig = Rig()
     async with anyio.create_task_group() as tasks:
         rig.start(tasks)
+        await wait_for(lambda: rig.log.durable_index >= 1)  # the first mark of the log
+        index = rig.replica.context.append(3, 1, barrier=False)
         rig.let()
-        rig.replica.context.append(3, 1, barrier=False)
-        rig.let()
-        assert rig.log.durable_index == 0
+        assert rig.log.durable_index < index
         rig.clock.now += shard_module.IDLE_SYNC_MS
-        await wait_for(lambda: rig.log.durable_index == 1)
+        await wait_for(lambda: rig.log.durable_index == index)
         tasks.cancel_scope.cancel()
 
 

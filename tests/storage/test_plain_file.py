@@ -86,6 +86,8 @@ def test_a_link_and_a_pipe_are_written_to_and_not_replaced(tmp_path):
     [
         ("own", 0o600, None),
         ("own", 0o400, None),
+        ("own", 0o440, None),
+        ("own", 0o444, "chmod 600"),
         ("own", 0o640, "chmod 600"),
         ("own", 0o604, "chmod 600"),
         ("root", 0o440, None),

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     )
     from bftkit.node.events import (
         CertificateExpires,
+        CertificateRefused,
+        CertificateRenewed,
         ChangeProgress,
         DiskDamaged,
         DiskFull,
@@ -40,6 +42,8 @@ if TYPE_CHECKING:
 
 _MODULES = {
     "CertificateExpires": "bftkit.node.events",
+    "CertificateRefused": "bftkit.node.events",
+    "CertificateRenewed": "bftkit.node.events",
     "ChangeProgress": "bftkit.node.events",
     "DiskDamaged": "bftkit.node.events",
     "DiskFull": "bftkit.node.events",
@@ -72,6 +76,8 @@ _MODULES = {
 
 __all__ = [
     "CertificateExpires",
+    "CertificateRefused",
+    "CertificateRenewed",
     "ChangeProgress",
     "DiskDamaged",
     "DiskFull",

@@ -4,9 +4,12 @@ For a member that joins a running cluster, the second step follows once the grou
 cannot be started, and a repeated attempt uses the same key.
 """
 
+import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from bftkit.config.loader import (
     GENESIS_FILE,
@@ -18,6 +21,7 @@ from bftkit.config.loader import (
     load_node_config,
     render_node,
 )
+from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
@@ -38,6 +42,25 @@ CONSENSUS_KEY_FILE = "consensus.key"
 """The first key that a node signs its votes with; see `bftkit.node.reconfig.rotated_keys` for later ones."""
 
 
+def read_node_file(folder: Path) -> NodeFile:
+    """Return a node's file as it is written, without a look at the files that it names; raises ConfigurationError."""
+    path = folder / NODE_FILE
+    try:
+        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), NodeFile)
+    except OSError as error:
+        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError, msgspec.ValidationError) as error:
+        raise ConfigurationError(f"{path}: {error}") from error
+
+
+def data_folder(folder: Path) -> Path:
+    """Return the data folder that a node's file names; the default one if the file is missing or malformed."""
+    try:
+        return folder / read_node_file(folder).node.data
+    except ConfigurationError:
+        return folder / "data"
+
+
 def keys_folder(folder: Path) -> Path:
     """Return the folder with a node's keys, as its file names it; raises ConfigurationError if there is no node."""
     return Path(load_node_config(folder / NODE_FILE, load_engines()).keys.consensus).parent
@@ -51,7 +74,7 @@ def consensus_key(folder: Path) -> SigningKey:
 
 def has_run(folder: Path) -> bool:
     """Return whether the node of a folder was started before: then its identity must not start with an empty log."""
-    return not FirstStart(folder / "data").is_allowed()
+    return not FirstStart(data_folder(folder)).is_allowed()
 
 
 def write_identity(folder: Path, name: str, key: SigningKey, authority: Authority) -> None:

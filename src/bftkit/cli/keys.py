@@ -49,15 +49,20 @@ def rotate(name: str, public_key: bytes) -> EpochChange:
 
 @click.command("new")
 @click.argument("folder", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Write the key to this folder, if the node's keys are read-only; then add the file to them under its name.",
+)
 @json_option
-def new(folder: Path, as_json: bool) -> int:
+def new(folder: Path, out: Path | None, as_json: bool) -> int:
     """Make another key for the node in FOLDER, and print its public half for `keys rotate`."""
     from bftkit.admin.node_folder import keys_folder
     from bftkit.node.reconfig.rotated_keys import write_rotated_key
     from bftkit.wire.auth import SigningKey
 
     key = SigningKey.generate()
-    file = write_rotated_key(keys_folder(folder), key)
+    file = write_rotated_key(keys_folder(folder), key, out)
     emit({"public_key": key.public_key.hex(), "file": str(file)}, key.public_key.hex(), as_json=as_json)
     return FINE
 

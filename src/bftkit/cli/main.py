@@ -88,6 +88,7 @@ class Bftkit(LazyGroup):
         "prove": "prove:prove",
         "cluster": "cluster:cluster",
         "keys": "keys:keys",
+        "certs": "certs:certs",
         "engine": "engine:engine",
         "verify-chain": "verify:verify_chain",
         "verify-proof": "verify:verify_proof",

@@ -118,7 +118,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[keys]`: paths of keys and certificates. Only their owner may have access to private keys (mode 600)."""
+    """`[keys]`: paths of keys and certificates. Private keys have mode 600, or 440 as platforms mount them."""
 
     consensus: Annotated[str, key("Private key for consensus messages.", RESTART, _file_rule)] = "keys/consensus.key"
     tls_key: Annotated[str, key("Private key for TLS connections.", RESTART, _file_rule)] = "keys/certificate.key"

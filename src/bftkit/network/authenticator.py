@@ -18,6 +18,7 @@ from bftkit.errors import HandshakeRefused, WireError
 from bftkit.network.connection import FramedConnection, NetworkTuning, close_stream, loss_reason
 from bftkit.network.credentials import (
     CredentialFiles,
+    certificate_file_digest,
     client_context,
     fingerprint,
     peer_identity,
@@ -92,11 +93,13 @@ class Authenticator:
         return self._client is not None
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
-        """Use these certificates from the next connection on; this is how certificates are renewed."""
-        self._client = client_context(credentials)
+        """Use what these files hold now, from the next connection on; a ConfigurationError changes nothing."""
+        client = client_context(credentials)
         # TLS accepts only a node's certificate at the listening end (extended key usage).
-        self._server = server_context(credentials) if credentials.role == "node" else None
-        self._digest = credentials.digest
+        server = server_context(credentials) if credentials.role == "node" else None
+        # Not `credentials.digest`: a client dials with the same paths after its files were renewed.
+        digest = certificate_file_digest(credentials.certificate)
+        self._client, self._server, self._digest = client, server, digest
         trusted = ", ".join(map(fingerprint, self._client.get_ca_certs(binary_form=True)))
         until = f"{credentials.expires_at:%Y-%m-%d %H:%M} UTC"
         self._own_certificate = f" ({credentials.name} trusts authority {trusted}; its certificate lasts until {until})"
@@ -137,11 +140,12 @@ class Authenticator:
         self, stream: ByteStream, address: str, initiator: bool, expected_name: str | None
     ) -> FramedConnection:
         local = self.hello()
+        digest = self._digest  # the certificate may be renewed during the TLS handshake
         channel: ChannelIdentity | None = None
         if self.is_secure:
             stream, channel = await self._secure(stream, local.cluster, initiator=initiator)
         handshake = Handshake(
-            msgspec.structs.replace(local, nonce=secrets.token_bytes(NONCE_BYTES), certificate_digest=self._digest),
+            msgspec.structs.replace(local, nonce=secrets.token_bytes(NONCE_BYTES), certificate_digest=digest),
             initiator=initiator,
             members=self.members,
             channel=channel,

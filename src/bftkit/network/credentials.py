@@ -245,6 +245,19 @@ def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | 
     )
 
 
+def certificate_owner(path: Path) -> tuple[str, str]:
+    """Return the role and the name in a certificate file, also after its expiry; raises `ConfigurationError`."""
+    try:
+        return _identity(_read_certificate(path))[1:]
+    except HandshakeRefused as refusal:
+        raise ConfigurationError(f"{path}: {refusal.reason}") from None
+
+
+def certificate_file_digest(path: Path) -> bytes:
+    """Return SHA-256 of the certificate (DER) that a file holds now; raises `ConfigurationError`."""
+    return _read_certificate(path).fingerprint(hashes.SHA256())
+
+
 def write_signing_key(path: Path, key: SigningKey) -> None:
     """Write the key that signs votes or commands; an existing file is never replaced."""
     write_private_file(path, f"ed25519:{key.seed().hex()}\n".encode())
@@ -379,6 +392,8 @@ def _context(protocol: int, files: CredentialFiles) -> ssl.SSLContext:
         context.load_verify_locations(files.authority)
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", None) or error.strerror
+        if reason == "KEY_VALUES_MISMATCH":
+            raise ConfigurationError(f"{files.key} is not the key of {files.certificate}") from error
         raise ConfigurationError(f"{files.certificate}, {files.key} or {files.authority}: {reason}") from error
     return context
 

@@ -1,7 +1,6 @@
 """The components that a node is assembled from: settings, key, disk, network, clock. A program may replace each."""
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
 from pathlib import Path
 
 import msgspec
@@ -11,6 +10,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.network.addresses.exchange import AddressExchange
+from bftkit.network.certificate_watch import CertificateWatch
 from bftkit.network.listener import Refusals
 from bftkit.network.tcp import TcpTransport
 from bftkit.network.transport import Transport
@@ -61,8 +61,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     transport: Transport
     port: ClientListener | None = None
     """Where clients connect; None if only the node's own program submits."""
-    certificate_expires_at: datetime | None = None
-    """End of the node's TLS certificate; None without TLS."""
+    certificate: CertificateWatch | None = None
+    """Watches the files of the node's TLS certificate; None without TLS."""
     metrics_address: str = ""
     """Where metrics are served, "host:port"; empty for no metrics."""
     first_start: FirstStart | None = None

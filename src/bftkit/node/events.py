@@ -211,7 +211,26 @@ class CertificateExpires(_Event, frozen=True):
     at: datetime
 
     def __str__(self) -> str:
-        return f"the certificate expires on {self.at:%Y-%m-%d %H:%M} UTC: renew it, or the node cannot connect any more"
+        return f"the certificate expires on {self.at:%Y-%m-%d %H:%M} UTC: renew it with `bftkit certs renew`"
+
+
+class CertificateRenewed(_Event, frozen=True):
+    """The node's certificate files have changed, and it uses them for new connections."""
+
+    expires_at: datetime
+
+    def __str__(self) -> str:
+        return f"uses a new certificate, which is valid until {self.expires_at:%Y-%m-%d %H:%M} UTC"
+
+
+class CertificateRefused(_Event, frozen=True):
+    """The node's certificate files have changed and are unusable; it keeps the certificate that it has in memory."""
+
+    level: ClassVar[int] = logging.WARNING
+    reason: str
+
+    def __str__(self) -> str:
+        return f"keeps its old certificate: {self.reason}"
 
 
 class Frozen(_Event, frozen=True):
@@ -273,6 +292,8 @@ NodeEvent = (
     | DiskHasSpace
     | DiskDamaged
     | CertificateExpires
+    | CertificateRenewed
+    | CertificateRefused
     | Frozen
     | EvidenceFound
     | Missed

@@ -31,6 +31,7 @@ from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError, EngineError, StorageError
 from bftkit.network.addresses.book import AddressBook, Hints
 from bftkit.network.addresses.exchange import AddressExchange
+from bftkit.network.certificate_watch import CertificateWatch
 from bftkit.network.connection import NetworkTuning
 from bftkit.network.credentials import (
     AUTHORITY_FILE,
@@ -173,6 +174,7 @@ def connected_parts(
     # Not with `tuning`: the outbox of a peer would be too large for each of a thousand clients.
     port = ClientListener(hello, own.client_listen, members, credentials=credentials, addresses=addresses, clock=clock)
     others = [address for name, (address, _) in book.newest(members).items() if name != config.node.name]
+    users = (transport.use_credentials, port.use_credentials)
     return NodeComponents(
         settings=settings,
         first=first,
@@ -184,7 +186,7 @@ def connected_parts(
         port=port,
         evidence=FileStorage(config.node.data),
         skip=config.node.skipped_commands(),
-        certificate_expires_at=credentials.expires_at if credentials is not None else None,
+        certificate=None if credentials is None else CertificateWatch(credentials, users, clock),
         metrics_address=config.metrics.address,
         lanes=config.runtime.lanes,
         workers=_workers(config, own.address, others),

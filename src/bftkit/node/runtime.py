@@ -18,14 +18,13 @@ from bftkit.core.outputs import ReadIndexReady
 from bftkit.errors import ApplicationError, NotReady
 from bftkit.execution.executor import Executor
 from bftkit.execution.state_machine import StateMachine, describe_commands
-from bftkit.network.certificate_expiry import Expiry
 from bftkit.network.priority_channel import CLIENTS
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
-from bftkit.node.events import CertificateExpires, DiskDamaged, Frozen, PeerDown, PeerUp, Started
+from bftkit.node.events import DiskDamaged, Frozen, PeerDown, PeerUp, Started
 from bftkit.node.frontend.admin_handler import AdminHandler, status_of
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_client import LocalClient
@@ -37,6 +36,7 @@ from bftkit.node.ingress.rate_limiter import Backlog, RateLimiter
 from bftkit.node.ingress.signature_workers import SignatureWorkers
 from bftkit.node.leadership_transfer import transfer_leadership, transfer_leadership_if_slow
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
+from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
 from bftkit.node.monitoring.failure_log import FailureLog
 from bftkit.node.monitoring.http import MetricsServer
@@ -76,7 +76,6 @@ class NodeRuntime:
         """Why the node has stopped by itself, or has frozen."""
         self.damage = ""
         """Damage that was found on the disk at the start, and how it is repaired; empty if there was none."""
-        self.expiry = Expiry(parts.certificate_expires_at, parts.clock)
         self._application = application
         parts.present_program(partial(describe_commands, application))
         self._parts = parts
@@ -245,7 +244,7 @@ class NodeRuntime:
             changes=self.changes,
             audit=self.audit,
             freezer=self.freezer,
-            expiry=self.expiry,
+            certificate=self._parts.certificate,
             transport=self._parts.transport,
             refusals=self._parts.refusals(),
             addresses=self._parts.addresses,
@@ -268,7 +267,7 @@ class NodeRuntime:
         ):
             tasks.start_soon(self._guarded, run)
         tasks.start_soon(self._guarded, self.freezer.run, self._events.publish)
-        tasks.start_soon(self._guarded, self.expiry.run, lambda at: self._events.publish(CertificateExpires(at)))
+        tasks.start_soon(self._guarded, watch_certificate, parts.certificate, self._events.publish)
         tasks.start_soon(self._guarded, transfer_leadership_if_slow, self.replica_loop, parts.clock)
         self.replica_loop.start(tasks, self._uncommitted)
         self.pipeline.start(tasks)

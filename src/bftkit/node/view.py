@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import msgspec
 
 from bftkit.network.addresses.exchange import AddressExchange
-from bftkit.network.certificate_expiry import Expiry
+from bftkit.network.certificate_watch import CertificateWatch
 from bftkit.network.listener import Refusals
 from bftkit.network.transport import Transport
 from bftkit.node.apply_loop import ApplyLoop
@@ -39,7 +39,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     changes: Changes
     audit: AuditRecorder
     freezer: Freezer
-    expiry: Expiry
+    certificate: CertificateWatch | None
     transport: Transport
     refusals: Sequence[Refusals]
     """Refused connections, by port."""

@@ -7,7 +7,7 @@ for the old content or the new one. The log and snapshots go through `Storage`: 
 import errno
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -48,18 +48,21 @@ def _rename_to_new(temporary: Path, path: Path) -> None:
 def replace_file(path: Path, content: bytes) -> None:
     """Write a file in place of the one that is there; ConfigurationError if that fails.
 
-    The file keeps its permissions. A link keeps pointing to the file that it names, and that file is replaced. A device
-    or a pipe, such as the terminal, gets the content written to it.
+    The file keeps its permissions and, where this user may set them, its owner and group. A link keeps pointing to the
+    file that it names, and that file is replaced. A device or a pipe, such as the terminal, gets the content
+    written to it.
     """
     with _configuration_errors(path):
         target = path.resolve()
         if target.exists() and not target.is_file():
             target.write_bytes(content)
             return
-        mode = target.stat().st_mode & 0o777 if target.exists() else None
-        with _temporary_file(target, content, 0o666 if mode is None else mode) as temporary:
-            if mode is not None:
-                temporary.chmod(mode)  # the umask has removed some of these permissions
+        old = target.stat() if target.exists() else None
+        with _temporary_file(target, content, 0o666 if old is None else old.st_mode & 0o777) as temporary:
+            if old is not None:
+                with suppress(PermissionError):  # only root can give a file away
+                    os.chown(temporary, old.st_uid, old.st_gid)
+                temporary.chmod(old.st_mode & 0o777)  # the umask has removed some of these permissions
             temporary.replace(target)
 
 
@@ -71,14 +74,22 @@ def write_json(path: Path, value: Any) -> None:
 def private_file_problem(path: Path, status: os.stat_result) -> tuple[str, str] | None:
     """Return why a file with a secret is not private, and the command that mends it; None if it is private.
 
-    It belongs to this process's user, who alone may read it. Or it belongs to root, and its group may read it, too:
-    orchestrators mount secrets like that.
+    It belongs to this process's user or to root, and other users have no access. Its group may read it if root owns it
+    or it is read-only: platforms mount secrets like that.
     """
     if status.st_uid not in (os.geteuid(), 0):
         return f"the private file {path} belongs to another user", f"chown {os.geteuid()} {path}"
-    if status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
+    is_shared = status.st_mode & 0o040 and status.st_uid != 0 and status.st_mode & 0o200
+    if status.st_mode & 0o037 or (is_shared and not _is_mounted_read_only(path)):
         return f"others may read or change the private file {path}", f"chmod 600 {path}"
     return None
+
+
+def _is_mounted_read_only(path: Path) -> bool:
+    try:
+        return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+    except OSError:
+        return False
 
 
 @contextmanager

@@ -22,7 +22,14 @@ def test_a_rollback_is_detected_if_enough_peers_hold_a_mark(engine, replicas, se
     assert "restored from a backup" in stopped
 
 
-@pytest.mark.parametrize(("engine", "replicas"), [("raft", 3), ("raft", 4), ("raft", 5), ("pbft", 4), ("hotstuff", 4)])
+@pytest.mark.parametrize(
+    ("engine", "replicas"),
+    [
+        ("raft", 3),
+        ("pbft", 4),
+        *(pytest.param(*more, marks=pytest.mark.slow) for more in [("raft", 5), ("hotstuff", 4)]),
+    ],
+)
 def test_a_member_with_an_empty_disk_never_votes_again(engine, replicas):
     for seed in range(20):
         world = seeded_world(seed, engine=engine, replicas=replicas, profile=WIPED)

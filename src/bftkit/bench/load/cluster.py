@@ -17,15 +17,17 @@ from typing import IO
 
 import msgspec
 
+from bftkit.admin.node_folder import data_folder
 from bftkit.bench.load.forked_process import ForkedProcess, can_fork
 from bftkit.config.loader import NODE_FILE, refuse_retired
 from bftkit.errors import ConfigurationError
 from bftkit.node import process as node_process
+from bftkit.node.safety.data_folder import prepare_data_folder
 
 PID_FILE = "node.pid"
-"""In a node's folder: the process that runs it."""
+"""In a node's folder, or, if that is read-only, in its data folder: the process that runs the node."""
 LOG_FILE = "node.log"
-"""In a node's folder: its log, one JSON object per line."""
+"""Beside `PID_FILE`: the node's log, one JSON object per line."""
 STOP_TIMEOUT_S = 5.0
 """How long a node may take to stop before it is killed."""
 LAST_LINES_BYTES = 65_536
@@ -114,11 +116,19 @@ def node_folders(directory: Path) -> list[Path]:
 
 def read_record(folder: Path) -> ProcessRecord | None:
     """Return the process that runs the node of a folder, or None."""
-    try:
-        record = msgspec.json.decode((folder / PID_FILE).read_bytes(), type=ProcessRecord)
-    except (OSError, msgspec.DecodeError):
-        return None
-    return record if record.is_alive else None
+    for place in (folder, data_folder(folder)):
+        try:
+            record = msgspec.json.decode((place / PID_FILE).read_bytes(), type=ProcessRecord)
+        except (OSError, msgspec.DecodeError):
+            continue
+        if record.is_alive:
+            return record
+    return None
+
+
+def _writable_place(folder: Path) -> Path:
+    """Return the folder for the log and the process record of a node."""
+    return folder if os.access(folder, os.W_OK, effective_ids=True) else data_folder(folder)
 
 
 class NodeProcess:
@@ -135,6 +145,7 @@ class NodeProcess:
         """Prepare to run a program's `main` with some arguments: by default, the node of the folder."""
         self.folder = folder
         self.name = folder.name
+        self._place = _writable_place(folder)
         self._detached = detached
         self._program = program
         self._arguments = [str(folder)] if arguments is None else list(arguments)
@@ -158,7 +169,7 @@ class NodeProcess:
 
     def how_it_ended(self) -> str:
         """Return a message with the exit code, the reason from the last log line, and the path of the log."""
-        path = self.folder / LOG_FILE
+        path = self._place / LOG_FILE
         with path.open("rb") as file:
             file.seek(max(0, path.stat().st_size - LAST_LINES_BYTES))
             last = file.read().decode(errors="replace").splitlines()[-1:]
@@ -171,7 +182,7 @@ class NodeProcess:
 
     def has_logged(self, event: str) -> bool:
         """Return whether the log has this event among its first lines since `start`."""
-        with (self.folder / LOG_FILE).open("rb") as file:
+        with (self._place / LOG_FILE).open("rb") as file:
             file.seek(self._log_start)
             return f'"{event}"'.encode() in file.read(LAST_LINES_BYTES)
 
@@ -179,7 +190,8 @@ class NodeProcess:
         """Start the process; unless it is detached, it ends when this process does."""
         if read_record(self.folder) is not None:
             raise ConfigurationError(f"the node in {self.folder} is already running")
-        with (self.folder / LOG_FILE).open("ab") as log:
+        prepare_data_folder(self._place)
+        with (self._place / LOG_FILE).open("ab") as log:
             self._log_start = log.tell()
             if not self._detached and can_fork():
                 run: Callable[[], int] = partial(self._program.main, self._arguments)
@@ -187,7 +199,7 @@ class NodeProcess:
             else:
                 self._process = self._spawn(log)
         record = record_of(self._process.pid)
-        (self.folder / PID_FILE).write_bytes(msgspec.json.encode(record))
+        (self._place / PID_FILE).write_bytes(msgspec.json.encode(record))
 
     def _spawn(self, log: IO[bytes]) -> subprocess.Popen[bytes]:
         """Start a new interpreter, in its own session so that Ctrl-C in the terminal reaches only this process."""
@@ -212,7 +224,7 @@ class NodeProcess:
                 self._process.wait(timeout)
             except subprocess.TimeoutExpired:
                 return False
-            (self.folder / PID_FILE).unlink(missing_ok=True)
+            (self._place / PID_FILE).unlink(missing_ok=True)
         return True
 
 
@@ -255,7 +267,7 @@ def stop_recorded(directory: Path) -> list[str]:
     Folders are found by their process record: a member that was removed from the cluster has no configuration any more,
     but may still run.
     """
-    folders = [directory, *sorted(path.parent for path in directory.glob(f"*/{PID_FILE}"))]
+    folders = [directory, *sorted(path for path in directory.glob("*") if path.is_dir())]
     running = [(folder, record) for folder in folders if (record := read_record(folder))]
     if not running:
         node_folders(directory)
@@ -266,5 +278,5 @@ def stop_recorded(directory: Path) -> list[str]:
         while record.is_alive and time.monotonic() < deadline:
             time.sleep(0.02)
         record.signal(signal.SIGKILL)
-        (folder / PID_FILE).unlink(missing_ok=True)
+        (_writable_place(folder) / PID_FILE).unlink(missing_ok=True)
     return [folder.name for folder, _ in running]

@@ -93,7 +93,8 @@ class NodeMetrics:
             int(node.freezer.is_frozen),
         )
         self._gauge("gate_depth", "Outputs that wait for the disk.", node.replica_loop.gate_depth)
-        if (days := node.expiry.days_left()) is not None:
+        if node.certificate is not None:
+            days = node.certificate.days_left()
             self._gauge("certificate_days_left", "Days until the node's certificate expires.", days)
         for stage in stages_of(node):
             self._gauge("stage_depth", "Items that wait at a stage.", stage.depth, stage=stage.name)

@@ -31,8 +31,8 @@ def read_rotated_keys(keys: Path) -> tuple[SigningKey, ...]:
     return tuple(found)
 
 
-def write_rotated_key(keys: Path, key: SigningKey) -> Path:
-    """Write a further key; return its file."""
-    path = keys / f"consensus-{max(_rotated_key_files(keys), default=0) + 1}.key"
+def write_rotated_key(keys: Path, key: SigningKey, out: Path | None = None) -> Path:
+    """Write a further key for a key folder, there or in `out`; return its file."""
+    path = (out or keys) / f"consensus-{max(_rotated_key_files(keys), default=0) + 1}.key"
     write_signing_key(path, key)
     return path

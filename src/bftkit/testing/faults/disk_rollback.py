@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 LONGEST_DOWN_US = 400_000
 """How long a member is down at most while its disk is replaced."""
 
-WITH_STRANGERS_US = 1_000_000
+WITH_UNAWARE_US = 1_000_000
 """How long a member with an empty disk reaches only peers that have never met it: enough for an election."""
 
 _UNSIGNED = frozenset(
@@ -92,11 +92,11 @@ class DiskRollbacks:
         random = context.choices.random("wipe", number)
         node = self._members.nodes[random.choice(candidates)]
         others = [other.index for other in self._members.nodes if other is not node]
-        strangers = random.sample(others, random.randrange(len(others) // 2 + 1))
+        unaware = random.sample(others, random.randrange(len(others) // 2 + 1))
         at_us = random.randrange(1, context.profile.duration_ms * 500)
         fault = Fault(at_us, "wipes", (node.index,), 1, random.randrange(1, LONGEST_DOWN_US), CrashMode.KILL, number)
-        self._separate(node.index, strangers, at_us)
-        context.events.after(at_us, context.unless_healed, self._wipe, node, fault, strangers)
+        self._separate(node.index, unaware, at_us)
+        context.events.after(at_us, context.unless_healed, self._wipe, node, fault, unaware)
 
     def _separate(self, member: int, peers: Sequence[int], lasts_us: int) -> None:
         for peer in peers:
@@ -104,7 +104,7 @@ class DiskRollbacks:
                 self._network.cut(*link)
                 self._context.events.after(lasts_us, self._network.heal, *link)
 
-    def _wipe(self, node: "SimulatedNode", fault: Fault, strangers: Sequence[int]) -> None:
+    def _wipe(self, node: "SimulatedNode", fault: Fault, unaware: Sequence[int]) -> None:
         """Replace the disk of a member that may have voted by an empty one."""
         context = self._context
         if node.stopped or node.left or node.log_unreliable or not self._is_witnessed(node) or not self._excuse(node):
@@ -117,8 +117,8 @@ class DiskRollbacks:
         check = None if context.drawn.swaps else partial(_expect_no_votes, node.index)
         node.replace_disk(SimulatedDisk(context.choices.random("empty disk", fault.number)), check)
         context.checkers.suspects.setdefault(node.index, "its disk was emptied")
-        known = [other.index for other in self._members.nodes if other is not node and other.index not in strangers]
-        self._separate(node.index, known, fault.lasts_us + WITH_STRANGERS_US)
+        known = [other.index for other in self._members.nodes if other is not node and other.index not in unaware]
+        self._separate(node.index, known, fault.lasts_us + WITH_UNAWARE_US)
 
     def _is_witnessed(self, node: "SimulatedNode") -> bool:
         """Return whether the disk of a member says that it may vote."""

@@ -1,0 +1,158 @@
+"""Renew the TLS certificates of nodes and clients: in their folders, or in new folders to copy to their machines."""
+
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+
+import msgspec
+from cryptography import x509
+
+from bftkit.admin.node_folder import read_node_file
+from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME
+from bftkit.client.config import CLIENT_FILE, read_client_file
+from bftkit.clock import SystemClock
+from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis
+from bftkit.errors import ConfigurationError
+from bftkit.network.certificate_watch import is_issued_by
+from bftkit.network.credentials import (
+    AUTHORITY_FILE,
+    AUTHORITY_KEY_FILE,
+    CERTIFICATE_DAYS,
+    CERTIFICATE_FILE,
+    CERTIFICATE_KEY_FILE,
+    Credentials,
+    certificate_owner,
+    issue,
+    read_authority,
+    write_private_file,
+)
+from bftkit.plugins import load_engines
+from bftkit.storage.plain_file import replace_file
+from bftkit.wire.handshake import CertificateRole
+
+RENEWED_FOLDER = "renewed"
+"""In a cluster's folder: a folder for each node whose own one is on another machine."""
+
+
+class Renewed(msgspec.Struct, frozen=True):
+    """One new certificate."""
+
+    name: str
+    role: str
+    folder: str
+    """Where the certificate was written."""
+    in_place: bool
+    """Whether it has replaced the files in its owner's folder; otherwise the operator copies it there."""
+    expires_at: datetime
+
+
+class _Owner(msgspec.Struct, frozen=True):
+    """A node or client that has a certificate."""
+
+    name: str
+    role: CertificateRole
+    files: tuple[Path, Path, Path] | None = None
+    """Its key, certificate and authority; None if its folder is not here."""
+
+
+def renew(
+    cluster: Path,
+    names: Sequence[str] = (),
+    *,
+    authority: Path | None = None,
+    out: Path | None = None,
+    role: CertificateRole | None = None,
+    days: int = CERTIFICATE_DAYS,
+) -> list[Renewed]:
+    """Issue certificates with new TLS keys, valid for `days`, to the named nodes and clients, or to all that are known.
+
+    `cluster` is the folder of a cluster, a node or a client; `authority` is by default its sub-folder of that name.
+    With `out`, each certificate goes to `out/NAME` and no file in use changes. `role` is for names that `cluster` does
+    not know. Raises ConfigurationError; a wrong name or authority is found before anything is written.
+    """
+    folder = authority or cluster / AUTHORITY_FOLDER
+    if not (folder / AUTHORITY_KEY_FILE).is_file():
+        raise ConfigurationError(f"there is no {AUTHORITY_KEY_FILE} in {folder}: name its folder with --authority")
+    issuer = read_authority(folder)
+    if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
+        raise ConfigurationError(f"the authority in {folder} expired on {end:%Y-%m-%d}")
+    owners = _chosen(_owners(cluster), names, role, cluster)
+    issued = [(owner, issue(issuer, owner.role, owner.name, valid_days=days)) for owner in owners]
+    for owner, credentials in issued:
+        trusted = owner.files[-1] if owner.files else None
+        if trusted and trusted.is_file() and not is_issued_by(credentials.certificate_pem, trusted.read_bytes()):
+            raise ConfigurationError(f"{owner.name} trusts the authority in {trusted}, which is not that in {folder}")
+    renewed = []
+    for owner, credentials in issued:
+        own = None if out else owner.files
+        files = own or _files_in((out or cluster / RENEWED_FOLDER) / owner.name)
+        _write(credentials, files, is_in_use=own is not None)
+        expires_at = x509.load_pem_x509_certificate(credentials.certificate_pem).not_valid_after_utc
+        renewed.append(Renewed(owner.name, owner.role, str(files[1].parent), own is not None, expires_at))
+    return renewed
+
+
+def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | None, cluster: Path) -> list[_Owner]:
+    if not (names or known):
+        raise ConfigurationError(f"there is no node, client or {GENESIS_FILE} in {cluster}: name what is to be renewed")
+    chosen = [owner for owner in known if not names or owner.name in names]
+    for name in dict.fromkeys(names):
+        if any(owner.name == name for owner in chosen):
+            continue
+        if known and role is None:
+            there = ", ".join(owner.name for owner in known)
+            raise ConfigurationError(f"{cluster} knows {there}, but not {name}: if the name is right, pass its --role")
+        chosen.append(_Owner(name, role or ("client" if name == CLIENT_NAME else "node")))
+    return chosen
+
+
+def _owners(cluster: Path) -> list[_Owner]:
+    """Return the nodes and clients whose folders are here, and then the other members."""
+    folders = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
+    here = [owner for folder in folders if (owner := _owner_of(folder)) is not None]
+    nodes = {owner.name for owner in here if owner.role == "node"}
+    # In the folder of one node or client, the genesis file does not ask for certificates of all members.
+    members = () if _owner_of(cluster) is not None else _members(cluster)
+    return here + [_Owner(name, "node") for name in members if name not in nodes]
+
+
+def _owner_of(folder: Path) -> _Owner | None:
+    if (folder / NODE_FILE).is_file():
+        node = read_node_file(folder)
+        keys = node.keys
+        files = (folder / keys.tls_key, folder / keys.tls_certificate, folder / keys.authority)
+        return _Owner(node.node.name, "node", files)
+    if not (folder / CLIENT_FILE).is_file():
+        return None
+    client = read_client_file(folder / CLIENT_FILE)
+    files = _files_in(folder / client.keys)
+    # Only its certificate says whether a client is an administrator.
+    role, name = certificate_owner(files[1]) if files[1].is_file() else ("client", client.name)
+    return _Owner(name, "admin" if role == "admin" else "client", files)
+
+
+def _members(cluster: Path) -> list[str]:
+    """Return the members and learners of the newest epoch that a cluster's folder knows."""
+    for folder in (cluster / CLIENT_NAME, cluster):
+        if (genesis := folder / GENESIS_FILE).is_file():
+            if links := read_proved_links(folder / CHAIN_FILE, genesis):
+                return [member.name for member in links[-1].config.membership().replicas]
+            return [member.name for member in load_genesis(genesis, load_engines()).members]
+    return []
+
+
+def _files_in(folder: Path) -> tuple[Path, Path, Path]:
+    return folder / CERTIFICATE_KEY_FILE, folder / CERTIFICATE_FILE, folder / AUTHORITY_FILE
+
+
+def _write(credentials: Credentials, files: tuple[Path, Path, Path], *, is_in_use: bool) -> None:
+    """Write each file atomically. If this is interrupted between two of them, the next renewal mends it."""
+    key, certificate, authority = files
+    try:
+        (replace_file if key.exists() else write_private_file)(key, credentials.key_pem)
+        replace_file(certificate, credentials.certificate_pem)
+        if not (is_in_use and authority.is_file()):
+            replace_file(authority, credentials.authority_pem)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{error}; --out writes the files to another folder") from error

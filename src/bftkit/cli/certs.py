@@ -1,0 +1,58 @@
+"""`bftkit certs`: the TLS certificates of nodes and clients."""
+
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+import rich_click as click
+
+from bftkit.cli.main import FINE
+from bftkit.cli.options import cluster_option, emit, json_option
+
+
+@click.group()
+def certs() -> None:
+    """Renew TLS certificates."""
+
+
+@certs.command()
+@click.argument("names", nargs=-1)
+@cluster_option
+@click.option(
+    "--authority",
+    type=click.Path(path_type=Path),
+    show_default="authority in the cluster's folder",
+    help="Folder with the authority's key.",
+)
+@click.option("--out", type=click.Path(path_type=Path), help="Write to OUT/NAME, and change no file that is in use.")
+@click.option(
+    "--role", type=click.Choice(["node", "client", "admin"]), help="Role of names that the cluster's folder lacks."
+)
+@click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="How long the certificates are valid.")
+@json_option
+def renew(  # the options
+    names: tuple[str, ...],
+    cluster_path: Path,
+    authority: Path | None,
+    out: Path | None,
+    role: Literal["node", "client", "admin"] | None,
+    days: int | None,
+    as_json: bool,
+) -> int:
+    """Issue new certificates and TLS keys to the nodes and clients NAMES, or to all.
+
+    Files in folders that are here are replaced. For a member on another machine they go to `renewed/NAME`: copy them
+    into its key folder. A running node takes them within seconds, without a restart.
+    """
+    from bftkit.admin import certificates
+    from bftkit.network.credentials import CERTIFICATE_DAYS
+
+    days = days or CERTIFICATE_DAYS
+    renewed = certificates.renew(cluster_path, names, authority=authority, out=out, role=role, days=days)
+    lines = [
+        f"{one.role} {one.name}: valid until {one.expires_at:%Y-%m-%d}, in {one.folder}"
+        + ("" if one.in_place else f"; copy these files into the key folder of {one.name}")
+        for one in renewed
+    ]
+    emit({"renewed": msgspec.to_builtins(renewed)}, "\n".join(lines), as_json=as_json)
+    return FINE

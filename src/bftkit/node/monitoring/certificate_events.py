@@ -1,0 +1,17 @@
+"""Report what happens to a node's TLS certificate: its expiry is near, it is renewed, or new files are unusable."""
+
+from collections.abc import Callable
+
+import anyio
+
+from bftkit.network.certificate_watch import CertificateWatch
+from bftkit.node.events import CertificateExpires, CertificateRefused, CertificateRenewed, NodeEvent
+
+
+async def watch_certificate(watch: CertificateWatch | None, publish: Callable[[NodeEvent], None]) -> None:
+    """Run the watch until cancelled; return at once for a node without TLS."""
+    if watch is None:
+        return
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(watch.warn, lambda at: publish(CertificateExpires(at)))
+        await watch.follow(lambda at: publish(CertificateRenewed(at)), lambda why: publish(CertificateRefused(why)))

@@ -1,0 +1,102 @@
+"""The pages about mounted keys and renewed certificates, on nodes that run."""
+
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import anyio
+import pytest
+
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench.load.cluster import LOG_FILE, NodeProcess, read_record, stop_recorded
+from bftkit.cli.main import FINE, run
+from bftkit.client.client import Client
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.network import certificate_watch
+from bftkit.network.credentials import read_credentials
+from bftkit.node.events import CertificateRenewed
+from bftkit.node.node import Node
+from bftkit.node.reconfig.rotated_keys import read_rotated_keys
+from tests.machines import KeyValue
+
+HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
+
+
+def run_page(name: str) -> None:
+    commands = re.findall(r"^\$ bftkit (.*)$", (HOWTO / name).read_text(encoding="utf-8"), re.MULTILINE)
+    assert commands
+    for command in commands:
+        assert run(shlex.split(command)) == FINE
+
+
+def mount(keys: Path, version: str, *sources: Path) -> None:
+    """Publish files as Kubernetes does: each is a link through `..data`, which is swapped to a new folder."""
+    keys.mkdir(exist_ok=True)
+    for source in sources:
+        shutil.copytree(source, keys / version, dirs_exist_ok=True)
+    (keys / "..next").symlink_to(version)
+    for file in (keys / version).iterdir():
+        file.chmod(0o440)
+        if not (keys / file.name).is_symlink():
+            (keys / file.name).symlink_to(f"..data/{file.name}")
+    (keys / "..next").replace(keys / "..data")
+
+
+@pytest.fixture
+def net(tmp_path: Path, monkeypatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    write_testnet(tmp_path / "net", NewCluster(replicas=3, engine="raft", base_port=0))
+    return tmp_path / "net"
+
+
+@pytest.mark.anyio
+async def test_a_node_follows_its_mounted_secret_and_clients_connect_with_renewed_files(net, monkeypatch):
+    monkeypatch.setattr(certificate_watch, "LOOK_S", 0.01)
+    keys = net / "n0" / "keys"
+    secret = keys.rename(net.parent / "secret")
+    mount(keys, "..1", secret)
+    with anyio.fail_after(60):
+        async with Node.open(net / "n0", KeyValue()) as node:
+            client, events = Client.open(net, sessions=0), node.events()
+            assert run(["certs", "renew", "n0", "--out", "out"]) == run(["certs", "renew", "client"]) == FINE
+            mount(keys, "..2", secret, Path("out/n0"))
+            shutil.rmtree(keys / "..1")
+            async for event in events:
+                if isinstance(event, CertificateRenewed):
+                    break
+            assert node.runtime.parts().certificate.files.digest == read_credentials(Path("out/n0")).digest
+            async with client:
+                assert (await client.admin.status())[0].engine == "raft"
+            run_page("mount-keys-as-secrets.md")
+            mount(keys, "..3", keys / "..2", Path("new"))
+            assert len(read_rotated_keys(keys)) == 1
+
+
+def test_the_commands_that_renew_certificates(net):
+    run_page("renew-certificates.md")
+    assert read_credentials(Path("new/n2")).name == "n2"
+
+
+def test_the_table_of_members_for_a_first_start():
+    page = (HOWTO / "mount-keys-as-secrets.md").read_text(encoding="utf-8")
+    for row, fault_model, least in (("Raft", FaultModel.CRASH, 1), ("PBFT, HotStuff", FaultModel.BYZANTINE, 4)):
+        (line,) = [line for line in page.splitlines() if line.startswith(f"| {row} |")]
+        needed = [Quorum.of(fault_model, members).witnesses() + 1 for members in range(least, 8)]
+        assert [int(number) for number in re.findall(r"\d", line)] == needed
+
+
+@pytest.mark.processes
+def test_a_read_only_folder_has_its_log_and_process_record_in_the_data_folder(net, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("os.access", lambda path, mode, **options: False)  # permissions would not bind root
+        node = NodeProcess(net / "n0", detached=True)
+    before = sorted((net / "n0").iterdir())
+    node.start()
+    try:
+        assert read_record(net / "n0").pid == node.pid
+    finally:
+        assert stop_recorded(net) == ["n0"]
+        assert node.wait(60)
+    assert sorted((net / "n0").iterdir()) == before
+    assert (net / "n0" / "data" / LOG_FILE).is_file()
