@@ -20,7 +20,7 @@ from bftkit.core.inputs import (
 )
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
-from bftkit_pbft.checkpointing import on_sealed, on_stable, on_synced
+from bftkit_pbft.checkpointing import on_sealed, on_stable
 from bftkit_pbft.config import PbftOptions
 from bftkit_pbft.messages import (
     COMMIT_KIND,
@@ -73,6 +73,7 @@ from bftkit_pbft.retransmission import (
 from bftkit_pbft.state import Slot, State
 from bftkit_pbft.validation import check, claims, commit_problem, lane_key, references
 from bftkit_pbft.view_change import (
+    on_caught_up,
     on_suspect,
     on_view_change,
     on_view_change_copy,
@@ -128,7 +129,7 @@ INPUT_HANDLERS: dict[type, Handler] = {
     BatchesAvailable: on_available,
     TimerFired: on_timer_fired,
     CheckpointStable: on_stable,
-    CaughtUp: on_synced,
+    CaughtUp: on_caught_up,
     EpochEnded: on_sealed,
     ReadIndexRequest: on_nothing,
     TransferLeadership: on_nothing,

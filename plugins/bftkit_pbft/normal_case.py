@@ -243,6 +243,7 @@ def decide(state: State, slot: Slot, out: list[EngineOutput]) -> None:
     certificate = slot.commits.certificate(slot.digest, state.quorum.quorum)
     if certificate is not None:
         slot.decision = Commit(slot.position, slot.refs, CommitProof(certificate))
+        state.unheard_since = None
         deliver(state, out)
 
 

@@ -144,6 +144,8 @@ class State:
     """When this view began here."""
     progress_at: int = 0
     """When the last commit was, or when the first proposal after it arrived."""
+    unheard_since: int | None = None
+    """Since when this primary has learnt its decisions only from the commits of peers, and none from their votes."""
     committed_in_view: bool = False
     view_change_rounds: int = 0
     """Retransmissions of this replica's VIEW-CHANGE since another member last moved."""

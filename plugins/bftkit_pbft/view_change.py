@@ -1,9 +1,10 @@
 """View changes: suspecting the primary, leaving its view, and VIEW-CHANGE messages (PBFT §4.4, liveness §4.5.2)."""
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import Received, TimerFired
+from bftkit.core.inputs import CaughtUp, Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, ReportEquivocation, Send
 from bftkit.core.votes import Evidence
+from bftkit_pbft.checkpointing import on_synced
 from bftkit_pbft.messages import Suspect, ViewChange, ViewChangeCopy, ViewLeft
 from bftkit_pbft.new_view import keep_named, make_new_view, retry_pending
 from bftkit_pbft.normal_case import fetch_new_view, just_entered, may_resend, send_new_view, send_newer_view
@@ -72,6 +73,23 @@ def follow_suspicion(state: State, out: list[EngineOutput]) -> None:
         leave_view(state, state.view + 1, out)
 
 
+def on_caught_up(state: State, event: CaughtUp) -> list[EngineOutput]:
+    """Skip positions learnt from peers; a primary leaves its view if it learns all its decisions so for a timeout.
+
+    Such a primary reaches a quorum but does not hear one. It proposes only as fast as it fetches commits, and that is
+    often enough to keep the backups from suspecting it. The paper has no such rule; leaving a view is always safe.
+    """
+    slot = state.slots.get(state.committed + 1)
+    has_missed_votes = slot is not None and slot.voted and slot.decision is None and event.position > state.committed
+    out = on_synced(state, event)
+    if has_missed_votes and state.active and state.primary == state.own:
+        if state.unheard_since is None:
+            state.unheard_since = state.now
+        elif state.now - state.unheard_since >= state.options.view_timeout_ms:
+            leave_view(state, state.view + 1, out)
+    return out
+
+
 def on_view_change_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     """Move to the next view, since the NEW-VIEW has not come in time (PBFT §4.5.2)."""
     out: list[EngineOutput] = []
@@ -87,6 +105,7 @@ def leave_view(state: State, view: int, out: list[EngineOutput]) -> None:
     if not state.committed_in_view:
         state.view_timer.failed()
     state.view, state.active, state.committed_in_view = view, False, False
+    state.unheard_since = None
     prepared = (state.slots[position].prepared for position in sorted(state.slots))
     # PBFT §4.4: <VIEW-CHANGE, v + 1, n, C, P, i>, with C for the stable checkpoint and P for the prepared positions.
     message = ViewChange(view, state.stable, tuple(proof for proof in prepared if proof is not None))

@@ -9,6 +9,7 @@ from bftkit.client.retry_policy import (
     AVOIDED_MS,
     COMMAND_HEADER_BYTES,
     ENVELOPE_BYTES,
+    AvoidedReplicas,
     ReplicaSelector,
     RetransmissionTimer,
     SessionPolicy,
@@ -68,7 +69,7 @@ def test_only_an_overload_passes_by_itself():
 
 def test_all_sessions_of_a_client_avoid_a_silent_replica_for_a_while():
     """Otherwise each session would lose a request to it, and lanes of callers would wait one after the other."""
-    avoided: dict[int, int] = {}
+    avoided = AvoidedReplicas()
     sessions = [ReplicaSelector(preferred, avoided) for preferred in range(4)]
     for session in sessions:
         session.reachable = set(range(4))

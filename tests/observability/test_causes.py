@@ -3,7 +3,8 @@
 import pytest
 
 from bftkit.observability.causes import diagnose, not_joined, refused_connections
-from bftkit.observability.node_status import Freeze, MissingLink
+from bftkit.observability.node_status import Freeze, MissingLink, SilentNode
+from bftkit.observability.stall_reasons import command_stall, disk_stall
 from tests.cli.node_statuses import replica, silent
 
 NAMES = ("n0", "n1", "n2", "n3")
@@ -45,6 +46,10 @@ FROZEN = replica("n2", peers=(), waiting_for="an operator", frozen=Freeze(height
         (four(n2=FROZEN), "n2's state machine is not deterministic: see check-app"),
         (four(n2=replica("n2", frozen=Freeze(forgot=True))), "n2's disk was rolled back"),
         (four(n1=replica("n1", disk_full=True)), "n1's disk is full; nothing is pending"),
+        (four(n1=replica("n1", stall=disk_stall(4))), "n1 is stalled (its disk hangs: a sync"),
+        (four(n1=SilentNode("n1", disk_stall(4))), f"n1 is stalled ({disk_stall(4)}); nothing is pending"),
+        (four(n1=SilentNode("n1", command_stall(4, 0, 9)), n0=replica("n0", applied=5)), "n1 is stalled (command 4/0"),
+        (four(n0=replica("n0", silent_peers=("n2", "n3"))), "n0 does not hear n2 and n3"),
         (n3_is_refused(), f"n3 is refused (n0 to n3: {SETTING}); nothing is pending"),
         (four(n0=replica("n0", quorum=4)), "nothing is pending"),
         (
@@ -70,6 +75,8 @@ def test_a_cluster_that_can_decide(statuses, summary):
         (four(n0=silent("n0"), n1=silent("n1"), n2=FROZEN), "no quorum is reachable"),
         (four(n0=silent("n0"), n2=FROZEN), "n2's state machine is not deterministic: see check-app"),
         (with_states("a", "b", "c", "d"), f"the state machine is not deterministic: see check-app ({DIFFER})"),
+        ([SilentNode(name, command_stall(6, 2, 9)) for name in NAMES], "no member gets past command 6/2 (it has not"),
+        ([replica(name, stall=command_stall(6, 2, 9)) for name in NAMES], "no member gets past command 6/2"),
         (with_states("a", "a", "b", "b"), "the state machine is not deterministic"),
         (with_states("a", "b", "a", "c"), "n1's and n3's state machine is not deterministic"),
         ([replica(name, disk_full=name < "n2") for name in NAMES], "the disks of n0 and n1 are full; 2 of 4"),

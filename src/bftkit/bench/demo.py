@@ -98,6 +98,8 @@ class Demo:
         self._others_commit = False
         """Whether the others have committed under a new leader."""
         self._restarted = False
+        self._returned_at = 0.0
+        """When the restarted replica has first answered."""
         self._caught_up: int | None = None
         """How many batches the restarted replica has caught up."""
         self._caught_up_under_load = False
@@ -272,6 +274,8 @@ class Demo:
             return
         applied = {status["id"]: status["applied"] for status in self._status if "applied" in status}
         own = applied.get(self._victim)
+        if own is not None and not self._returned_at:
+            self._returned_at = at + self._began
         # A status from before the kill may arrive after it, so the height must have grown since.
         if own is not None and own > self._height_at_kill and own >= max(applied.values()) - CAUGHT_UP_WITHIN:
             self._caught_up = own - self._height_at_kill
@@ -298,6 +302,11 @@ class Demo:
             "caught_up_under_load": self._caught_up_under_load,
         }
 
+    def _member_return(self, replies_ms: list[int]) -> dict[str, Any] | None:
+        if not self._caught_up_under_load:
+            return None
+        return {"member": self._victim, "commit_gap_ms": commit_gap_ms(replies_ms, int(self._returned_at * 1000))}
+
     def _figures(self, load: LoadProcess, *, on_disk: bool, processes: int) -> dict[str, Any]:
         done, measured, verdict = load.events["done"], load.events["measured"], load.events["done"]["verdict"]
         leader_kill = self._leader_kill(done)
@@ -319,6 +328,7 @@ class Demo:
             "agreeing": verdict["agreeing"],
             "first_commit_s": round(load.events["first_commit"]["at"] - self._began, 3),
             "leader_kill": leader_kill,
+            "member_return": self._member_return(done["replies_ms"]),
             "swap": self._swap.figures(done["replies_ms"]) if self._swap is not None else None,
             "throughput_tx_s": measured["throughput_tx_s"],
             "tls": all_use_tls(done["status"]),

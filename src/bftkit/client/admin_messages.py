@@ -13,6 +13,10 @@ READS_ARE_ORDERED = "the engine orders reads in the log"
 NOTIFICATION = 0
 """Id of responses without a request: a node sends its `EpochHistory` when it enters another epoch."""
 
+AVAILABILITY = -1
+"""Id of the responses in which a node says whether clients should send it commands (`ok`), or why not (`body`). It
+sends one on each new connection, and one whenever that changes."""
+
 
 class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A request to one node, which `verb` selects.

@@ -1,7 +1,7 @@
 """Admin requests of a client: send them to replicas, outside the log, and wait for enough responses."""
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import anyio
 
@@ -41,7 +41,9 @@ class _PendingQuery:
 class AdminQueries:
     """The admin requests of one client that wait for responses, by their number."""
 
-    def __init__(self, quorum: Quorum, names: Sequence[str]) -> None:
+    def __init__(self, quorum: Quorum, names: Sequence[str], unavailable: Container[int] = ()) -> None:
+        """`unavailable` holds the replicas at which no query starts; the client keeps it up to date."""
+        self._unavailable = unavailable
         self.quorum = quorum
         """The thresholds for replies; the client replaces them when the group changes."""
         self.names = names
@@ -161,6 +163,8 @@ class AdminQueries:
         """
         number, query = self._open()
         reason, refusals = "no replica answers", 0
+        in_turn = ((self._preferred + step) % self.quorum.members for step in range(self.quorum.members))
+        self._preferred = min(in_turn, key=lambda replica: replica in self._unavailable)
         try:
             with anyio.move_on_after(timeout):
                 while not self._closed:

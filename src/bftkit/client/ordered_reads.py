@@ -12,7 +12,7 @@ import msgspec
 
 from bftkit.client.replies import value_of
 from bftkit.client.reply_quorum import DISPUTED, has_refusal_quorum, has_reply_quorum, is_disputed, reply_digest
-from bftkit.client.retry_policy import pause_after_refusals_ms
+from bftkit.client.retry_policy import AvoidedReplicas, pause_after_refusals_ms
 from bftkit.client.session import Transmit
 from bftkit.clock import SystemClock
 from bftkit.core.ids import canonical
@@ -66,12 +66,21 @@ class OrderedRead(msgspec.Struct, eq=False):
 class OrderedReads:
     """The open reads of one client, sans-I/O; methods take milliseconds and return what to send."""
 
-    def __init__(self, key: SigningKey, domain: bytes, quorum: Quorum, *, contact: int = 0) -> None:
+    def __init__(
+        self,
+        key: SigningKey,
+        domain: bytes,
+        quorum: Quorum,
+        *,
+        contact: int = 0,
+        avoided: AvoidedReplicas | None = None,
+    ) -> None:
         self._key = key
         self._domain = domain
         self.quorum = quorum
         """The thresholds for replies; the client replaces them when the group changes."""
         self._contact = contact % quorum.members
+        self._unavailable = (avoided or AvoidedReplicas()).unavailable
         self._connected: set[int] = set()
         self._open: dict[bytes, OrderedRead] = {}
 
@@ -111,7 +120,8 @@ class OrderedReads:
     def _next_contact(self, read: OrderedRead) -> tuple[int, ...]:
         """Return the next reachable replica that neither has the read nor refused it; empty where there is none."""
         members = self.quorum.members
-        for replica in ((self._contact + step) % members for step in range(members)):
+        in_turn = ((self._contact + step) % members for step in range(members))
+        for replica in sorted(in_turn, key=self._unavailable.__contains__):
             if replica in self._connected and replica not in read.refusals and replica not in read.sent_to:
                 return (replica,)
         return ()
@@ -131,6 +141,15 @@ class OrderedReads:
                 read.sent_to.discard(replica)
                 if not read.sent_to:
                     sends += self._send(read, self._next_contact(read), now)
+        return sends
+
+    def on_availability(self, now: int) -> list[Transmit]:
+        """Send the reads that only unavailable replicas have to an available one too."""
+        sends: list[Transmit] = []
+        for read in self._open.values():
+            contact = self._next_contact(read) if read.sent_to and read.sent_to <= self._unavailable else ()
+            if not self._unavailable.issuperset(contact):
+                sends += self._send(read, contact, now)
         return sends
 
     def discard_replies(self, replica: int) -> None:

@@ -1,6 +1,6 @@
 """Retry policy of a client session: delays, back-off, bounds, and which replica a request is sent to."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 import msgspec
 
@@ -74,33 +74,51 @@ class RetransmissionTimer:
         return max(policy.retry_after_ms, min(usual, policy.longest_retry_ms))
 
 
+class AvoidedReplicas(msgspec.Struct):
+    """The replicas that a client sends requests to only if no other is left; its sessions and reads share this."""
+
+    silent: dict[int, int] = {}
+    """Until when each replica is avoided that has kept a request without an answer."""
+    unavailable: set[int] = set()
+    """Replicas that have said that they lag or are stalled, or have been away and have said nothing since."""
+
+
 class ReplicaSelector:
     """Chooses the replica that a session sends a request to: the preferred one, then the others in turn."""
 
-    def __init__(self, preferred: int, avoided: dict[int, int]) -> None:
-        """`avoided` says until when each silent replica is avoided; all sessions of a client share it."""
+    def __init__(self, preferred: int, avoided: AvoidedReplicas | None = None) -> None:
         self.reachable: set[int] = set()
         self._preferred = preferred
-        self._avoided = avoided
+        self._avoided = avoided or AvoidedReplicas()
 
     def first(self, is_suitable: Callable[[int], bool]) -> int | None:
         """Return the first suitable reachable replica, from the preferred one on; None where there is none."""
 
-        # False sorts before True: silent replicas come last, and before them those with smaller indices.
-        def rank(replica: int) -> tuple[bool, bool, int]:
-            return replica in self._avoided, replica < self._preferred, replica
+        # False sorts before True: silent replicas come last, before them unavailable ones, then smaller indices.
+        def rank(replica: int) -> tuple[bool, bool, bool, int]:
+            return replica in avoided.silent, replica in avoided.unavailable, replica < self._preferred, replica
 
+        avoided = self._avoided
         return next(filter(is_suitable, sorted(self.reachable, key=rank)), None)
+
+    def substitute(self, holders: set[int], refusers: Container[int]) -> tuple[int, ...]:
+        """Return an available replica, if there is one, for a request that only unavailable ones hold."""
+        unavailable = self._avoided.unavailable
+        if not holders or not holders <= unavailable:
+            return ()
+        contact = self.first(lambda replica: replica not in unavailable and replica not in refusers)
+        return () if contact is None else (contact,)
 
     def avoid(self, silent: Iterable[int], now: int) -> None:
         """Avoid replicas for `AVOIDED_MS`, so that a faulty one costs a client one timeout, and not each session.
 
         Replicas that were avoided for so long get another chance.
         """
-        for replica in [replica for replica, until in self._avoided.items() if until <= now]:
-            del self._avoided[replica]
+        avoided = self._avoided.silent
+        for replica in [replica for replica, until in avoided.items() if until <= now]:
+            del avoided[replica]
         for replica in silent:
-            self._avoided[replica] = now + AVOIDED_MS
+            avoided[replica] = now + AVOIDED_MS
 
 
 def pause_after_refusals_ms(refusals: Iterable[Busy], quorum: Quorum, longest_ms: int) -> int:

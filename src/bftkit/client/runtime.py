@@ -7,7 +7,7 @@ import msgspec
 from anyio.abc import TaskStatus
 
 from bftkit.client.admin import ClientAdmin
-from bftkit.client.admin_messages import NOTIFICATION, READS_ARE_ORDERED, AdminRequest, AdminResponse
+from bftkit.client.admin_messages import AVAILABILITY, NOTIFICATION, READS_ARE_ORDERED, AdminRequest, AdminResponse
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.commands import TICK_S, ClientCommands
 from bftkit.client.config import ClientSettings
@@ -44,9 +44,9 @@ class ClientRuntime:
         self._memory = ClientMemory(settings.max_pending_bytes)
         self.commands = ClientCommands(self._sessions, settings, self._memory)
         """Submits commands."""
-        self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact)
+        self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_reads)
-        self._queries = AdminQueries(quorum, self._replicas.names)
+        self._queries = AdminQueries(quorum, self._replicas.names, self._sessions.avoided.unavailable)
         proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
         self.admin = ClientAdmin(
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self.require_open
@@ -190,6 +190,8 @@ class ClientRuntime:
 
     def _disconnect(self, replica: int, reason: str) -> None:
         self._replicas.on_down(replica, reason)
+        # When it returns it must catch up first, and may be too busy even to say so.
+        self._sessions.avoided.unavailable.add(replica)
         self._queries.on_down(replica)
         self._epochs.on_down(replica)
         now = self._clock.now_ms()
@@ -216,8 +218,19 @@ class ClientRuntime:
         """Handle a response or a notification; raises `MalformedMessage` if it cannot be used."""
         if answer.id == NOTIFICATION:
             self._epochs.on_history(replica, answer)
+        elif answer.id == AVAILABILITY:
+            self._on_availability(replica, is_available=answer.ok)
         else:
             self._queries.on_answer(replica, answer)
+
+    def _on_availability(self, replica: int, *, is_available: bool) -> None:
+        unavailable, now = self._sessions.avoided.unavailable, self._clock.now_ms()
+        if is_available:
+            unavailable.discard(replica)
+        else:
+            unavailable.add(replica)
+        self._enqueue(self._sessions.on_availability(now))
+        self._send_reads(self._ordered.on_availability(now))
 
     def _check_opened(self) -> None:
         """Finish opening once all sessions are open; without sessions, once a quorum is connected or all were tried."""

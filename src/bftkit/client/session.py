@@ -12,10 +12,11 @@ from typing import Any
 
 import msgspec
 
+from bftkit.client import retry_policy
 from bftkit.client.receipt import CommandId
 from bftkit.client.replies import ReplyHead, SessionReply, results_of
 from bftkit.client.reply_quorum import has_refusal_quorum, has_reply_quorum, refusal_reason, reply_digest
-from bftkit.client.retry_policy import ReplicaSelector, RetransmissionTimer, SessionPolicy, pause_after_refusals_ms
+from bftkit.client.retry_policy import AvoidedReplicas, ReplicaSelector, RetransmissionTimer, SessionPolicy
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.execution.requests import (
@@ -147,7 +148,7 @@ class ClientSession:
         *,
         contact: int = 0,
         opens_at: int = 0,
-        avoided: dict[int, int] | None = None,
+        avoided: AvoidedReplicas | None = None,
     ) -> None:
         """Create a session that requests to be opened at `opens_at` (milliseconds, on the clock of the other methods).
 
@@ -173,7 +174,7 @@ class ClientSession:
         """The thresholds for replies; the client replaces them when the group changes."""
         self._policy = policy or SessionPolicy()
         self._timer = RetransmissionTimer(self._policy)
-        self._replicas = ReplicaSelector(contact % quorum.members, {} if avoided is None else avoided)
+        self._replicas = ReplicaSelector(contact % quorum.members, avoided)
         self._opens_at = opens_at
         self._next_sequence = 1
         self._queue: list[CommandRun] = []
@@ -332,6 +333,11 @@ class ClientSession:
                     sends += self._send(run, self._next_contact(run), now)
         return sends
 
+    def on_availability(self, now: int) -> list[Transmit]:
+        """Send the requests that only unavailable replicas have to an available one too."""
+        moves = ((run, self._replicas.substitute(run.sent_to, run.refusals)) for run in self._open_requests())
+        return [send for run, contact in moves if contact for send in self._send(run, contact, now)]
+
     def discard_replies(self, replica: int) -> None:
         """Discard all replies of a replica: another member has its index now."""
         self._unknown_session_at.discard(replica)
@@ -460,9 +466,10 @@ class ClientSession:
 
     def _on_all_busy(self, run: CommandRun, now: int) -> list[Transmit]:
         """Pause after every reachable replica refused; finish the run if it is certain that no replica kept it."""
-        pause_ms = pause_after_refusals_ms(run.refusals.values(), self.quorum, self._policy.longest_retry_ms)
+        refusals = run.refusals.values()
+        pause_ms = retry_policy.pause_after_refusals_ms(refusals, self.quorum, self._policy.longest_retry_ms)
         run.retry_at = now + pause_ms
-        if all(refusal.reason == SESSION_NOT_OPEN_YET for refusal in run.refusals.values()):
+        if all(refusal.reason == SESSION_NOT_OPEN_YET for refusal in refusals):
             # Not an overload: the replicas accept the run as soon as they have executed the opening of the session.
             return []
         self.congested_until = max(self.congested_until, now + pause_ms)

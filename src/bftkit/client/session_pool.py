@@ -5,7 +5,7 @@ import secrets
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
 from bftkit.client.replies import SessionReply
-from bftkit.client.retry_policy import refusal_error, reopening_pause_ms
+from bftkit.client.retry_policy import AvoidedReplicas, refusal_error, reopening_pause_ms
 from bftkit.client.session import ClientSession, CommandRun, Transmit
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady
@@ -29,8 +29,8 @@ class SessionPool:
         self._quorum = quorum
         self._settings = settings
         self._reachability = reachability
-        self._avoided: dict[int, int] = {}
-        """Until when each silent replica is avoided, see `ReplicaSelector`."""
+        self.avoided = AvoidedReplicas()
+        """The replicas that all sessions avoid; call `on_availability` after a change of the unavailable ones."""
         self._sessions = [self._new_session(place) for place in range(settings.sessions)]
         self._open: dict[SessionId, ClientSession] = {}
         self._losses: dict[int, int] = {}
@@ -44,7 +44,7 @@ class SessionPool:
     def _new_session(self, place: int, opens_at: int = 0) -> ClientSession:
         about = (secrets.token_bytes(NONCE_BYTES), self._quorum, self._settings.policy)
         contact = self._settings.contact + place
-        return ClientSession(self._key, self._domain, *about, contact=contact, opens_at=opens_at, avoided=self._avoided)
+        return ClientSession(self._key, self._domain, *about, contact=contact, opens_at=opens_at, avoided=self.avoided)
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -128,6 +128,10 @@ class SessionPool:
     def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
         """Record that a replica is unreachable, and send the requests that only it had to another one."""
         return [send for session in self._sessions for send in session.on_disconnected(replica, now)]
+
+    def on_availability(self, now: int) -> list[Transmit]:
+        """Send the requests that only unavailable replicas have to an available one too."""
+        return [send for session in self._sessions for send in session.on_availability(now)]
 
     def discard_replies(self, replica: int) -> None:
         """Discard all replies of a replica: another member has its index now."""

@@ -87,16 +87,28 @@ class CommandRunner:
         self._apply_batch: Callable[[Sequence[bytes]], Iterator[Any]] | None = getattr(machine, "apply_batch", None)
         self._skip = skip
         self._report = report
+        self._progress: tuple[int, list[Result]] | None = None
+        """Height and results so far of the batch that is being executed."""
+
+    @property
+    def running(self) -> tuple[int, int] | None:
+        """Return height and index of the command that is being executed; any thread may call this."""
+        progress = self._progress
+        return None if progress is None else (progress[0], len(progress[1]))
 
     def run(self, batch: CommittedBatch) -> list[Result]:
         """Execute the commands of a batch; return their results.
 
         Raise ApplicationError if this node must stop.
         """
-        return at_fixed_depth(self._run, batch)
+        try:
+            return at_fixed_depth(self._run, batch)
+        finally:
+            self._progress = None
 
     def _run(self, batch: CommittedBatch) -> list[Result]:
         results: list[Result] = []
+        self._progress = batch.height, results
         for client, count in batch.clients or ((b"", len(batch.commands)),):
             commands = batch.commands[len(results) : len(results) + count]
             with executing(client, batch.application_version), localcontext(_DECIMALS):

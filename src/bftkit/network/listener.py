@@ -168,6 +168,15 @@ class Listener:
         finally:
             await self._port.aclose()
 
+    async def run_on_duplicates(self, serve: Callable[[FramedConnection], Awaitable[None]]) -> None:
+        """Accept on duplicates of the sockets until cancelled: for another thread, while that of `run` is blocked."""
+        twin = Listener(self._listen_address, self._endpoint, Refusals())
+        for listener in self._listeners:
+            duplicate = await SocketListener.from_socket(listener.extra(SocketAttribute.raw_socket).dup())
+            twin._listeners = (*twin._listeners, await twin._port.enter_async_context(duplicate))
+        if twin.is_open:
+            await twin.run(serve, lambda address, reason: None)
+
     def _note(self, problem: str) -> None:
         self._refusals.note(self._listen_address, problem)
 

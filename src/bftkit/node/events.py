@@ -194,6 +194,44 @@ class DiskHasSpace(_Event, frozen=True):
         return "the disk has space again: the node continues, and nothing was lost"
 
 
+class Stalled(_Event, frozen=True):
+    """A sync of the log, a command or other work has not ended for seconds."""
+
+    level: ClassVar[int] = logging.ERROR
+    reason: str
+
+    def __str__(self) -> str:
+        return f"stalled: {self.reason}"
+
+
+class StallEnded(_Event, frozen=True):
+    """The work that was stalled has ended."""
+
+    def __str__(self) -> str:
+        return "no longer stalled: the node continues"
+
+
+class PeerSilent(_Event, frozen=True):
+    """A member is connected, but has not answered for seconds."""
+
+    level: ClassVar[int] = logging.WARNING
+    peer: str
+
+    def __str__(self) -> str:
+        causes = "its disk hangs, its process stands still, or messages are lost"
+        return f"{self.peer} is connected but does not answer: {causes}; see its log"
+
+
+class QuorumLost(_Event, frozen=True):
+    """The node hears too few members to decide or to lead."""
+
+    level: ClassVar[int] = logging.WARNING
+    reason: str
+
+    def __str__(self) -> str:
+        return f"lost its quorum: {self.reason}"
+
+
 class DiskDamaged(_Event, frozen=True):
     """The node has found damaged data at its start, which it repairs."""
 
@@ -290,6 +328,10 @@ NodeEvent = (
     | SignatureWithheld
     | DiskFull
     | DiskHasSpace
+    | Stalled
+    | StallEnded
+    | PeerSilent
+    | QuorumLost
     | DiskDamaged
     | CertificateExpires
     | CertificateRenewed

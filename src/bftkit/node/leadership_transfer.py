@@ -5,6 +5,8 @@ leader that cannot write or executes slowly: its heartbeats still arrive, but in
 checkpoints. A transfer is only an optimisation: it takes at most `TRANSFER_TIMEOUT_S`.
 """
 
+from collections.abc import Callable
+
 import anyio
 
 from bftkit.clock import Clock
@@ -21,7 +23,7 @@ CHECK_INTERVAL_S = 0.5
 """Pause between two checks whether this node is too slow to lead."""
 
 
-async def transfer_leadership(loop: ReplicaLoop, clock: Clock) -> None:
+async def transfer_leadership(loop: ReplicaLoop, clock: Clock, *, disk_hangs: bool = False) -> None:
     """Wait until another member leads, if this node leads and its engine supports transfers."""
     replica, own = loop.replica, loop.replica.settings.own
     if not replica.settings.spec.transfers_lead or _leader(replica) != own:
@@ -31,8 +33,8 @@ async def transfer_leadership(loop: ReplicaLoop, clock: Clock) -> None:
         # Stay while there is no leader: the election may need the vote of this node.
         while not replica.halted and _leader(replica) in (own, None):
             connected = _connected(replica)
-            # This node counts as a voter only if its disk has room for the record of its vote.
-            voters = len(connected) + (not loop.disk_is_full)
+            # This node counts as a voter only if its disk takes the record of its vote.
+            voters = len(connected) + (not loop.disk_is_full and not disk_hangs)
             if voters < replica.settings.membership.quorum.quorum:
                 return  # no member could win an election
             if target not in connected:
@@ -44,12 +46,12 @@ async def transfer_leadership(loop: ReplicaLoop, clock: Clock) -> None:
             await anyio.sleep(RETRY_S)
 
 
-async def transfer_leadership_if_slow(loop: ReplicaLoop, clock: Clock) -> None:
-    """Transfer leadership whenever the disk of this node is full or it lags behind; runs until cancelled."""
+async def transfer_leadership_if_slow(loop: ReplicaLoop, clock: Clock, disk_hangs: Callable[[], bool]) -> None:
+    """Transfer leadership whenever the disk of this node is full or hangs, or it lags; runs until cancelled."""
     while True:
         await anyio.sleep(CHECK_INTERVAL_S)
-        if loop.disk_is_full or _lags(loop.replica):
-            await transfer_leadership(loop, clock)
+        if loop.disk_is_full or disk_hangs() or _lags(loop.replica):
+            await transfer_leadership(loop, clock, disk_hangs=disk_hangs())
 
 
 def _leader(replica: Replica) -> ReplicaIndex | None:

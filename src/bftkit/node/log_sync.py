@@ -47,6 +47,8 @@ class LogSync:
         self._hit = hit
         self.disk_is_full = False
         """Whether the last attempt has found no space."""
+        self.running: int | None = None
+        """Number of the sync that is in progress; any thread may read it."""
         self._worker = BlockingWorker(may_block=may_block, pauses=True)
         self._wanted = anyio.Event()
         self._asked = 0
@@ -113,6 +115,13 @@ class LogSync:
 
     def sync(self, trim_below: int = 0) -> int:
         """Write and sync all appended records, then trim the log; return the last durable index."""
+        self.running = self._counters.fsyncs + self._counters.disk_full
+        try:
+            return self._sync_and_trim(trim_below)
+        finally:
+            self.running = None
+
+    def _sync_and_trim(self, trim_below: int) -> int:
         self._hit("shard.before_sync")
         durable = self._log.flush_and_sync()
         self._hit("shard.after_sync")

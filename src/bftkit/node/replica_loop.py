@@ -27,6 +27,7 @@ from bftkit.network.transport import LinkStatistics, Transport
 from bftkit.node import log_sync
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.disk import ReplicaDisk
+from bftkit.node.health.deferred_sends import DeferredSends, is_vote
 from bftkit.node.ingress.peer_codec import Encoded, PeerCodec
 from bftkit.node.load_shedding import LoadShedder
 from bftkit.node.log_sync import LogSync
@@ -129,6 +130,7 @@ class ReplicaLoop:
         self._log, self._payloads, self._snapshots = disk.log, disk.bodies, disk.snapshots
         self._chunks = ChunkWorker()
         self._transport, self._clock = transport, clock
+        self.deferred = DeferredSends(transport.flush)
         # Members must draw different jitter, or they would time out together again and again.
         self._random = random.Random(secrets.randbits(64))
         self._epoch_settings = replica.settings
@@ -183,6 +185,11 @@ class ReplicaLoop:
         """Return whether the last sync of the log has found no space."""
         return self._sync.disk_is_full
 
+    @property
+    def running_sync(self) -> int | None:
+        """Return the number of the sync that is in progress."""
+        return self._sync.running
+
     def links(self) -> list[LinkStatistics]:
         """Return the statistics of the connections to all other members."""
         return list(self._transport.statistics().values())
@@ -196,10 +203,8 @@ class ReplicaLoop:
         self._outputs(self.replica.start(self._clock.now_ms(), uncommitted, secrets.token_bytes(RUN_BYTES)))
         # This turn sends what the start has queued, and lets the replica handle its own messages.
         self._turn([])
-        tasks.start_soon(self._loop)
-        tasks.start_soon(self._sync.run)
-        tasks.start_soon(self._timer_loop)
-        tasks.start_soon(self._chunks.run)
+        for run in (self._loop, self._sync.run, self._timer_loop, self._chunks.run, self.deferred.run):
+            tasks.start_soon(run)
 
     def handle(self, *events: Any) -> None:
         """Pass inputs to the replica at once, in a turn of their own; call it on the event loop.
@@ -385,7 +390,7 @@ class ReplicaLoop:
         encoded = self._encoded(partial(self._codec.encode, message), type(message).__name__)
         if encoded is not None:
             for peer in self._epoch_settings.audience(message):
-                self._post(peer, *encoded)
+                self._post_message(self._epoch_settings.membership.name(peer), message, encoded)
         self._deliver_to_self(message)
 
     def _deliver_to_self(self, message: Any) -> None:
@@ -406,29 +411,37 @@ class ReplicaLoop:
         """Send a message to one member, and charge it for the work."""
         encoded = self._encoded(partial(self._codec.encode, message), type(message).__name__)
         if encoded is not None:
-            self._post_answer(peer, encoded, data_length(message))
+            name, data = self._epoch_settings.membership.name(peer), data_length(message)
+            self._post_message(name, message, encoded)
+            # Also if it was dropped because the peer does not read: most of the work was to encode it.
+            us = processing_us(sum(map(len, encoded.buffers)) - data, data=data)
+            self._callbacks.on_answer(name, LONE_MESSAGE_US + us)
 
-    def _post_answer(self, peer: int, encoded: Encoded, data: int) -> None:
-        """Send an encoded message with `data` bytes of raw data to one member, and charge it."""
-        self._post(peer, *encoded)
-        # Also if it was dropped because the peer does not read: most of the work was to encode it.
-        us = LONE_MESSAGE_US + processing_us(sum(map(len, encoded.buffers)) - data, data=data)
-        self._callbacks.on_answer(self._epoch_settings.membership.name(peer), us)
+    def _post_message(self, peer: str, message: Any, encoded: Encoded) -> None:
+        if self.deferred.delays_votes and is_vote(self._epoch_settings.spec, message):
+            self.deferred.delay(partial(self._post, peer, *encoded))
+        else:
+            self._post(peer, *encoded)
 
-    def _post(self, peer: int, priority: int, buffers: tuple[bytes | memoryview, ...]) -> None:
+    def _post(self, peer: str, priority: int, buffers: tuple[bytes | memoryview, ...]) -> None:
         self._callbacks.hit("shard.before_send")
-        if self._transport.send(self._epoch_settings.membership.name(peer), priority, buffers):
+        if self._transport.send(peer, priority, buffers):
             self.counters.messages_sent += 1
         else:
             self.counters.dropped += 1
 
     def _send_body(self, output: SendBody) -> None:
-        # The body may have been deleted while this output waited for the disk.
-        body = self._payloads.get(output.ref.digest)
-        if body is not None:
-            encoded = self._encoded(lambda: self._codec.encode_body(*body), "BatchBody")
-            if encoded is not None:
-                self._post_answer(output.to, encoded, len(body[1]))
+        peer, ref = self._epoch_settings.membership.name(output.to), output.ref
+        self._callbacks.on_answer(peer, LONE_MESSAGE_US + processing_us(0, data=ref.size))
+        if self.replica.bodies.is_committed(ref.digest):
+            self.deferred.pace(peer, ref.digest, ref.size, partial(self._post_body, peer, ref.digest))
+        else:
+            self._post_body(peer, ref.digest)  # a vote may wait for it
+
+    def _post_body(self, peer: str, digest: bytes) -> None:
+        body = self._payloads.get(digest)  # it may have been deleted meanwhile
+        if body is not None and (encoded := self._encoded(lambda: self._codec.encode_body(*body), "BatchBody")):
+            self._post(peer, *encoded)
 
     def _send_chunk(self, output: SendSnapshotChunk) -> None:
         epoch, held = self._epoch_settings.epoch, self.replica.serving.snapshot_at(output.position)

@@ -31,6 +31,7 @@ from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.frontend.request_handler import RequestHandler
+from bftkit.node.health.monitor import HealthMonitor
 from bftkit.node.ingress.pipeline import PipelineCallbacks, VerifyPipeline
 from bftkit.node.ingress.rate_limiter import Backlog, RateLimiter
 from bftkit.node.ingress.signature_workers import SignatureWorkers
@@ -245,6 +246,7 @@ class NodeRuntime:
             audit=self.audit,
             freezer=self.freezer,
             certificate=self._parts.certificate,
+            health=HealthMonitor(self._parts, self.replica_loop, self.apply_loop, self._events),
             transport=self._parts.transport,
             refusals=self._parts.refusals(),
             addresses=self._parts.addresses,
@@ -254,7 +256,7 @@ class NodeRuntime:
 
     async def _start(self, tasks: TaskGroup) -> None:
         """Start all tasks, then execute the log again; the node serves members and clients meanwhile."""
-        parts, loop, changes = self._parts, self.apply_loop, self.changes
+        parts, loop, changes, health = self._parts, self.apply_loop, self.changes, self._view.health
         for run in (
             self.audit.run,
             loop.save_states,
@@ -264,11 +266,12 @@ class NodeRuntime:
             self._admin.profiling.run,
             self.local.run,
             self.workers.run,
+            health.run,
         ):
             tasks.start_soon(self._guarded, run)
         tasks.start_soon(self._guarded, self.freezer.run, self._events.publish)
         tasks.start_soon(self._guarded, watch_certificate, parts.certificate, self._events.publish)
-        tasks.start_soon(self._guarded, transfer_leadership_if_slow, self.replica_loop, parts.clock)
+        tasks.start_soon(self._guarded, transfer_leadership_if_slow, self.replica_loop, parts.clock, health.disk_hangs)
         self.replica_loop.start(tasks, self._uncommitted)
         self.pipeline.start(tasks)
         # Before any peer connects: the epoch decides who the peers are.

@@ -13,6 +13,7 @@ from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.frontend.request_handler import RequestHandler
+from bftkit.node.health.monitor import HealthMonitor
 from bftkit.node.ingress.pipeline import VerifyPipeline
 from bftkit.node.ingress.rate_limiter import RateLimiter
 from bftkit.node.ingress.signature_workers import SignatureWorkers
@@ -40,6 +41,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     audit: AuditRecorder
     freezer: Freezer
     certificate: CertificateWatch | None
+    health: HealthMonitor
     transport: Transport
     refusals: Sequence[Refusals]
     """Refused connections, by port."""

@@ -5,6 +5,7 @@ from statistics import mode
 from typing import NamedTuple
 
 from bftkit.observability.node_status import NodeStatus, SilentNode
+from bftkit.observability.stall_reasons import is_stall, stalled_command
 
 NOT_DETERMINISTIC = "state machine is not deterministic: see check-app"
 
@@ -38,12 +39,15 @@ class Survey:
         self.answering = [status for status in statuses if isinstance(status, NodeStatus)]
         self.running = {status.id: status for status in self.answering if status.frozen is None}
         """The members that answer and are not frozen."""
+        self.stalls = {name: status.stall for name, status in self.running.items() if status.stall}
+        """Why members are stalled. A member whose event loop is blocked sends that in place of its status."""
+        self.stalls |= {status.id: status.error for status in self.silent if is_stall(status.error)}
         # The most frequent value: a single faulty member must not set it.
         self.quorum = mode(status.quorum for status in self.answering) if self.answering else len(statuses)
 
     def reaches_quorum(self, status: NodeStatus, among: Iterable[str]) -> bool:
-        """Return whether a member and its connected peers, counting only those `among` these, are a quorum."""
-        return len({status.id, *status.peers}.intersection(among)) >= self.quorum
+        """Return whether a member and the peers that it hears, counting only those `among` these, are a quorum."""
+        return len({status.id, *status.peers}.difference(status.silent_peers).intersection(among)) >= self.quorum
 
 
 def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
@@ -58,7 +62,7 @@ def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
     if can_decide:
         end = _pending(list(able.values()))
     elif not survey.answering:
-        end = "no replica is left to ask"
+        end = "nothing can be decided" if survey.stalls else "no replica is left to ask"
     elif len(able) >= survey.quorum:
         end = f"no quorum is connected: no replica reaches {survey.quorum} that can vote"
     else:
@@ -122,6 +126,29 @@ def _full_disks(survey: Survey) -> Iterator[Cause]:
         yield Cause(f"{full[0]}'s disk is full" if len(full) == 1 else f"the disks of {listed(full)} are full", full)
 
 
+def _stalled(survey: Survey) -> Iterator[Cause]:
+    """A disk hangs, an event loop is blocked, or a command does not return: then no leader could help."""
+    places = {name: stalled_command(reason) or "" for name, reason in sorted(survey.stalls.items())}
+    for place, names in _grouped(places).items():
+        height = int(place.partition("/")[0] or 0)
+        is_passed = any(status.applied >= height for status in survey.answering)
+        # Members that still execute earlier commands will stop there too, unless the command hangs on some only.
+        if place and not is_passed and len(set(places.values()) - {""}) == 1:
+            way_out = f'set skip = "{place}" in the section [node] of every member, then kill and start them all'
+            detail = f"it has not returned on {listed(names)}; if it never does, {way_out}"
+            yield Cause(f"no member gets past command {place} ({detail})", tuple(survey.names))
+        else:
+            yield from (Cause(f"{name} is stalled ({survey.stalls[name]})", (name,)) for name in names)
+
+
+def _unheard(survey: Survey) -> Iterator[Cause]:
+    """Messages between two members that work are lost, although there is a connection."""
+    for name, status in survey.running.items():
+        unheard = [peer for peer in status.silent_peers if peer in survey.running and peer not in survey.stalls]
+        if unheard:
+            yield Cause(f"{name} does not hear {listed(unheard)} (connected, but messages are lost)", ())
+
+
 def _cut_off(survey: Survey) -> Iterator[Cause]:
     reasons = _cut_off_ones(survey)
     hubs = {name for name, status in survey.running.items() if survey.reaches_quorum(status, survey.running)}
@@ -132,17 +159,26 @@ def _cut_off(survey: Survey) -> Iterator[Cause]:
 
 
 def _silent(survey: Survey) -> Iterator[Cause]:
-    if not survey.silent:
+    errors = {status.id: status.error for status in survey.silent if status.id not in survey.stalls}
+    if not errors:
         return
     clauses = [
         f"{listed(names)} {'does' if len(names) == 1 else 'do'} not answer ({error})"
-        for error, names in _grouped({status.id: status.error for status in survey.silent}).items()
+        for error, names in _grouped(errors).items()
     ]
     lead = "no quorum is reachable: " if len(survey.answering) < survey.quorum else ""
-    yield Cause(lead + "; ".join(clauses), tuple(status.id for status in survey.silent))
+    yield Cause(lead + "; ".join(clauses), tuple(errors))
 
 
-FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (_different_states, _frozen, _full_disks, _cut_off, _silent)
+FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (
+    _different_states,
+    _frozen,
+    _full_disks,
+    _stalled,
+    _cut_off,
+    _unheard,
+    _silent,
+)
 """One function for each kind of cause. A kind that can lead to others stands before them."""
 
 

@@ -176,6 +176,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     tls: bool | None
     """Whether connections use TLS; None if the node has none over a network."""
     frozen: Freeze | None
+    stall: str | None = None
+    """The work that has not ended for seconds: a sync or a command. The roots are empty if they wait for it."""
+    silent_peers: tuple[str, ...] = ()
+    """Connected members that have not answered for seconds."""
 
 
 class SilentNode(msgspec.Struct, frozen=True):

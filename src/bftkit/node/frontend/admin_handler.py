@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+import anyio
 import msgspec
 
 from bftkit.client.admin_messages import (
@@ -15,6 +16,7 @@ from bftkit.client.admin_messages import (
 from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, ReadOutcome, query_state
+from bftkit.node.health.monitor import CHECK_S
 from bftkit.node.monitoring.metrics import NodeMetrics
 from bftkit.node.monitoring.profiler import Profiler
 from bftkit.node.monitoring.stages import stages_of
@@ -70,7 +72,7 @@ class AdminHandler:
             return AdminResponse(ask.id, True, msgspec.json.encode(await status_of(node)), height)
         if ask.verb == "explain":
             full = [f"It waits for {DISK_IS_FULL}."] if node.replica_loop.disk_is_full else []
-            sentences = [*explain(node.replica), *full, *node.freezer.explain()]
+            sentences = [*node.health.explain(), *explain(node.replica), *full, *node.freezer.explain()]
             return AdminResponse(ask.id, True, msgspec.json.encode(sentences), height)
         if ask.verb == "query" and node.apply_loop.is_replaying:
             return AdminResponse(ask.id, False, REPLAYING.encode(), height, retry=True)
@@ -115,9 +117,31 @@ _MOST_DIGITS = 18
 """Keeps epochs and heights within 64 bits."""
 
 
+async def _roots_unless_stalled(node: NodeView) -> tuple[int, bytes, bytes]:
+    """Return height and roots of the state; empty roots if they wait for work that is stalled."""
+
+    async def give_up_when_stalled() -> None:
+        await anyio.sleep(CHECK_S)
+        while not node.health.stalls.reason:
+            await anyio.sleep(CHECK_S)
+        tasks.cancel_scope.cancel()
+
+    roots, failure = None, None
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(give_up_when_stalled)
+        try:
+            roots = await node.apply_loop.roots()
+        except Exception as error:  # raised below: the task group would wrap it in an exception group
+            failure = error
+        tasks.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
+    return roots or (node.apply_loop.executor.height, b"", b"")
+
+
 async def status_of(node: NodeView) -> NodeStatus:
     """Return the state of a node."""
-    height, state_root, sessions_root = await node.apply_loop.roots()
+    height, state_root, sessions_root = await _roots_unless_stalled(node)
     # Read everything else after this await: another epoch may have begun meanwhile.
     replica, settings = node.replica, node.replica.settings
     names = settings.membership
@@ -171,5 +195,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         insecure=None if node.uses_tls is None else not node.uses_tls,
         tls=node.uses_tls,
         frozen=None,
+        stall=node.health.stalls.reason or None,
+        silent_peers=node.health.silent_peers,
     )
     return node.freezer.status(working)

@@ -123,6 +123,7 @@ class ClientListener:
         self._max_connections = room_for_clients(max_connections)
         self._per_key: Counter[bytes] = Counter()
         self._handler: ClientHandler | None = None
+        self._announcement: bytes | None = None
 
     @property
     def address(self) -> str:
@@ -133,6 +134,11 @@ class ClientListener:
     def is_open(self) -> bool:
         """Whether it listens; not while it waits for its name or address."""
         return self._listener.is_open
+
+    @property
+    def listener(self) -> Listener:
+        """The port itself, without the node behind it."""
+        return self._listener
 
     async def run(
         self, handler: ClientHandler, on_refused: OnRefused, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED
@@ -149,10 +155,14 @@ class ClientListener:
 
     def broadcast(self, news: AdminResponse) -> None:
         """Send a response to all connections that did not request it, such as a new epoch."""
-        payload = msgspec.msgpack.encode(news)
-        frame = frame_header(FrameType.ADMIN_REPLY, len(payload)) + payload
+        frame = _admin_frame(news)
         for connection in self.connections:
             connection.send([frame])
+
+    def announce(self, news: AdminResponse) -> None:
+        """Send a response to all connections, and to each new one until the next call."""
+        self._announcement = _admin_frame(news)
+        self.broadcast(news)
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
         """Use renewed certificates for new connections."""
@@ -197,6 +207,8 @@ class ClientListener:
         if handler is None:
             return
         handler.connect(client)
+        if self._announcement is not None:
+            client.send([self._announcement])
         try:
             while True:
                 await handler.take_frames(client, await connection.receive())
@@ -206,3 +218,8 @@ class ClientListener:
         finally:
             connection.close("this side has stopped")
             handler.disconnect(client)
+
+
+def _admin_frame(response: AdminResponse) -> bytes:
+    payload = msgspec.msgpack.encode(response)
+    return frame_header(FrameType.ADMIN_REPLY, len(payload)) + payload

@@ -70,10 +70,14 @@ class NodeEvents:
 
     def publish(self, event: NodeEvent) -> None:
         """Log an event, and send it to all listeners."""
-        name = str(event.__struct_config__.tag)
-        log_event(_LOGGER, event.level, self._node, name, event, **msgspec.structs.asdict(event))
+        self.log(event)
         self._has_started = self._has_started or isinstance(event, Started)
         self._send(event)
+
+    def log(self, event: NodeEvent) -> None:
+        """Only log an event; any thread may call this."""
+        name = str(event.__struct_config__.tag)
+        log_event(_LOGGER, event.level, self._node, name, event, **msgspec.structs.asdict(event))
 
     def committed(self, height: int, commands: int) -> None:
         """Send `Committed` to all listeners. It is not logged."""

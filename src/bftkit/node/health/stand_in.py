@@ -1,0 +1,111 @@
+"""A thread that reports a blocked event loop, and answers on the client port in its place.
+
+The process of a node runs quick commands and short syncs on its event loop. If one of them never returns, the loop can
+neither log nor answer. The thread touches no state of the node: it only says why the node does nothing.
+"""
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from bftkit.client.admin_messages import AVAILABILITY, AdminRequest, AdminResponse
+from bftkit.errors import WireError
+from bftkit.execution.requests import decode_request
+from bftkit.network.connection import FramedConnection
+from bftkit.network.listener import Listener
+from bftkit.node.frontend.request_handler import CLOSED_RETRY_MS, request_id
+from bftkit.node.health.stalls import StallSampler
+from bftkit.wire.framing import Frame, FrameType, frame_header
+
+CHECK_S = 0.25
+"""Pause between two checks whether the event loop has turned."""
+
+MOST_CONNECTIONS = 128
+"""Connections that the thread serves at a time: the node must not run out of file descriptors."""
+
+_decode_question = msgspec.msgpack.Decoder(AdminRequest).decode
+
+
+class StandIn:
+    """Watches the event loop of the thread that creates it."""
+
+    def __init__(self, stalls: StallSampler, listener: Listener | None, log: Callable[[str], None]) -> None:
+        """`listener` is that of the client port. `log` is called with the reason of each stall, in another thread."""
+        self._stalls = stalls
+        self._listener = listener
+        self._log = log
+        self._loop_thread = threading.get_ident()
+        self._ended = threading.Event()
+        self._connections = 0
+        self.beats = 0
+        """The event loop increments this more often than `CHECK_S`."""
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Run the thread."""
+        threading.Thread(target=self._watch, name="bftkit stand-in", daemon=True).start()
+        try:
+            yield
+        finally:
+            self._ended.set()
+
+    def _watch(self) -> None:
+        beats = self.beats
+        while not self._ended.wait(CHECK_S):
+            if beats == self.beats and self._sample():
+                anyio.run(self._stand_in, beats)
+            beats = self.beats
+
+    def _sample(self) -> str:
+        frame = sys._current_frames().get(self._loop_thread)
+        place = None if frame is None else f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name})"
+        return self._stalls.sample(time.monotonic(), place)
+
+    async def _stand_in(self, beats: int) -> None:
+        async with anyio.create_task_group() as tasks:
+            # In a further thread, because the log lines may go to the disk that hangs.
+            tasks.start_soon(anyio.to_thread.run_sync, self._log, self._stalls.reason)
+            if self._listener is not None:
+                tasks.start_soon(self._listener.run_on_duplicates, self._serve)
+            await anyio.sleep(CHECK_S)
+            while beats == self.beats and not self._ended.is_set() and self._sample():
+                await anyio.sleep(CHECK_S)
+            # This closes the connections. The clients dial again, and reach the node itself.
+            tasks.cancel_scope.cancel()
+
+    async def _serve(self, connection: FramedConnection) -> None:
+        if self._connections >= MOST_CONNECTIONS:
+            connection.close(self._stalls.reason, tell=True)
+        self._connections += 1
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(connection.run)
+                connection.send([_frame(FrameType.ADMIN_REPLY, self._refusal(AVAILABILITY))])
+                try:
+                    while True:
+                        connection.send([self._answer(frame) for frame in await connection.receive()])
+                except (WireError, msgspec.DecodeError, RecursionError) as error:
+                    connection.close(str(error), tell=True)
+        finally:
+            self._connections -= 1
+
+    def _answer(self, frame: Frame) -> bytes:
+        if frame.type is FrameType.ADMIN:
+            return _frame(FrameType.ADMIN_REPLY, self._refusal(_decode_question(frame.payload).id))
+        request = request_id(decode_request(frame.payload))
+        return _frame(FrameType.REPLY, request.busy(self._stalls.reason, CLOSED_RETRY_MS))
+
+    def _refusal(self, number: int) -> AdminResponse:
+        return AdminResponse(number, False, self._stalls.reason.encode(), retry=True)
+
+
+def _frame(kind: FrameType, message: msgspec.Struct) -> bytes:
+    payload = msgspec.msgpack.encode(message)
+    return frame_header(kind, len(payload)) + payload

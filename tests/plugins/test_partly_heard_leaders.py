@@ -1,0 +1,45 @@
+"""A leader that hears only a part of its group does not hold the group back, with any engine."""
+
+from itertools import count
+
+import pytest
+
+from bftkit.plugins import load_engine
+from bftkit.testing.engines.group import EngineGroup, GroupSettings
+
+WITHIN_MS = 5_000
+PROMPT_MS = 100
+"""Less than any delay after which an engine repeats a message, or a replica fetches decisions."""
+
+
+@pytest.mark.parametrize("is_heard", [True, False], ids=["one-way", "both-ways"])
+@pytest.mark.parametrize(("members", "hears"), [(4, 0), (4, 1), (5, 1), (7, 2)])
+@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+def test_the_group_decides_promptly_again_within_seconds(engine, members, hears, is_heard):
+    group = EngineGroup(load_engine(engine), members, settings=GroupSettings(interval=32)).start()
+    names = map(str, count())
+    first = group.submit(next(names))
+    group.run_until(lambda: all(first in entry_refs(one) for one in group.instances), WITHIN_MS)
+    leader = group.instances[0].engine.status().leader
+    others = [member for member in range(members) if member != leader]
+    unheard = others[hears:]
+    group.deliverable = lambda sender, receiver, _: (
+        not ((receiver == leader and sender in unheard) or (not is_heard and sender == leader and receiver in unheard))
+    )
+
+    def submit():
+        # Clients send to a member that the leader hears, if there is one: the leader gets every batch.
+        return group.submit(next(names), others[0], range(members) if hears else others)
+
+    for _ in range(WITHIN_MS // 100):
+        submit()
+        group.run(100)
+    witness = group.instances[others[-1]]
+    for _ in range(20):
+        ref = submit()
+        group.run_until(lambda ref=ref: ref in entry_refs(witness), PROMPT_MS)
+    assert engine == "hotstuff" or witness.engine.status().leader not in (leader, None)
+
+
+def entry_refs(instance):
+    return [ref for entry in instance.log for ref in entry.refs]
