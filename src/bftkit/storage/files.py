@@ -178,7 +178,7 @@ class PosixAppendFile:
             written = os.writev(self._descriptor, remaining)
 
     def sync(self) -> None:
-        """Call fdatasync. After any failure the file cannot be used any more, see `AppendFile.sync`.
+        """Call `sync_file`. After any failure the file cannot be used any more, see `AppendFile.sync`.
 
         A file that was removed or replaced meanwhile also fails: the system would accept more writes, and they would be
         lost at the next restart.
@@ -186,7 +186,7 @@ class PosixAppendFile:
         self._check()
         full = os.path.join(self._root, self._path)
         try:
-            os.fdatasync(self._descriptor)
+            sync_file(self._descriptor)
             # Compare the open file with the one that has its name now.
             is_there = os.path.samestat(os.fstat(self._descriptor), os.stat(full, follow_symlinks=False))
         except OSError as error:
@@ -234,6 +234,16 @@ class PosixLock:
         if descriptor >= 0:
             os.close(descriptor)
             forget(self._file)
+
+
+def sync_file(descriptor: int) -> None:
+    """Make the content and the length of an open file durable; OSError if that fails."""
+    # macOS has no fdatasync, and its fsync leaves the data in the cache of the drive.
+    full_sync = getattr(fcntl, "F_FULLFSYNC", None)
+    if full_sync is None:
+        os.fdatasync(descriptor)
+    else:
+        fcntl.fcntl(descriptor, full_sync)
 
 
 def sync_directory(full: str) -> None:

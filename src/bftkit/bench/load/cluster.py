@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+import zlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -32,6 +33,8 @@ STOP_TIMEOUT_S = 5.0
 """How long a node may take to stop before it is killed."""
 LAST_LINES_BYTES = 65_536
 """How much of a log is read to find its last line."""
+PROC = Path("/proc")
+"""Where Linux describes processes. Elsewhere `ps` is asked, and processor times are unknown."""
 _STATE, _USER_TICKS, _SYSTEM_TICKS, _START_TICKS = 2, 13, 14, 21
 """Indexes of fields in /proc/PID/stat; proc(5) counts them from 1."""
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -42,13 +45,12 @@ class ProcessRecord(msgspec.Struct, frozen=True):
 
     pid: int
     started: int
-    """Clock ticks from the start of the machine to the start of the process."""
+    """A number that stands for the time at which the process started."""
 
     @property
     def is_alive(self) -> bool:
         """Return whether this process still runs."""
-        fields = _stat(self.pid)
-        return fields is not None and int(fields[_START_TICKS]) == self.started and fields[_STATE] != "Z"
+        return _started(self.pid) == self.started
 
     def signal(self, number: int) -> None:
         """Send a signal if the process still runs."""
@@ -61,7 +63,7 @@ class ProcessRecord(msgspec.Struct, frozen=True):
 
 def _stat(pid: int) -> list[str] | None:
     try:
-        text = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
+        text = (PROC / f"{pid}/stat").read_text(encoding="ascii", errors="replace")
     except OSError:
         return None
     # The second field is the program's name in parentheses, which may contain spaces and parentheses itself.
@@ -69,10 +71,20 @@ def _stat(pid: int) -> list[str] | None:
     return [head.partition(" ")[0], head.partition("(")[2], *tail.split()]
 
 
+def _started(pid: int) -> int | None:
+    """Return `ProcessRecord.started` of a process; None if it has ended."""
+    if PROC.is_dir():
+        fields = _stat(pid)
+        return None if fields is None or fields[_STATE] == "Z" else int(fields[_START_TICKS])
+    command = ["ps", "-o", "stat=", "-o", "lstart=", "-p", str(pid)]
+    line = subprocess.run(command, capture_output=True, env={**os.environ, "LC_ALL": "C", "TZ": "UTC"}, check=False)
+    state, *time_of_day = line.stdout.split() or [b"Z"]
+    return None if state.startswith(b"Z") else zlib.crc32(b" ".join(time_of_day))
+
+
 def record_of(pid: int) -> ProcessRecord:
     """Return the record of a running process."""
-    fields = _stat(pid)
-    return ProcessRecord(pid, int(fields[_START_TICKS]) if fields else 0)
+    return ProcessRecord(pid, _started(pid) or 0)
 
 
 def cpu_seconds(pid: int) -> float | None:
@@ -87,7 +99,7 @@ def cpu_seconds(pid: int) -> float | None:
 def _children(pid: int) -> list[int]:
 
     try:
-        lists = [path.read_text(encoding="ascii") for path in Path(f"/proc/{pid}/task").glob("*/children")]
+        lists = [path.read_text(encoding="ascii") for path in (PROC / f"{pid}/task").glob("*/children")]
     except OSError:
         return []
     return [int(child) for text in lists for child in text.split()]

@@ -11,7 +11,8 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from bftkit.node.ingress.signature_workers import cpu_limit
+from bftkit.bench.load.cluster import PROC
+from bftkit.node.ingress.signature_workers import allowed_cores, cpu_limit
 
 LIBRARIES = ("bftkit", "anyio", "msgspec", "cryptography", "uvloop")
 IN_MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
@@ -26,7 +27,7 @@ def environment(data: Path) -> dict[str, Any]:
         "measured_at": datetime.now(UTC).isoformat(timespec="seconds"),
         "cpu": _cpu_name(),
         "cores": os.cpu_count(),
-        "cores_usable": len(os.sched_getaffinity(0)),
+        "cores_usable": allowed_cores(),
         "cpu_limit": cpu_limit(),
         "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         "system": f"{platform.system()} {platform.release()} {platform.machine()}",
@@ -58,7 +59,7 @@ def file_system(path: Path) -> str:
     """Return the type of a path's file system, such as ext4 or tmpfs."""
     path = path.resolve()
     best, kind = -1, "unknown"
-    for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8").splitlines():
+    for line in _lines("self/mountinfo"):
         # proc(5): the mount point is the fifth field, and the type is the first one after a single dash.
         fields, _, rest = line.partition(" - ")
         mount = Path(fields.split()[4].encode().decode("unicode_escape"))
@@ -73,8 +74,13 @@ def syncs_to_disk(path: Path) -> bool:
     return file_system(path) not in IN_MEMORY
 
 
+def _lines(name: str) -> list[str]:
+    """Return the lines of a file in /proc; none on a system without it."""
+    return (PROC / name).read_text(encoding="utf-8", errors="replace").splitlines() if PROC.is_dir() else []
+
+
 def _cpu_name() -> str:
-    for line in Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines():
+    for line in _lines("cpuinfo"):
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
     return platform.processor() or platform.machine()

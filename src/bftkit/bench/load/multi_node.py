@@ -7,7 +7,6 @@ selects a variant from `bftkit.bench.variants`.
 
 import gc
 import logging
-import os
 import signal
 import sys
 from collections.abc import Sequence
@@ -24,6 +23,7 @@ from bftkit.bench.variants import CHANGES, Variant
 from bftkit.config.loader import NodeConfig, load_node_config
 from bftkit.core.engine import EngineSpec
 from bftkit.node.from_files import LazyEngines, node_parts
+from bftkit.node.ingress.signature_workers import allowed_cores
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
 from bftkit.node.process import (
@@ -48,7 +48,7 @@ nodes on two cores changed views all the time and committed nothing."""
 
 def process_count(replicas: int) -> int:
     """Return the default number of processes for so many nodes on this machine."""
-    return min(replicas, max(FEWEST_PROCESSES, 2 * len(os.sched_getaffinity(0))))
+    return min(replicas, max(FEWEST_PROCESSES, 2 * allowed_cores()))
 
 
 def long_timeouts(spec: EngineSpec) -> dict[str, Any]:

@@ -222,10 +222,14 @@ async def _receive(stream: ByteReceiveStream, size: int) -> bytes:
     return b"".join(parts)
 
 
+def allowed_cores() -> int:
+    """Return the number of cores that this process may run on."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
 def cores() -> int:
     """Return the number of cores that this process can keep busy: its CPU affinity, or less under a CPU quota."""
-    there = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    limit = cpu_limit()
+    there, limit = allowed_cores(), cpu_limit()
     return there if limit is None else max(1, min(there, math.ceil(limit)))
 
 
