@@ -48,4 +48,4 @@ def test_a_folder_is_completed_after_any_failed_write(tmp_path, monkeypatch):
         assert read_credentials(folder / "keys").name == "n0"
         assert consensus_key(folder).public_key == key.public_key
         assert not list(folder.rglob("*.temporary"))
-    assert syncs == 2 * 6, "each file is synced, and then its name"
+    assert syncs == 2 * 7, "each file is synced, and then its name"

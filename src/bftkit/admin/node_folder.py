@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.admin.deploy import write_unit
 from bftkit.config.loader import (
     GENESIS_FILE,
     NODE_FILE,
@@ -21,6 +22,7 @@ from bftkit.config.loader import (
     load_node_config,
     render_node,
 )
+from bftkit.config.schema import split_address
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import (
     AUTHORITY_FILE,
@@ -90,6 +92,17 @@ def write_identity(folder: Path, name: str, key: SigningKey, authority: Authorit
         write_signing_key(keys / CONSENSUS_KEY_FILE, key)
 
 
+def listen_for(address: str) -> str:
+    """Return the setting `listen` for a new node: all interfaces, unless its address is one of loopback.
+
+    The address may belong to a router, or to the host of a container. And it may change.
+    """
+    host, port = split_address(address)
+    if host in ("localhost", "::1") or host.startswith("127."):
+        return ""
+    return f"[::]:{port}" if ":" in host else f"0.0.0.0:{port}"
+
+
 def write_node(
     folder: Path,
     name: str,
@@ -106,6 +119,7 @@ def write_node(
     """
     (folder / "data").mkdir(mode=0o700, exist_ok=True)
     replace_file(folder / GENESIS_FILE, genesis.encode())
+    write_unit(folder)
     node = NodeFile(
         node=NodeSection(name=name, chain=chain, **addresses),
         peers=dict(peers or {}),

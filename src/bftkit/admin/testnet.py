@@ -2,6 +2,7 @@
 
 ::
 
+    net/README.md                    what to copy to which machine
     net/genesis.toml                 the configuration that all members share (each folder has a copy)
     net/n0/bftkit.toml, n0/keys/     a node: everything it needs, so the folder can be moved to its machine
     net/client/client.toml, keys/    a client
@@ -11,15 +12,18 @@
 """
 
 import random
+import re
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from bftkit.admin.node_folder import write_identity, write_node
+from bftkit.admin.deploy import write_instructions
+from bftkit.admin.node_folder import listen_for, write_identity, write_node
+from bftkit.config.addresses import next_port
 from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.loader import (
     GENESIS_FILE,
@@ -31,7 +35,9 @@ from bftkit.config.loader import (
     load_genesis,
     render_genesis,
 )
+from bftkit.config.schema import reachable_address_rule, split_address
 from bftkit.core.engine import EngineSpec
+from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import (
     Authority,
@@ -51,6 +57,8 @@ _NEVER_OUTGOING = range(16_384, 32_768)
 """Ports below those that Linux, macOS and Windows choose from for outgoing connections."""
 _BLOCK = 16
 """Ports that are reserved together; `_NEVER_OUTGOING` starts at a multiple of it."""
+_RESERVED = re.compile(r"client|authority|container|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
+"""Names in the folder of a cluster that no member's folder can have."""
 HOST = "127.0.0.1"
 CLIENT_NAME = "client"
 AUTHORITY_FOLDER = "authority"
@@ -64,6 +72,9 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """The description of a new cluster."""
 
     replicas: int = 4
+    """Number of members on this machine; ignored with `machines`."""
+    machines: dict[str, str] = {}
+    """For each member by name, where the others reach it, as "host:port". Clients reach it at the next port."""
     engine: str = "pbft"
     base_port: int = DEFAULT_BASE_PORT
     """0: ports that are free now."""
@@ -88,13 +99,12 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise ConfigurationError(f"{directory} exists and is not empty")
     spec = load_engine(cluster.engine)
-    problem = size_problem(spec, cluster.replicas)
+    problem = size_problem(spec, len(cluster.machines) or cluster.replicas)
     if problem is not None:
         raise ConfigurationError(problem)
-    names = member_names(cluster.replicas)
-    keys = {name: SigningKey.generate() for name in names}
+    machines = cluster.machines or _on_loopback(cluster)
+    keys = {name: SigningKey.generate() for name in machines}
     operators = [SigningKey.generate() for _ in range(cluster.operators)]
-    ports = choose_ports(cluster.base_port, 2 * cluster.replicas)
     genesis = GenesisConfig(
         cluster=ClusterSection(id=cluster.cluster_id, engine=cluster.engine, application=cluster.application),
         engine_options=cluster.options,
@@ -106,11 +116,11 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
         members=tuple(
             MemberSection(
                 name=name,
-                peer_address=f"{HOST}:{ports[2 * index]}",
-                client_address=f"{HOST}:{ports[2 * index + 1]}",
+                peer_address=address,
+                client_address=next_port(address),
                 public_key=keys[name].public_key.hex(),
             )
-            for index, name in enumerate(names)
+            for name, address in machines.items()
         ),
     )
     text = render_genesis(genesis)
@@ -120,11 +130,39 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     for number, operator in enumerate(operators, 1):
         folder = OPERATOR_FOLDER if number == 1 else f"{OPERATOR_FOLDER}-{number}"
         write_signing_key(_folder(directory / folder) / OPERATOR_KEY_FILE, operator)
-    for name in names:
+    for name, address in machines.items():
         write_identity(directory / name, name, keys[name], authority)
-        write_node(directory / name, name, text, insecure=cluster.insecure)
+        write_node(directory / name, name, text, insecure=cluster.insecure, listen=listen_for(address))
     _write_client(directory / "client", authority, text, insecure=cluster.insecure)
+    write_instructions(directory, checked)
     return checked
+
+
+def parse_members(texts: Iterable[str]) -> dict[str, str]:
+    """Return `NewCluster.machines` for texts of the form NAME=HOST[:PORT]; raises ConfigurationError."""
+    machines: dict[str, str] = {}
+    for text in texts:
+        name, _, address = text.partition("=")
+        if not address:
+            raise ConfigurationError(f"{text}: a member is written as NAME=HOST[:PORT]")
+        if address.endswith("]") or ":" not in address:
+            address = f"{address}:{DEFAULT_BASE_PORT}"
+        problem = name_problem(name) or reachable_address_rule(address)
+        if name in machines:
+            problem = f"{name} is named twice"
+        elif _RESERVED.fullmatch(name):
+            problem = f"{name} is the name of another folder or file of the cluster"
+        elif problem is None and split_address(address)[1] == 65_535:
+            problem = "clients use the next port, and there is none"
+        if problem is not None:
+            raise ConfigurationError(f"{text}: {problem}")
+        machines[name] = address
+    return machines
+
+
+def _on_loopback(cluster: NewCluster) -> dict[str, str]:
+    ports = choose_ports(cluster.base_port, 2 * cluster.replicas)[::2]
+    return {name: f"{HOST}:{port}" for name, port in zip(member_names(cluster.replicas), ports, strict=True)}
 
 
 def size_problem(spec: EngineSpec, replicas: int) -> str | None:

@@ -1,4 +1,4 @@
-"""`bftkit cluster`: look at a running cluster, and change its members or the version of its application."""
+"""`bftkit cluster`: create a cluster, look at it, and change its members or its application's version."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -9,9 +9,10 @@ from bftkit.cli.main import LazyGroup
 
 
 class ClusterVerbs(LazyGroup):
-    """The verbs about a running cluster."""
+    """The verbs about a cluster."""
 
     verbs: ClassVar[Mapping[str, str]] = {
+        "new": "cluster.new:new",
         "status": "cluster.status:status",
         "explain": "cluster.status:explain",
         "add": "cluster.members:add",
@@ -25,4 +26,4 @@ class ClusterVerbs(LazyGroup):
 
 @click.group(cls=ClusterVerbs)
 def cluster() -> None:
-    """Look at a running cluster, and change its members or the version of its application."""
+    """Create a cluster, look at it, and change its members or the version of its application."""

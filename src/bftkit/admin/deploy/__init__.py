@@ -1,0 +1,34 @@
+"""Files that bring a new cluster onto its machines: a systemd unit, a Containerfile, and a page of instructions."""
+
+from importlib.resources import files
+from pathlib import Path
+from string import Template
+
+from bftkit.config.loader import GenesisConfig, split_address
+from bftkit.storage.plain_file import replace_file
+
+UNIT_FILE = "bftkit@.service"
+CONTAINER_FOLDER = "container"
+"""A folder without keys, because a build sends all files of its folder to the container engine."""
+PAGE_FILE = "README.md"
+
+
+def write_unit(node_folder: Path) -> None:
+    """Write the systemd unit into the folder of a node."""
+    replace_file(node_folder / UNIT_FILE, _text(UNIT_FILE).encode())
+
+
+def write_instructions(directory: Path, genesis: GenesisConfig) -> None:
+    """Write the page that says what to copy where, and the Containerfile, into the folder of a new cluster."""
+    rows = []
+    for member in genesis.members:
+        (host, port), (_, client_port) = split_address(member.peer_address), split_address(member.client_address)
+        rows.append(f"| `{member.name}` | {host} | {port} | {client_port} |")
+    values = {"cluster": genesis.cluster.id, "name": genesis.members[0].name, "rows": "\n".join(rows)}
+    replace_file(directory / PAGE_FILE, Template(_text("page.md")).substitute(values).encode())
+    (directory / CONTAINER_FOLDER).mkdir()
+    replace_file(directory / CONTAINER_FOLDER / "Containerfile", _text("Containerfile").encode())
+
+
+def _text(name: str) -> str:
+    return files(__name__).joinpath(name).read_text(encoding="utf-8")
