@@ -52,7 +52,7 @@ def test_after_a_failed_round_no_member_can_shorten_the_next():
     replica.see(block_on(None, 2, [batch("a")]), tc)
     assert replica.state.voted_round == 2
     replica.hear(3, signed(3, Timeout(2, replica.state.high_qc, tc)))
-    assert deadline(replica.state) >= 1_000
+    assert deadline(replica.state) == replica.state.timeout_ms
 
 
 def test_a_batch_is_offered_to_each_leader_once():

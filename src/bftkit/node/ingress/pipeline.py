@@ -260,7 +260,7 @@ class VerifyPipeline:
         """Charge for verifying and executing the requests in a batch, now or later.
 
         The member pays that has made this replica take the batch: its proposer, its offerer, or its origin that sends
-        it. A member that only answers a request does not, whatever the header says: the origin is not signed. No member
+        it. A member that only answers a request does not, even as its origin: that is not signed. No member
         pays for a batch that is committed already: this replica lags, and needs it.
         """
         callbacks, ref = self._callbacks, body.ref
