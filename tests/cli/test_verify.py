@@ -86,6 +86,8 @@ def test_a_first_genesis_with_an_unsigned_past_proves_nothing(tmp_path, capsys, 
     genesis = node_parts(str(tmp_path / "net" / "n0" / "bftkit.toml")).settings.genesis
     made_up = SigningKey(b"m" * 32)
     request = envelope((1, 0), 1, [b"x"])
+    # The start is also part of what clients sign. That is a second obstacle, which this test takes away.
+    monkeypatch.setattr(Genesis, "cluster_digest", lambda self: bytes(32))
     signature = made_up.sign(request_statement(client_domain(genesis), request))
     body = batch_of(msgspec.structs.replace(request, signature=signature))
     start = Checkpoint(0, 1, extend_log_root(ZERO_DIGEST, 1, body.ref.digest), ZERO_DIGEST, ZERO_DIGEST)

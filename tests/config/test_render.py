@@ -17,6 +17,7 @@ from bftkit.config.genesis_schema import (
     MemberSection,
     OperatorsSection,
     SlotsSection,
+    StartSection,
 )
 from bftkit.config.node_schema import NodeFile, NodeSection
 from bftkit.config.render import (
@@ -79,7 +80,8 @@ def test_a_written_node_file_is_the_same_settings():
 
 
 def test_written_files_explain_every_key_and_when_a_change_applies():
-    text = render_genesis(GENESIS) + render_node(NodeFile(node=NodeSection(name="n0")))
+    restored = msgspec.structs.replace(GENESIS, start=StartSection(height=7))
+    text = render_genesis(restored) + render_node(NodeFile(node=NodeSection(name="n0")))
     joined = text.replace("\n# ", " ")
     tables = [table.type for file in (GenesisConfig, NodeFile) for table in msgspec.structs.fields(file)]
     sections = [table for table in tables if isinstance(table, type) and issubclass(table, msgspec.Struct)]

@@ -89,6 +89,7 @@ class Bftkit(LazyGroup):
         "cluster": "cluster:cluster",
         "keys": "keys:keys",
         "certs": "certs:certs",
+        "snapshot": "snapshot:snapshot",
         "engine": "engine:engine",
         "verify-chain": "verify:verify_chain",
         "verify-proof": "verify:verify_proof",

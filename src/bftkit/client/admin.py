@@ -5,10 +5,11 @@ from typing import TypeVar
 
 import msgspec
 
-from bftkit.client.admin_messages import AdminResponse
+from bftkit.client.admin_messages import AdminRequest, AdminResponse
 from bftkit.client.admin_queries import AdminQueries, SendQuery
 from bftkit.client.connector import Reachability
 from bftkit.client.epoch_tracker import EpochTracker
+from bftkit.client.ordered_reads import ClientReads
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt
 from bftkit.execution.command_proof import CommandProof
@@ -33,6 +34,7 @@ class ClientAdmin:
         reachability: Reachability,
         epochs: EpochTracker,
         proofs: ClientProofs,
+        reads: ClientReads,
         require_open: Callable[[], None],
     ) -> None:
         self._queries = queries
@@ -40,12 +42,18 @@ class ClientAdmin:
         self._reachability = reachability
         self._epochs = epochs
         self._proofs = proofs
+        self._reads = reads
         self._require_open = require_open
 
     @property
     def names(self) -> tuple[str, ...]:
         """Return the names of the replicas, by index."""
         return self._reachability.names
+
+    @property
+    def equal_answers_needed(self) -> int:
+        """Return how many replicas must give the same answer before it counts: one of them is then correct."""
+        return self._queries.quorum.weak
 
     def connected_names(self) -> set[str]:
         """Return the names of the replicas that are connected now."""
@@ -72,6 +80,24 @@ class ClientAdmin:
         """
         self._require_open()
         return await self._proofs.fetch(command, timeout)
+
+    async def barrier(self, *, timeout: float = 10.0) -> int:
+        """Order a request without any effect; return its height, which is above every command acknowledged before.
+
+        Raises NotReady if it is not decided within `timeout` seconds.
+        """
+        self._require_open()
+        return (await self._reads.read(None, timeout)).height or 0
+
+    async def ask_one(self, name: str, verb: str, body: bytes, *, timeout: float) -> AdminResponse | None:
+        """Send an `AdminRequest` to one replica; return None if it does not respond within `timeout` seconds."""
+        self._require_open()
+
+        def send(replica: int, request: AdminRequest) -> bool:
+            return self.names[replica] == name and self._send(replica, request)
+
+        answers = await self._queries.ask_all(verb, send, timeout, body)
+        return next((answer for answer in answers if answer is not None), None)
 
     async def ask(self, verb: str, body: bytes = b"", *, timeout: float = 2.0) -> dict[str, AdminResponse]:
         """Send an `AdminRequest` to every replica; return the responses by name, also a failed one for each timeout."""

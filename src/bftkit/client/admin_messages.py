@@ -27,6 +27,7 @@ class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     status    its status, as JSON                                             empty
     explain   what it waits for, in sentences, as JSON                        empty
     profile   a `CpuProfile`; for operators only                              a `ProfileOrder`
+    backup    its snapshots, or a chunk of one; for operators only             a `BackupRequest`
     lineage   the `EpochHistory` since an epoch                               the epoch, decimal
     prove     the batch at a height, with an `InclusionProof`                 the height, decimal
     change    orders a command of the operators                               the encoded command

@@ -21,6 +21,7 @@ from bftkit.client.config import ClientSettings, client_parts
 from bftkit.client.connector import Connector
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.runtime import ClientRuntime
 from bftkit.core.quorum import Quorum
 from bftkit.embedding.background import BackgroundTask
@@ -111,6 +112,20 @@ class Client(Openable, TypedCalls):
         """
         self._runtime.require_open()
         return await self._runtime.commands.resubmit(command_id, timeout)
+
+    def repeating(self, command_id: CommandId) -> RepeatedCommand:
+        """Return what repeats a command of the cluster that this one was restored from; it takes effect at most once.
+
+        ``await client.repeating(error.command_id).call(Bank.deposit, "eve", 5)``, or `submit`. This client must have
+        the key that signed the command. Repeat several commands of one session in the order of their ids.
+        """
+        (height, index), sequence = command_id  # JSON has made lists of the tuples, perhaps
+
+        async def repeat(command: bytes, timeout: float) -> Receipt:
+            self._runtime.require_open()
+            return await self._runtime.commands.repeat(((height, index), sequence), command, timeout)
+
+        return RepeatedCommand(repeat)
 
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
         """Query the state machine, linearizably: the answer reflects every command acknowledged before the call.

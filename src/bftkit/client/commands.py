@@ -9,6 +9,7 @@ import anyio
 from bftkit.client.config import ClientSettings
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.repeated import require_session_in_backup
 from bftkit.client.replies import value_of
 from bftkit.client.reply_quorum import DISPUTED, is_disputed
 from bftkit.client.retry_policy import refusal_error
@@ -79,6 +80,20 @@ class ClientCommands:
         receipt = await self._receipt(*known, self._deadline(timeout))
         self._memory.forget(command_id)
         return receipt
+
+    async def repeat(self, command_id: CommandId, command: bytes, timeout: float) -> Receipt:
+        """Submit a command under the id that it had in the cluster of a backup, as `RepeatedCommand.submit`."""
+        self._settings.check_command(command)
+        require_session_in_backup(self._settings.genesis, command_id)
+        size = len(command) + ITEM_BYTES
+        self._memory.take(size)
+        try:
+            run = self._sessions.repeat(command_id, command, self._clock.now_ms())
+        except Rejected:
+            self._memory.release(size)
+            raise
+        self._submitted.set()
+        return await self._receipt(run, 0, self._deadline(timeout))
 
     def _session_for(self, size: int) -> ClientSession:
         """Reserve memory for commands, and return the session that sends them."""

@@ -22,8 +22,7 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.config.addresses import address_hints, peer_problem
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
-from bftkit.config.loader import GenesisConfig, epoch_config, load_genesis
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT
+from bftkit.config.loader import GenesisConfig, first_genesis, load_genesis
 from bftkit.core.epoch import Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
@@ -164,7 +163,7 @@ def client_parts(where: Path) -> dict[str, Any]:
     file = read_client_file(path)
     engines = load_engines()
     genesis = load_genesis(path.parent / file.genesis, engines)
-    first = Genesis(epoch_config(genesis, engines[genesis.cluster.engine], 0), EMPTY_CHECKPOINT)
+    first = first_genesis(genesis, engines[genesis.cluster.engine])
     chain_file = path.parent / CHAIN_FILE
     chain = read_proved_chain(chain_file, path.parent / file.genesis) if chain_file.is_file() else None
     links = chain.links if chain else ()

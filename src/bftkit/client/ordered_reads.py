@@ -90,7 +90,7 @@ class OrderedReads:
         return bool(self._open)
 
     def start(
-        self, nonce: bytes, request: bytes, done: Callable[[], None], now: int
+        self, nonce: bytes, request: bytes | None, done: Callable[[], None], now: int
     ) -> tuple[OrderedRead, list[Transmit]]:
         """Sign a read and return it with what to send; the nonce must be a new one."""
         public_key = self._key.public_key
@@ -224,7 +224,7 @@ class ClientReads:
         self._closed = True
         self.ordered.close()
 
-    async def read(self, request: bytes, timeout: float) -> QueryResult:
+    async def read(self, request: bytes | None, timeout: float) -> QueryResult:
         """Order a read and return its result, within `timeout` seconds; raises as `Client.query`."""
         reason = "no answer in time: no replica answers"
         with anyio.move_on_after(timeout):

@@ -49,7 +49,7 @@ class ClientRuntime:
         self._queries = AdminQueries(quorum, self._replicas.names, self._sessions.avoided.unavailable)
         proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
         self.admin = ClientAdmin(
-            self._queries, self._send_query, self._replicas, self._epochs, proofs, self.require_open
+            self._queries, self._send_query, self._replicas, self._epochs, proofs, self._reads, self.require_open
         )
         """Sends the requests of tools."""
         self.failure: Exception | None = None

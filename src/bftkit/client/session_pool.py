@@ -4,6 +4,8 @@ import secrets
 
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
+from bftkit.client.receipt import CommandId
+from bftkit.client.repeated import EarlierSession
 from bftkit.client.replies import SessionReply
 from bftkit.client.retry_policy import AvoidedReplicas, refusal_error, reopening_pause_ms
 from bftkit.client.session import ClientSession, CommandRun, Transmit
@@ -33,6 +35,8 @@ class SessionPool:
         """The replicas that all sessions avoid; call `on_availability` after a change of the unavailable ones."""
         self._sessions = [self._new_session(place) for place in range(settings.sessions)]
         self._open: dict[SessionId, ClientSession] = {}
+        self._earlier: dict[SessionId, EarlierSession] = {}
+        """Sessions from the backup of a restored cluster, in which commands are repeated."""
         self._losses: dict[int, int] = {}
         """By place in `_sessions`: how many sessions in a row were lost before they finished a request."""
         self._turn = 0
@@ -46,6 +50,9 @@ class SessionPool:
         contact = self._settings.contact + place
         return ClientSession(self._key, self._domain, *about, contact=contact, opens_at=opens_at, avoided=self.avoided)
 
+    def _all(self) -> list[ClientSession]:
+        return [*self._sessions, *self._earlier.values()] if self._earlier else self._sessions
+
     def __len__(self) -> int:
         return len(self._sessions)
 
@@ -57,7 +64,7 @@ class SessionPool:
     @property
     def pending(self) -> bool:
         """Return whether `on_tick` has anything to do."""
-        return any(session.pending for session in self._sessions)
+        return any(session.pending for session in self._all())
 
     def refusals(self) -> list[str]:
         """Return the reasons that replicas gave for not opening a session."""
@@ -65,7 +72,7 @@ class SessionPool:
 
     def unfinished(self) -> list[CommandRun]:
         """Return the runs that have no outcome."""
-        return [run for session in self._sessions for run in session.unfinished()]
+        return [run for session in self._all() for run in session.unfinished()]
 
     def take_finished(self) -> list[CommandRun]:
         """Return the runs whose outcome has come since the last call."""
@@ -94,9 +101,19 @@ class SessionPool:
         self._turn_bytes += size
         return session
 
+    def repeat(self, command_id: CommandId, command: bytes, now: int) -> CommandRun:
+        """Queue a command in the session of an earlier client; raises as `EarlierSession.repeat`."""
+        session = self._earlier.get(command_id[0])
+        if session is None or session.lost:
+            session = EarlierSession(self._key, self._domain, b"", self._quorum, self._settings.policy)
+            for replica in sorted(self._reachability.connected):
+                session.on_connected(replica, now)  # its request to be opened is not sent
+            self._earlier[command_id[0]] = session
+        return session.repeat(command_id, command)
+
     def flush(self, now: int) -> list[Transmit]:
         """Sign the commands that were submitted since the last call, as far as the windows allow."""
-        sends = [send for session in self._sessions for send in session.flush(now)]
+        sends = [send for session in self._all() for send in session.flush(now)]
         self._take_turn()
         return sends
 
@@ -111,23 +128,23 @@ class SessionPool:
 
     def on_tick(self, now: int) -> list[Transmit]:
         """Retransmit overdue requests; call it every few milliseconds."""
-        return [send for session in self._sessions for send in session.on_tick(now)]
+        return [send for session in self._all() for send in session.on_tick(now)]
 
     # -- replicas ---------------------------------------------------------------------------------
 
     def use_quorum(self, quorum: Quorum) -> None:
         """Use other thresholds for replies."""
         self._quorum = quorum
-        for session in self._sessions:
+        for session in self._all():
             session.quorum = quorum
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
         """Record that a replica is reachable, and send it the requests that no replica has."""
-        return [send for session in self._sessions for send in session.on_connected(replica, now)]
+        return [send for session in self._all() for send in session.on_connected(replica, now)]
 
     def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
         """Record that a replica is unreachable, and send the requests that only it had to another one."""
-        return [send for session in self._sessions for send in session.on_disconnected(replica, now)]
+        return [send for session in self._all() for send in session.on_disconnected(replica, now)]
 
     def on_availability(self, now: int) -> list[Transmit]:
         """Send the requests that only unavailable replicas have to an available one too."""
@@ -135,16 +152,16 @@ class SessionPool:
 
     def discard_replies(self, replica: int) -> None:
         """Discard all replies of a replica: another member has its index now."""
-        for session in self._sessions:
+        for session in self._all():
             session.discard_replies(replica)
 
     def on_reply(self, replica: int, reply: SessionReply, payload: bytes | memoryview, now: int) -> list[Transmit]:
         """Pass a reply of one replica to the session that it is for; `payload` is its encoding."""
-        known = self._open.get(reply.session)
+        known = self._open.get(reply.session) or self._earlier.get(reply.session)
         if known is not None:
             sends = known.on_reply(replica, reply, payload, now)
             self._finished += known.take_finished()
-            return sends + self._replace(known, now) if known.lost else sends
+            return sends + self._replace(known, now) if known.lost and known.id in self._open else sends
         sends = []
         # A session has no id before it is open.
         for session in [session for session in self._sessions if not session.is_open]:

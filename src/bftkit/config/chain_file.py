@@ -147,4 +147,6 @@ def first_genesis_problem(genesis: Genesis, path: Path | None) -> str | None:
     config = genesis.config
     first = {name: getattr(config, name) for name in described} | {"members": sorted_by_name(config.members)}
     differing = [name for name, value in first.items() if described[name] != value]
+    if (genesis.start, genesis.parent.hex()) != (file.start.checkpoint(), file.start.origin):
+        differing.append("start")
     return f"the chain begins with another genesis than {path}: {', '.join(differing)}" if differing else None

@@ -7,8 +7,9 @@ from typing import Annotated, Any
 import msgspec
 
 from bftkit.config.schema import AT_HEIGHT, CLUSTER_CHANGE, RESTART, key, reachable_address_rule
+from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import Limits, Operators
-from bftkit.core.ids import PUBLIC_KEY_BYTES
+from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
 from bftkit.core.leader_schedule import MAX_WEIGHT
 from bftkit.core.membership import Member, name_problem
 
@@ -25,6 +26,10 @@ def _public_key_rule(value: str) -> str | None:
     if len(value) != 2 * PUBLIC_KEY_BYTES:
         return f"a public key has {2 * PUBLIC_KEY_BYTES} hexadecimal digits, this one has {len(value)}"
     return None
+
+
+def _digest_rule(value: str) -> str | None:
+    return None if re.fullmatch(r"[0-9a-f]{64}", value) else "a digest has 64 hexadecimal digits, in lower case"
 
 
 def _operator_keys_rule(value: tuple[str, ...]) -> str | None:
@@ -236,6 +241,27 @@ class OperatorsSection(msgspec.Struct, frozen=True, kw_only=True):
         return Operators(tuple(map(bytes.fromhex, self.keys)), self.threshold)
 
 
+_NO_DIGEST = ZERO_DIGEST.hex()
+
+
+class StartSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[start]`: the state that the cluster begins with. Only `bftkit snapshot restore` writes this table."""
+
+    height: Annotated[int, key("Height of the backup; the cluster continues there.", CLUSTER_CHANGE, ge=0)] = 0
+    position: Annotated[int, key("Log position of the backup.", CLUSTER_CHANGE, ge=0)] = 0
+    state_root: Annotated[str, key("Digest of the application's state.", CLUSTER_CHANGE, _digest_rule)] = _NO_DIGEST
+    sessions_root: Annotated[str, key("Digest of the client sessions.", CLUSTER_CHANGE, _digest_rule)] = _NO_DIGEST
+    application_version: Annotated[int, key("Version of the application in force.", CLUSTER_CHANGE, ge=1)] = 1
+    origin: Annotated[
+        str, key("Genesis digest of the epoch in which the backup was made.", CLUSTER_CHANGE, _digest_rule)
+    ] = _NO_DIGEST
+
+    def checkpoint(self) -> Checkpoint:
+        """Return the start of the first epoch. Its log is empty: no batch of the origin can be proved to be in it."""
+        roots = bytes.fromhex(self.state_root), bytes.fromhex(self.sessions_root)
+        return Checkpoint(self.position, self.height, ZERO_DIGEST, *roots)
+
+
 class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     """`genesis.toml`."""
 
@@ -245,6 +271,7 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     limits: LimitsSection = LimitsSection()
     operators: OperatorsSection = OperatorsSection()
     members: tuple[MemberSection, ...]
+    start: StartSection = StartSection()
     slots: SlotsSection = SlotsSection()
     epochs: tuple[EpochSection, ...] = ()
     """Files may differ here: a node that holds an operator's key proposes what its own file says."""

@@ -43,7 +43,7 @@ from bftkit.config.schema import split_address
 from bftkit.config.toml_file import ConfigFile, Values, dotted
 from bftkit.config.toml_positions import KeyPath
 from bftkit.core.engine import EngineContext, EngineSpec
-from bftkit.core.epoch import EpochConfig, Limits
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
@@ -73,6 +73,7 @@ __all__ = [
     "consensus_settings",
     "engine_options",
     "epoch_config",
+    "first_genesis",
     "load_genesis",
     "load_node_config",
     "render",
@@ -197,7 +198,13 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
         operators=genesis.operators.operators(),
         # The class alone: a program may define it in its main module.
         application=genesis.cluster.application.rpartition(":")[2],
+        application_version=genesis.start.application_version,
     )
+
+
+def first_genesis(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
+    """Return the genesis of the first epoch, as this genesis file describes it."""
+    return Genesis(epoch_config(genesis, engine, 0), genesis.start.checkpoint(), bytes.fromhex(genesis.start.origin))
 
 
 def _errors(problems: Sequence[Problem]) -> int:

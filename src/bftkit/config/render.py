@@ -10,7 +10,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from bftkit.config.file_format import FORMAT_LINES
-from bftkit.config.genesis_schema import GenesisConfig
+from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.node_schema import NodeFile
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
 
@@ -76,7 +76,12 @@ def render_genesis(genesis: GenesisConfig) -> str:
         for number, section in enumerate(sections):
             # Explain the keys of a repeated table only once.
             lines += ["", *_section(header, section, comments=number == 0)]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n" + render_start(genesis.start)
+
+
+def render_start(start: StartSection) -> str:
+    """Return the table `[start]`, for the end of a `genesis.toml`; nothing unless the cluster is a restored one."""
+    return "" if start == StartSection() else "\n".join(["", *_section("[start]", start), ""])
 
 
 def render_node(node: NodeFile) -> str:
@@ -107,6 +112,8 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
         ("operators.keys", [each.lower() for each in genesis.operators.keys]),
         ("operators.threshold", genesis.operators.threshold),
     ]
+    if genesis.start != StartSection():
+        found += [("start." + name, value) for name, value in msgspec.structs.asdict(genesis.start).items()]
     for member in genesis.members:
         found += [
             (f"members.{member.name}.public_key", member.public_key.lower()),

@@ -114,9 +114,16 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # It is part of the digest, so members that reached another state have another domain, and their votes are not valid
     # here.
     start: Checkpoint
-    """The last checkpoint of the previous epoch. Positions and heights continue from there."""
+    """The last checkpoint of the previous epoch, or the state of the backup that a cluster was restored from. Positions
+    and heights continue from there."""
     parent: bytes = ZERO_DIGEST
-    """Digest of the previous epoch's genesis; zeros for the first epoch."""
+    """Digest of the previous epoch's genesis; zeros for the first epoch. The first epoch of a restored cluster names
+    the epoch of the backup instead."""
+
+    @property
+    def is_restored(self) -> bool:
+        """Return whether this is the first epoch of a cluster that starts from a backup."""
+        return not self.config.epoch and self.start != EMPTY_CHECKPOINT
 
     def digest(self) -> bytes:
         """Return the genesis digest."""
@@ -128,9 +135,9 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return why this is not a valid first epoch of a cluster, or None.
 
         Verifiers of an exported chain of epochs call this on its first genesis. That genesis has no signatures, so it
-        must not claim any state.
+        must not claim any log: a restored cluster starts with a state, and with an empty log root.
         """
-        if self.config.epoch or self.parent != ZERO_DIGEST or self.start != EMPTY_CHECKPOINT:
+        if self.config.epoch or self.start.log_root != ZERO_DIGEST or self.is_restored == (self.parent == ZERO_DIGEST):
             return "the chain does not begin with the first epoch of a new cluster"
         try:
             self.config.membership()
@@ -144,7 +151,9 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         The handshake compares the other settings one by one, so that its error can name the one that differs.
         """
         members = tuple((member.name, member.public_key) for member in self.config.membership().members)
-        return digest_of("cluster", (self.config.cluster, self.config.group, members))
+        # A restored cluster is another one than its origin, even with the same name and the same keys.
+        origin = (self.start, self.parent) if self.is_restored else ()
+        return digest_of("cluster", (self.config.cluster, self.config.group, members, *origin))
 
     def domain(self) -> bytes:
         """Return the 32 bytes that bind a signature to this form of statements, cluster, group, epoch and engine."""

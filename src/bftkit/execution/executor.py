@@ -319,8 +319,7 @@ class Executor:
 
     def roots(self) -> tuple[bytes, bytes]:
         """Return the state root at the current height, and the common root of sessions and pending reconfigurations."""
-        sessions_root = sha256(b"bftkit/around\x00" + self.sessions.root() + canonical(self.changes.state)).digest()
-        return state_root_of(self.application, self.height), sessions_root
+        return state_root_of(self.application, self.height), sessions_root_of(self.sessions, self.changes.state)
 
     def snapshot(self) -> SnapshotStream:
         """Return the state at the current height, as a stream that may be read while later batches are executed."""
@@ -366,6 +365,11 @@ def _noting(parts: Iterable[bytes], errors: list[BaseException]) -> Iterator[byt
     except BaseException as error:
         errors.append(error)
         raise
+
+
+def sessions_root_of(sessions: SessionTable, changes: ChangeState) -> bytes:
+    """Return the digest of the client sessions and the pending reconfigurations."""
+    return sha256(b"bftkit/around\x00" + sessions.root() + canonical(changes)).digest()
 
 
 def state_root_of(application: StateMachine, height: int) -> bytes:

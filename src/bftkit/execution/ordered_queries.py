@@ -49,7 +49,9 @@ class BatchReads:
         self._room -= len(answer)
         return ReadReply(request.nonce, self._height, answer)
 
-    def _ask(self, request: bytes) -> tuple[Result, str]:
+    def _ask(self, request: bytes | None) -> tuple[Result, str]:
+        if request is None:
+            return b"", ""
         if len(request) > self._max_request_bytes:
             return b"", f"a query is longer than {self._max_request_bytes} bytes"
         if not self._room:  # do not even run the query

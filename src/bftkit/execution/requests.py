@@ -58,8 +58,8 @@ class ReadRequest(ClientRequest, frozen=True, tag=2):
     """Ed25519 key of the client that receives the answer."""
     nonce: bytes
     """16 random bytes, new for each read, which identify it."""
-    request: bytes
-    """Argument for the application's `query`."""
+    request: bytes | None
+    """Argument for the application's `query`. None for a barrier: its answer is the height alone."""
     signature: bytes
 
 
@@ -208,9 +208,10 @@ def envelope_statement(
     return b"bftkit/envelope\x00" + domain + canonical((session, first, count, acknowledged, digest))
 
 
-def read_statement(domain: bytes, public_key: bytes, nonce: bytes, request: bytes) -> bytes:
+def read_statement(domain: bytes, public_key: bytes, nonce: bytes, request: bytes | None) -> bytes:
     """Return the bytes that a client signs for a read. They bind the nonce to the request."""
-    return b"bftkit/read\x00" + domain + canonical((public_key, nonce, sha256(request).digest()))
+    digest = None if request is None else sha256(request).digest()
+    return b"bftkit/read\x00" + domain + canonical((public_key, nonce, digest))
 
 
 def request_statement(domain: bytes, request: AnyRequest) -> bytes:

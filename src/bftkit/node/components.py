@@ -67,6 +67,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Where metrics are served, "host:port"; empty for no metrics."""
     first_start: FirstStart | None = None
     """Decides whether the node may start without a log; None if it always may."""
+    start_file: Path | None = None
+    """The backup that the first members of a restored cluster start from."""
     skip: frozenset[tuple[int, int]] = frozenset()
     """Height and index of commands that fail without being executed; the same on every member."""
     lanes: int = 1

@@ -20,11 +20,10 @@ from bftkit.config.loader import (
     NodeConfig,
     consensus_settings,
     engine_options,
-    epoch_config,
+    first_genesis,
     load_genesis,
     load_node_config,
 )
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import canonical
@@ -42,6 +41,7 @@ from bftkit.network.credentials import (
 )
 from bftkit.network.hello import HelloFactory
 from bftkit.network.tcp import TcpTransport
+from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.ingress.signature_workers import cores, workers_for
@@ -96,7 +96,7 @@ def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
     first_start = _first_start(config)
     key = read_signing_key(Path(config.keys.consensus))
     chain = read_proved_chain(Path(config.node.chain), Path(config.node.genesis)) if config.node.chain else None
-    links = _joined(chain, config, key) if chain else ()
+    links = links_until_joined(chain, config, key) if chain else ()
     # This node joined a running group. Its settings are those of the epoch that it joined, not of the first one.
     if chain and links:
         first, settings = chain.genesis, _settings_in(links[-1].genesis(), config)
@@ -117,6 +117,7 @@ def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
         first_start=first_start,
         operators=(read_signing_key(Path(config.keys.operator)),) if config.keys.operator else (),
         audit=_audit(config),
+        start_file=Path(config.node.genesis).with_name(START_FILE),
     )
 
 
@@ -126,7 +127,7 @@ def checked_start(config: NodeConfig) -> GenesisConfig:
     Raises ConfigurationError as `node_parts` does for its key, its chain, and settings that were edited since it ran.
     """
     key = read_signing_key(Path(config.keys.consensus))
-    if config.node.chain and _joined(
+    if config.node.chain and links_until_joined(
         read_proved_chain(Path(config.node.chain), Path(config.node.genesis)), config, key
     ):
         return config.genesis
@@ -200,7 +201,7 @@ def connected_parts(
 def _first_settings(config: NodeConfig) -> ReplicaSettings:
     """Return the settings of a member of the first epoch."""
     spec = _engine(config.genesis.cluster.engine)
-    first = Genesis(epoch_config(config.genesis, spec, 0), EMPTY_CHECKPOINT)
+    first = first_genesis(config.genesis, spec)
     own = first.config.membership().index(config.node.name)
     if own is None:
         raise ConfigurationError(f"{config.path}: {config.node.name} is not a member in {config.node.genesis}")
@@ -237,7 +238,7 @@ def _settings_in(genesis: Genesis, config: NodeConfig) -> ReplicaSettings:
         raise ConfigurationError(f"{config.path}: {error}") from error
 
 
-def _joined(chain: ChainFile, config: NodeConfig, key: SigningKey) -> tuple[EpochTransition, ...]:
+def links_until_joined(chain: ChainFile, config: NodeConfig, key: SigningKey) -> tuple[EpochTransition, ...]:
     """Return the transitions up to the epoch that a node has joined; none for a member of the first one.
 
     It has joined the first epoch that lists its name with its key, so a longer chain gives the same result.

@@ -1,16 +1,19 @@
 """Recover executor and replica after a restart, from the newest snapshot and the log."""
 
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
+from bftkit.core.epoch import Genesis
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, CorruptLog, StorageError
 from bftkit.execution.executor import Executor
 from bftkit.execution.state_machine import supported_version
+from bftkit.node.backup.start_state import install_start
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.records import SnapshotManifest
 from bftkit.replica.recovery import LoggedRecord, RecoveredReplica, recover
@@ -37,14 +40,23 @@ def head_of(snapshots: SnapshotStore, height: int) -> MerkleRoot:
     return tree.head
 
 
-def restore_newest(executor: Executor, snapshots: SnapshotStore) -> Restored | None:
-    """Restore the executor from the newest intact snapshot and return that; None if there is no snapshot."""
+def restore_newest(
+    executor: Executor, snapshots: SnapshotStore, start: tuple[Genesis, Path] | None = None
+) -> Restored | None:
+    """Restore the executor from the newest intact snapshot and return that; None if there is no snapshot.
+
+    `start` is the genesis of a restored cluster with its backup, which becomes the first snapshot.
+    """
     durable = executor.durable
     if durable is not None:
         durable.load_commit()
     newest = snapshots.newest()
     if newest is None:
-        return None
+        # A node whose snapshots are damaged needs no backup: it fetches the state from other members.
+        if start is None or snapshots.damaged:
+            return None
+        certificate = install_start(executor, snapshots, *start)
+        return Restored(certificate, head_of(snapshots, executor.height), ())
     try:
         manifest = msgspec.msgpack.decode(newest.manifest, type=SnapshotManifest)
     except msgspec.DecodeError as error:
@@ -68,6 +80,7 @@ def recover_replica(
     next_index: int,
     find_engine: Callable[[str], EngineSpec],
     links: tuple[EpochTransition, ...] = (),
+    start_file: Path | None = None,
 ) -> RecoveredReplica:
     """Recover executor and replica from the newest snapshot and the log.
 
@@ -80,7 +93,8 @@ def recover_replica(
         settings = settings.running(InstalledApplication(type(application).__name__, supported_version(application)))
     except ValueError as error:
         raise ConfigurationError(str(error)) from error
-    restored = restore_newest(executor, snapshots)
+    start = (settings.genesis, start_file) if start_file is not None and settings.genesis.is_restored else None
+    restored = restore_newest(executor, snapshots, start)
     recovered = recover(
         settings,
         (restored.certificate, restored.head) if restored is not None else None,

@@ -21,6 +21,7 @@ from bftkit.execution.state_machine import StateMachine, describe_commands
 from bftkit.network.priority_channel import CLIENTS
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.apply_result import ApplyResult
+from bftkit.node.backup.server import BackupServer
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
@@ -149,7 +150,7 @@ class NodeRuntime:
         payloads = BodyCache(log)
         records = (LoggedRecord(record.index, record.kind, record.epoch, record.payload) for record in log.records())
         recovered = recover_replica(
-            settings, executor, snapshots, records, log.next_index, parts.find_engine, parts.links
+            settings, executor, snapshots, records, log.next_index, parts.find_engine, parts.links, parts.start_file
         )
         self.replica, self._uncommitted = recovered.replica, recovered.uncommitted
         refuse_rolled_back(self.replica)
@@ -222,7 +223,7 @@ class NodeRuntime:
             ),
         )
         self.local = LocalClient(replica, self.request_handler, self.reads)
-        self._view = self._make_view()
+        self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view, self.metrics)
         if settings.epoch:
             self.replica_loop.use_key(self.changes.follow(settings))
@@ -230,7 +231,7 @@ class NodeRuntime:
         if self.damage:
             self._events.publish(DiskDamaged(self.damage))
 
-    def _make_view(self) -> NodeView:
+    def _make_view(self, disk: ReplicaDisk) -> NodeView:
         return NodeView(
             replica=self.replica,
             replica_loop=self.replica_loop,
@@ -239,6 +240,7 @@ class NodeRuntime:
             reads=self.reads,
             local=self.local,
             prover=self.prover,
+            backups=BackupServer(self._parts, self.replica_loop, disk.snapshots, self.audit),
             workers=self.workers,
             pipeline=self.pipeline,
             limits=self.limits,

@@ -9,6 +9,7 @@ from bftkit.network.certificate_watch import CertificateWatch
 from bftkit.network.listener import Refusals
 from bftkit.network.transport import Transport
 from bftkit.node.apply_loop import ApplyLoop
+from bftkit.node.backup.server import BackupServer
 from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
@@ -34,6 +35,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     reads: LocalReads
     local: LocalClient
     prover: Prover
+    backups: BackupServer
     workers: SignatureWorkers
     pipeline: VerifyPipeline
     limits: RateLimiter

@@ -78,11 +78,18 @@ def inclusion_problem(
         root = extend_log_root(root, height, digest)
     if (height, root) != (checkpoint.height, checkpoint.log_root):
         return "the log does not lead to the checkpoint"
-    certificate = proof.checkpoint.certificate
+    return certification_problem(genesis, proof.checkpoint, verify)
+
+
+def certification_problem(
+    genesis: Genesis, checkpoint: CheckpointCertificate, verify: Callable[[bytes, bytes, bytes], bool]
+) -> str | None:
+    """Return why a checkpoint is not certified, or None; the arguments are as for `inclusion_problem`."""
+    certificate = checkpoint.certificate
     # The start is part of the genesis. The caller trusts that, or has verified the signed transition that leads to it.
-    if certificate is None and checkpoint == genesis.start:
+    if certificate is None and checkpoint.checkpoint == genesis.start:
         return None
-    if certificate is None or not proof.checkpoint.is_about_its_checkpoint():
+    if certificate is None or not checkpoint.is_about_its_checkpoint():
         return "the checkpoint is not certified"
     membership = genesis.config.membership()
     problem = certificate_problem(certificate, membership, membership.quorum.quorum)

@@ -55,6 +55,13 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
     head: MerkleRoot
 
 
+class SnapshotWanted(msgspec.Struct, frozen=True, gc=False):
+    """An operator makes a backup, and needs a snapshot of this height or a later one."""
+
+    now: int
+    height: int
+
+
 class ChunksLost(msgspec.Struct, frozen=True, gc=False):
     """The stored chunks of a snapshot that is being fetched are damaged or deleted. No peer is to blame."""
 
@@ -132,6 +139,7 @@ ReplicaInput = (
     | Submitted
     | Executed
     | SnapshotSaved
+    | SnapshotWanted
     | SnapshotInstalled
     | ChunksLost
     | OrderControlCommand

@@ -78,7 +78,11 @@ def _executor_problem(first: Genesis, replica: Replica, executor: Executor) -> s
     epoch = first.config.epoch
     if snapshot is not None:
         # A snapshot without a certificate is the start of an epoch, which the previous epoch's transition certifies.
-        epoch = epoch_at(replica.transitions, snapshot[0].position) + (snapshot[0].certificate is None)
+        # The start of a restored cluster follows no transition.
+        follows_transition = snapshot[0].certificate is None and not (
+            first.is_restored and snapshot[0].checkpoint == first.start
+        )
+        epoch = epoch_at(replica.transitions, snapshot[0].position) + follows_transition
     if executor.changes.state.epoch != epoch:
         return f"the state is of epoch {executor.changes.state.epoch}, but in the log it is of epoch {epoch}"
     expected = commits.next_height - 1

@@ -266,6 +266,7 @@ class Replica:
             ReadIndexRequest: self.host.queue,
             TransferLeadership: self.host.queue,
             inputs.OrderControlCommand: self.readiness.on_control_command,
+            inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),
             inputs.ChainProvided: self.epoch_sync.on_chain_given,
             # results of earlier outputs
             inputs.Executed: self._on_executed,

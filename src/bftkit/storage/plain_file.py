@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 
@@ -64,6 +64,21 @@ def replace_file(path: Path, content: bytes) -> None:
                     os.chown(temporary, old.st_uid, old.st_gid)
                 temporary.chmod(old.st_mode & 0o777)  # the umask has removed some of these permissions
             temporary.replace(target)
+
+
+@contextmanager
+def writing_private_file(path: Path) -> Iterator[BinaryIO]:
+    """Yield a file for content of any length, which only this user may read; it may be read back, too.
+
+    It takes the place of `path` if the block ends without an exception. Otherwise nothing is left of it. Raises
+    ConfigurationError for each `OSError`.
+    """
+    with _configuration_errors(path), _temporary_file(path, b"", 0o600) as temporary:
+        with temporary.open("r+b") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
 
 
 def write_json(path: Path, value: Any) -> None:

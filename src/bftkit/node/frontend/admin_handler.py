@@ -91,6 +91,8 @@ class AdminHandler:
                 return AdminResponse(
                     ask.id, True, PROOFS.encode(node.prover.prove(_number_in("a height", ask))), height
                 )
+            if ask.verb == "backup":
+                return AdminResponse(ask.id, True, await node.backups.answer(ask.body, asker), height)
             if ask.verb == "over":
                 return AdminResponse(
                     ask.id, True, msgspec.json.encode(node.replica.changes.is_closed(ask.body)), height

@@ -254,7 +254,7 @@ class RequestHandler:
         elif isinstance(request, ReadRequest):
             if not is_well_formed(request):
                 return "the nonce of a read has the wrong length"
-            if len(request.request) > self._limits.max_command_bytes:
+            if len(request.request or b"") > self._limits.max_command_bytes:
                 return f"a query is longer than {self._limits.max_command_bytes} bytes"
         # The signature comes last, because it costs more than all other checks.
         statement = request_statement(self.domain, request)

@@ -151,6 +151,15 @@ class AuditRecorder:
         actors = (Actor("operator", key=operator.hex()), by)
         self._record(Event(AuditAction.PROFILED, self._name, actors, "accepted", details=details))
 
+    def snapshot_read(self, height: int, operator: bytes, problem: str, asker: ClientConnection) -> None:
+        """Record that a client fetches the snapshot of a height; `problem` is the reason of a refusal."""
+        by = _actor_of(asker)
+        if problem:
+            self._record_once(Event(AuditAction.SNAPSHOT_READ, self._name, (by,), "refused", problem))
+            return
+        actors = (Actor("operator", key=operator.hex()), by)
+        self._record(Event(AuditAction.SNAPSHOT_READ, self._name, actors, "accepted", details={"height": height}))
+
     def wished(self, wish: EngineProposal, *, is_proposed: bool) -> None:
         """Record that the genesis file names another engine now."""
         event = Event(AuditAction.ENGINE_REQUESTED, f"engine {wish.engine}", self._owner(GENESIS_FILE), "accepted")

@@ -60,6 +60,10 @@ class CommitLog:
         self.bytes_since_snapshot = 0
         """Size of the bodies committed since the last snapshot was scheduled."""
         self._last_snapshot = base.position
+        self._snapshot_height = base.height
+        """Height of the last snapshot that was scheduled."""
+        self._wanted_height = 0
+        """The first checkpoint from this height on takes a snapshot, for a backup."""
         self.state_bytes = 0
         """Size of the last durable snapshot: the next one waits until a comparable amount was committed."""
         self._snapshot_at_every_checkpoint = False
@@ -177,13 +181,25 @@ class CommitLog:
         due = positions >= snapshot_positions or decided >= snapshot_bytes
         # A large state is worth saving only when executing the log again would take as long as reading it.
         due = due and decided + positions * POSITION_BYTES >= self.state_bytes
+        due = due or self._snapshot_height < self._wanted_height <= height + len(entry.refs)
         snapshot = (at_checkpoint and (due or self._snapshot_at_every_checkpoint)) or (at_cut and self.keep_final_state)
         if snapshot:
-            self._last_snapshot = entry.position
+            self._last_snapshot, self._snapshot_height = entry.position, height + len(entry.refs)
             self.bytes_since_snapshot = 0
         roots = at_checkpoint or at_cut
         certificate = entry.proof.certificate
         return Execute(entry.position, first_height, entry.refs, certificate, roots, snapshot, epoch, trusts_members)
+
+    def want_snapshot(self, height: int) -> None:
+        """Take a snapshot at the next checkpoint of this height or a later one, unless one is scheduled already."""
+        self._wanted_height = height
+
+    @property
+    def positions_to_wanted_snapshot(self) -> int:
+        """Return how many positions must still be decided before the wanted snapshot can be taken."""
+        if self._snapshot_height >= self._wanted_height and not self._snapshot_at_every_checkpoint:
+            return 0
+        return max(0, (self.executing // self.interval + 1) * self.interval - self.position)
 
     def snapshot_every_checkpoint(self) -> None:
         """Take a snapshot at every checkpoint until one becomes durable.
@@ -275,7 +291,7 @@ class CommitLog:
         self._record_index.clear()
         self._waiting.clear()
         self._roots = {checkpoint.position: (checkpoint.height, checkpoint.log_root)}
-        self._last_snapshot = checkpoint.position
+        self._last_snapshot, self._snapshot_height = checkpoint.position, checkpoint.height
         self._snapshot_at_every_checkpoint = False
         self.bytes_since_snapshot = 0
         return behind

@@ -1,0 +1,200 @@
+"""Save a backup from the folder of one node, without a network and without a quorum. The folder is only read."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from bftkit.admin.backup.writing import SavedBackup, UnusableSnapshot, scratch_folder, trusts_one_member, writing_backup
+from bftkit.clock import SystemClock
+from bftkit.config.chain_file import read_proved_chain
+from bftkit.config.loader import NODE_FILE, NodeConfig, first_genesis, load_genesis, load_node_config
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.epoch import Genesis
+from bftkit.core.ids import ZERO_DIGEST
+from bftkit.core.merkle import MerkleTree
+from bftkit.errors import ConfigurationError, Rejected
+from bftkit.execution.executor import Executor
+from bftkit.network.credentials import read_signing_key
+from bftkit.node.apply_loop import ApplyLoop
+from bftkit.node.backup.file import BackupManifest
+from bftkit.node.backup.start_state import START_FILE
+from bftkit.node.body_cache import BodyCache
+from bftkit.node.from_files import FIRST_GENESIS_FILE, LazyEngines, links_until_joined
+from bftkit.node.load_application import load_application
+from bftkit.node.recovery import head_of, recover_replica
+from bftkit.node.runtime import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from bftkit.node.safety.first_start import identity_of
+from bftkit.plugins import load_engine
+from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.replica.inputs import Executed
+from bftkit.replica.outputs import Execute
+from bftkit.replica.records import RecordKind, SnapshotManifest
+from bftkit.replica.recovery import LoggedRecord
+from bftkit.replica.replica import Replica
+from bftkit.replica.settings import ReplicaSettings
+from bftkit.storage.atomic_write import join, make_durable_directory, replace_file
+from bftkit.storage.backends import open_existing
+from bftkit.storage.file_header import PREAMBLE_BYTES
+from bftkit.storage.files import FileStorage
+from bftkit.storage.interface import Storage
+from bftkit.storage.snapshots.file import CHUNK_BYTES, read_snapshot
+from bftkit.storage.snapshots.store import SUFFIX, SnapshotStore
+from bftkit.storage.wal.log import Log
+from bftkit.wire.auth import verify
+
+
+class _Survivor(NamedTuple):
+    """What is left of a node."""
+
+    storage: Storage
+    first: Genesis
+    """Genesis of the first epoch of its cluster."""
+    application: str
+    links: tuple[EpochTransition, ...] = ()
+    """Transitions to the epoch that it joined."""
+
+
+def save_from_folder(folder: Path, path: Path, application: str = "") -> tuple[SavedBackup, Genesis]:
+    """Write the newest intact snapshot of a node as a backup; return it with the first genesis of its cluster.
+
+    `folder` is the node's, or its data folder. `application` ("package.module:Class") checks the state, by default the
+    one that the genesis file names. Raises ConfigurationError if the folder is no node's or the file cannot be written,
+    and Rejected if there is no usable snapshot.
+    """
+    node, problems = _survivor(folder, _config_in(folder)), []
+    names = node.storage.list(SNAPSHOT_DIRECTORY) if node.storage.exists(SNAPSHOT_DIRECTORY) else []
+    for name in reversed(names):
+        if name.endswith(SUFFIX) and name.removesuffix(SUFFIX).isdecimal():
+            try:
+                return _save_snapshot(node, name, path, application or node.application, str(folder)), node.first
+            except UnusableSnapshot as error:
+                problems.append(f"{name}: {error}")
+    reason = "; ".join(problems) or "the node has not made one yet; --replay executes its log"
+    raise Rejected(f"{folder} holds no usable snapshot: {reason}")
+
+
+def _save_snapshot(node: _Survivor, name: str, path: Path, application: str, source: str) -> SavedBackup:
+    # Not with a `SnapshotStore`: that removes unfinished files, and the node may be writing one.
+    file = join(SNAPSHOT_DIRECTORY, name)
+    info = read_snapshot(node.storage, file, int(name.removesuffix(SUFFIX)), CHUNK_BYTES)
+    if isinstance(info, str):
+        raise UnusableSnapshot(info)
+    try:
+        stored = msgspec.msgpack.decode(info.manifest, type=SnapshotManifest)
+    except msgspec.DecodeError as error:
+        raise UnusableSnapshot(f"its manifest cannot be read: {error}") from error
+    head = MerkleTree(info.total_bytes, CHUNK_BYTES, info.chunk_digests).head
+    manifest = BackupManifest(node.first, stored.links, stored.certificate, head, SystemClock().wall_time())
+    problem = manifest.chain_problem() or manifest.snapshot_problem()
+    if problem is not None:
+        raise UnusableSnapshot(problem)
+    with writing_backup(path, manifest) as writer:
+        writer.add(_chunks(node.storage, file, PREAMBLE_BYTES, info.total_bytes))
+        check = writer.check(application, is_confirmed=trusts_one_member(manifest))
+    return SavedBackup.of(path, manifest, source, check)
+
+
+def replay_folder(folder: Path, path: Path, application: str = "") -> tuple[SavedBackup, Genesis]:
+    """Execute the log of a stopped node behind its snapshot, and write that state, which no quorum has certified.
+
+    This works on a copy beside `path`, and takes the memory of a node. Arguments and result are those of
+    `save_from_folder`. Raises as that does, and as a node does that cannot start from this folder.
+    """
+    config = _config_in(folder)
+    if config is None:
+        raise ConfigurationError(f"--replay needs the whole folder of a node, and {folder} has no {NODE_FILE}")
+    node = _survivor(folder, config)
+    genesis = node.links[-1].genesis() if node.links else node.first
+    try:
+        settings = ReplicaSettings.of(config.node.name, genesis, load_engine(genesis.config.engine))
+    except ValueError as error:
+        raise ConfigurationError(f"{config.path}: {error}") from error
+    with scratch_folder(path) as scratch:
+        copy = _copy(node.storage, FileStorage(scratch / "data"))
+        snapshots = SnapshotStore(copy, SNAPSHOT_DIRECTORY)
+        machine = load_application(application or node.application, scratch / "application")
+        executor = Executor(machine, genesis, verify, first=node.first, skip=config.node.skipped_commands())
+        bodies, identity = (RecordKind.BODY,), identity_of(genesis, config.node.name)
+        log = Log.open(copy, LOG_DIRECTORY, identity, indexed_kinds=bodies, replaceable_kinds=bodies, create=False)
+        with closing(log):
+            records = (LoggedRecord(each.index, each.kind, each.epoch, each.payload) for each in log.records())
+            start_file = Path(config.node.genesis).with_name(START_FILE)
+            replica = recover_replica(
+                settings, executor, snapshots, records, log.next_index, load_engine, node.links, start_file
+            ).replica
+            position = _execute_log(replica, executor, log, snapshots)
+        if not executor.height:
+            raise Rejected(f"{folder} holds neither a snapshot nor a command that can be executed")
+        executor.settle()
+        end = CheckpointCertificate(Checkpoint(position, executor.height, ZERO_DIGEST, *executor.roots()), None)
+        snapshots.save(executor.height, executor.snapshot(), b"")
+        head, now = head_of(snapshots, executor.height), SystemClock().wall_time()
+        manifest = BackupManifest(node.first, replica.transitions, end, head, now, is_certified=False)
+        with writing_backup(path, manifest) as writer:
+            writer.add(snapshots.parts(executor.height))
+    return SavedBackup.of(path, manifest, str(folder), "application"), node.first
+
+
+def _execute_log(replica: Replica, executor: Executor, log: Log, snapshots: SnapshotStore) -> int:
+    """Execute the decided batches up to the first missing one; return the last position.
+
+    Raises Rejected if the state differs from the newest checkpoint that a quorum has certified.
+    """
+    bodies, stable = BodyCache(log), replica.checkpoints.stable.checkpoint
+    for digest, index in replica.bodies.indices():
+        bodies.recovered(digest, index)
+    loop = ApplyLoop(executor, bodies, snapshots, SystemClock(), lambda result: None)
+    # All other outputs are dropped: this copy of the replica must neither send nor sign.
+    outputs = replica.start(0)
+    jobs = [msgspec.structs.replace(output, snapshot=False) for output in outputs if isinstance(output, Execute)]
+    while jobs:
+        result = loop.work(jobs)
+        jobs = result.undone
+        roots = {event.position: event.state_root for event in result.events if isinstance(event, Executed)}
+        if roots.get(stable.position) not in (None, stable.state_root):
+            raise Rejected(
+                f"at height {stable.height} the log leads to another state than a quorum has certified: "
+                f"{type(executor.application).__name__} is not the cluster's application, or is not deterministic"
+            )
+    return replica.commits.executing
+
+
+def _config_in(folder: Path) -> NodeConfig | None:
+    return load_node_config(folder, LazyEngines()) if (folder / NODE_FILE).is_file() else None
+
+
+def _survivor(folder: Path, config: NodeConfig | None) -> _Survivor:
+    data = folder if config is None else Path(config.node.data)
+    storage = open_existing(data)
+    if storage is None:
+        raise ConfigurationError(f"{folder} is neither the folder nor the data folder of a node that has run")
+    if config is not None and config.node.chain:
+        chain = read_proved_chain(Path(config.node.chain), Path(config.node.genesis))
+        links = links_until_joined(chain, config, read_signing_key(Path(config.keys.consensus)))
+        return _Survivor(storage, chain.genesis, config.genesis.cluster.application, links)
+    # Operators may have written the next engine into the genesis file, so the copy from the first start comes first.
+    if (data / FIRST_GENESIS_FILE).is_file():
+        genesis = load_genesis(data / FIRST_GENESIS_FILE, LazyEngines())
+    elif config is not None:
+        genesis = config.genesis
+    else:
+        raise ConfigurationError(f"{folder} has no {FIRST_GENESIS_FILE}: name the folder with the node's {NODE_FILE}")
+    return _Survivor(storage, first_genesis(genesis, load_engine(genesis.cluster.engine)), genesis.cluster.application)
+
+
+def _copy(source: Storage, target: Storage) -> Storage:
+    """Copy log and snapshots, and return the target: opening a log repairs it, and the original must not change."""
+    for directory in filter(source.exists, (LOG_DIRECTORY, SNAPSHOT_DIRECTORY)):
+        make_durable_directory(target, directory)
+        for name in source.list(directory):
+            file = join(directory, name)
+            replace_file(target, file, _chunks(source, file, 0, source.size(file)))
+    return target
+
+
+def _chunks(storage: Storage, file: str, offset: int, length: int) -> Iterator[bytes]:
+    for start in range(0, length, CHUNK_BYTES):
+        yield storage.read(file, offset + start, min(CHUNK_BYTES, length - start))

@@ -1,0 +1,317 @@
+"""Save a backup from the members of a running cluster (decision 0060).
+
+A barrier in the log gives a height above every acknowledged command. The members are asked for a snapshot of at least
+that height, which they take at their next checkpoint; further barriers move an idle log there. The certificate proves
+the roots of a state but not its bytes, so the bytes are those that f + 1 members offer, verified chunk by chunk.
+"""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from shutil import disk_usage
+from typing import NamedTuple
+
+import anyio
+import msgspec
+
+from bftkit.admin.backup.writing import (
+    BackupWriter,
+    SavedBackup,
+    UnusableSnapshot,
+    trusts_one_member,
+    writing_backup,
+)
+from bftkit.admin.operator import NO_KEY, Operator
+from bftkit.admin.request_file import keys_of_operators, read_operator_keys
+from bftkit.client.admin import ClientAdmin
+from bftkit.client.admin_messages import AdminResponse
+from bftkit.client.client import Client
+from bftkit.client.config import client_parts, cluster_of
+from bftkit.clock import SystemClock
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.merkle import MerkleRoot
+from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
+from bftkit.node.backup.file import BackupManifest
+from bftkit.node.backup.server import BACKUP_CHUNKS, BACKUP_REQUESTS, SNAPSHOT_LISTS, BackupRequest, SnapshotList
+from bftkit.wire.sanitize import printable
+
+POLL_S = 0.05
+"""Pause between two requests for the snapshots, while the members write them."""
+BARRIERS_PER_POLL = 32
+"""Most barriers between two such requests."""
+AGREEMENT_S = 2.0
+"""How long to wait for other members to confirm the first offer, before the application has to check it."""
+ATTEMPTS = 3
+"""How often a new snapshot is requested: under load, members may take theirs at different checkpoints."""
+CHUNKS_AT_ONCE = 8
+"""Chunks that are requested together, and are in memory together."""
+FIRST_PATIENCE_S = 1.0
+"""Time for so many chunks before another member gets its turn; it doubles when all of them were too slow."""
+
+UNCONFIRMED = "too few members offer the same bytes, and the application cannot check them here (see --application)"
+
+
+class BackupOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """How a backup is fetched."""
+
+    application: str = ""
+    """Checks bytes that too few members confirm, as "package.module:Class"; empty: that of the genesis file."""
+    timeout_s: float = 10.0
+    """How long the members may take to decide a request, or to answer one."""
+    wait_s: float = 600.0
+    """How long they may take to reach a checkpoint and to write its snapshot."""
+
+
+class _Offer(NamedTuple):
+    """A certified snapshot, and the members that claim to have it."""
+
+    manifest: BackupManifest
+    members: tuple[str, ...]
+
+
+async def save_backup(where: Path, path: Path, options: BackupOptions | None = None) -> SavedBackup:
+    """Write a backup with every command acknowledged before this call; `where` is the folder of the cluster.
+
+    The file replaces `path` once it is complete and verified.
+
+    Raises:
+        ConfigurationError: the folder has no operator's key, or the file cannot be written.
+        Rejected: the members do not accept the key.
+        NotReady: the cluster decides nothing, or no member delivers a certified state.
+    """
+    async with _connected(where, path, options or BackupOptions()) as members:
+        return await members.save_present_state()
+
+
+async def save_from_member(where: Path, path: Path, member: str, options: BackupOptions | None = None) -> SavedBackup:
+    """Write the newest certified snapshot that one member has. It needs no quorum, and lacks all later commands.
+
+    Raises as `save_backup`, and Rejected if that member has no usable snapshot.
+    """
+    async with _connected(where, path, options or BackupOptions()) as members:
+        return await members.save_newest_of(member)
+
+
+@asynccontextmanager
+async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIterator["_Members"]:
+    parts, keys = client_parts(where), read_operator_keys(where)
+    if not keys:
+        raise ConfigurationError(f"{NO_KEY}: only operators may fetch the whole state")
+    options = msgspec.structs.replace(options, application=options.application or cluster_of(where).cluster.application)
+    # Without a session, the client also opens while the cluster has no quorum, and leaves no trace in the state.
+    settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=options.timeout_s)
+    async with Client(**{**parts, "settings": settings}) as client:
+        chain = Operator(client.admin, settings.genesis)
+        await chain.refresh()
+        request = BackupRequest.signed(chain.first, client.public_key, keys_of_operators(chain.genesis, keys)[0])
+        yield _Members(client.admin, chain, request, path, options)
+
+
+class _Members:
+    """The members of a cluster as the sources of one backup."""
+
+    def __init__(
+        self, admin: ClientAdmin, chain: Operator, request: BackupRequest, path: Path, options: BackupOptions
+    ) -> None:
+        self._admin = admin
+        self._chain = chain
+        self._request = request
+        self._path = path
+        self._options = options
+        self._problems: dict[str, str] = {}
+        """The last problem with each member, for the error message."""
+
+    # -- choosing a snapshot ----------------------------------------------------------------------
+
+    async def save_present_state(self) -> SavedBackup:
+        lists = await self._lists(0)
+        for _ in range(ATTEMPTS):
+            try:
+                height = await self._admin.barrier(timeout=self._options.timeout_s)
+            except NotReady as error:
+                raise NotReady(f"the cluster decides nothing ({error}). {_way_on(lists)}") from error
+            saved = await self._save_from_height(height)
+            if saved is not None:
+                return msgspec.structs.replace(saved, is_complete=True)
+        raise NotReady(f"no member has delivered a certified state: {self._described_problems()}")
+
+    async def _save_from_height(self, height: int) -> SavedBackup | None:
+        """Save a snapshot of at least this height; return None if even a correct member could not deliver its own."""
+        deadline, unconfirmed_from = anyio.current_time() + self._options.wait_s, float("inf")
+        tried, failed = set[tuple[MerkleRoot, tuple[str, ...]]](), set[str]()
+        while anyio.current_time() < deadline:
+            lists, needed = await self._lists(height), self._admin.equal_answers_needed
+            offers = await self._offers(lists, height)
+            if offers:
+                unconfirmed_from = min(unconfirmed_from, anyio.current_time() + AGREEMENT_S)
+            # A Byzantine member may invent ever new offers, so it has one turn by itself. The smallest offer comes
+            # first: an invented one then costs no more than a true one.
+            for offer in sorted(offers, key=lambda offer: (len(offer.members) < needed, offer.manifest.head.size)):
+                is_confirmed, key = len(offer.members) >= needed, (offer.manifest.head, offer.members)
+                is_due = anyio.current_time() >= unconfirmed_from and not failed.issuperset(offer.members)
+                if key not in tried and (is_confirmed or is_due):
+                    tried.add(key)
+                    if saved := await self._try(offer, is_confirmed=is_confirmed, must_be_checked=True):
+                        return saved
+                    failed.update(offer.members)
+            if len(failed) >= needed:
+                return None
+            await self._advance_log(lists)
+        raise NotReady(
+            f"no member has written a snapshot of height {height} or later within {self._options.wait_s:g} s: see "
+            f"`bftkit cluster explain`. {self._described_problems()}"
+        )
+
+    async def _advance_log(self, lists: dict[str, SnapshotList]) -> None:
+        """Order barriers while a correct member waits for its next checkpoint; else give the members time to write."""
+        needed = self._admin.equal_answers_needed
+        missing = sorted([0] * needed + [each.positions_missing for each in lists.values()])[-needed]
+        for _ in range(min(missing, BARRIERS_PER_POLL)):
+            await self._admin.barrier(timeout=self._options.timeout_s)
+        if missing <= 0:
+            await anyio.sleep(POLL_S)
+
+    async def save_newest_of(self, member: str) -> SavedBackup:
+        if member not in self._admin.names:
+            raise Rejected(f"there is no member {member!r}; there are {', '.join(self._admin.names)}")
+        answer = await self._admin.ask_one(member, "backup", self._body(0), timeout=self._options.timeout_s)
+        if answer is None:
+            raise NotReady(f"{member} does not answer: --from-folder reads the folder of a member that does not run")
+        held = self._list_in(member, answer)
+        offers = await self._offers({} if held is None else {member: held}, 0)
+        for offer in sorted(offers, key=lambda offer: -offer.manifest.checkpoint.height):
+            if saved := await self._try(offer, is_confirmed=trusts_one_member(offer.manifest), must_be_checked=False):
+                return saved
+        raise Rejected(
+            self._described_problems() or f"{member} has no snapshot yet: --from-folder with --replay executes its log"
+        )
+
+    def _body(self, height: int, chunk: int | None = None) -> bytes:
+        return BACKUP_REQUESTS.encode(msgspec.structs.replace(self._request, height=height, chunk=chunk))
+
+    async def _lists(self, height: int) -> dict[str, SnapshotList]:
+        """Request a snapshot of at least this height; return what each member has. Rejected if the key is refused."""
+        answers = await self._admin.ask("backup", self._body(height), timeout=self._options.timeout_s)
+        lists = {name: held for name, answer in answers.items() if (held := self._list_in(name, answer)) is not None}
+        refusals = sum(not answer.ok and not answer.retry for answer in answers.values())
+        if len(lists) < self._admin.equal_answers_needed <= refusals:
+            raise Rejected(self._described_problems())
+        return lists
+
+    def _list_in(self, member: str, answer: AdminResponse) -> SnapshotList | None:
+        try:
+            return SNAPSHOT_LISTS.decode(_body_of(answer))
+        except (MalformedMessage, UnusableSnapshot) as error:
+            self._problems[member] = str(error)
+            return None
+
+    async def _offers(self, lists: dict[str, SnapshotList], height: int) -> list[_Offer]:
+        """Return the snapshots of at least this height whose checkpoint is certified."""
+        claims = [
+            (member, certificate, head)
+            for member, held in lists.items()
+            for certificate, head in dict.fromkeys(held.snapshots[:2])
+            if certificate.checkpoint.height >= height
+        ]
+        if claims:
+            await self._chain.refresh()  # the checkpoint may be of a new epoch
+        offers: dict[tuple[Checkpoint, MerkleRoot], _Offer] = {}
+        for member, certificate, head in claims:
+            manifest = self._manifest(certificate, head)
+            problem = manifest.snapshot_problem()
+            if problem is not None:
+                self._problems[member] = f"its snapshot: {problem}"
+                continue
+            offer = offers.get((certificate.checkpoint, head), _Offer(manifest, ()))
+            if member not in offer.members:
+                offers[certificate.checkpoint, head] = offer._replace(members=(*offer.members, member))
+        return list(offers.values())
+
+    def _manifest(self, certificate: CheckpointCertificate, head: MerkleRoot) -> BackupManifest:
+        return BackupManifest(self._chain.first, self._chain.links, certificate, head, SystemClock().wall_time())
+
+    def _described_problems(self) -> str:
+        return "; ".join(f"{name}: {problem}" for name, problem in sorted(self._problems.items()))
+
+    # -- fetching it ------------------------------------------------------------------------------
+
+    async def _try(self, offer: _Offer, *, is_confirmed: bool, must_be_checked: bool) -> SavedBackup | None:
+        """Fetch a snapshot into the file; if it is not usable, note why, and return None."""
+        manifest = offer.manifest
+        try:
+            if manifest.head.size > disk_usage(self._path.absolute().parent).free:
+                problem = f"the state has {manifest.head.size:,} bytes, too many for the disk of {self._path}"
+                raise ConfigurationError(problem) if is_confirmed else UnusableSnapshot(problem)
+            with writing_backup(self._path, manifest) as writer:
+                sources = await self._download(offer, writer)
+                check = writer.check(self._options.application, is_confirmed=is_confirmed)
+                if must_be_checked and check == "none":
+                    raise UnusableSnapshot(UNCONFIRMED)
+        except UnusableSnapshot as error:
+            self._problems |= dict.fromkeys(offer.members, str(error))
+            return None
+        return SavedBackup.of(self._path, manifest, ", ".join(sources), check)
+
+    async def _download(self, offer: _Offer, writer: BackupWriter) -> Sequence[str]:
+        """Write all chunks, each from a member that delivers it in time; return those members."""
+        chunks, timeout_s = offer.manifest.head.chunks, self._options.timeout_s
+        waiting, slow, delivered = list(offer.members), list[str](), dict[str, None]()
+        number, patience_s = 0, min(FIRST_PATIENCE_S, timeout_s)
+        problem = "it does not deliver its snapshot in time"
+        while number < chunks:
+            if not waiting:
+                if not slow or patience_s >= timeout_s:
+                    raise UnusableSnapshot(problem)
+                waiting, slow, patience_s = slow, [], min(2 * patience_s, timeout_s)
+            numbers = range(number, min(number + CHUNKS_AT_ONCE, chunks))
+            try:
+                data = await self._chunks(waiting[0], offer.manifest, numbers, patience_s)
+            except (MalformedMessage, UnusableSnapshot) as error:
+                problem = str(error)
+                waiting.pop(0)
+                continue
+            if data is None:
+                slow.append(waiting.pop(0))
+            else:
+                writer.add(data)
+                number, delivered[waiting[0]] = numbers.stop, None
+        return list(delivered)
+
+    async def _chunks(
+        self, member: str, manifest: BackupManifest, numbers: range, timeout: float
+    ) -> list[bytes] | None:
+        """Return verified chunks; None if one does not come in time. Raises if the member refuses or forges one."""
+        answers: dict[int, AdminResponse | None] = {}
+
+        async def request(number: int) -> None:
+            body = self._body(manifest.checkpoint.height, number)
+            answers[number] = await self._admin.ask_one(member, "backup", body, timeout=timeout)
+
+        async with anyio.create_task_group() as tasks:
+            for number in numbers:
+                tasks.start_soon(request, number)
+        chunks = []
+        for number, answer in sorted(answers.items()):
+            if answer is None:
+                return None
+            chunk = BACKUP_CHUNKS.decode(_body_of(answer))
+            if not manifest.head.verify_chunk(number, chunk.data, chunk.path):
+                raise UnusableSnapshot(f"chunk {number} does not belong to its snapshot")
+            chunks.append(chunk.data)
+        return chunks
+
+
+def _body_of(answer: AdminResponse) -> bytes:
+    if not answer.ok:
+        raise UnusableSnapshot(printable(answer.body[:300].decode("utf-8", "replace")))
+    return answer.body
+
+
+def _way_on(lists: dict[str, SnapshotList]) -> str:
+    """Return what can be saved without a quorum."""
+    heights = {name: held.snapshots[0][0].checkpoint.height for name, held in lists.items() if held.snapshots}
+    snapshots = ", ".join(f"{name} has height {height}" for name, height in sorted(heights.items()))
+    return (
+        f"If its quorum is lost for good, --from MEMBER saves the newest snapshot of a member "
+        f"({snapshots or 'no member that answers has one'}), and --from-folder with --replay all that its log holds."
+    )

@@ -1,0 +1,145 @@
+"""Put a backup into the folder of a new cluster: its genesis names the state, and each member gets the file."""
+
+from pathlib import Path
+from shutil import copyfileobj
+
+import msgspec
+
+from bftkit.admin.backup.writing import class_of, scratch_folder
+from bftkit.config.genesis_schema import GenesisConfig, StartSection
+from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis, load_node_config
+from bftkit.config.render import render_start
+from bftkit.errors import ConfigurationError
+from bftkit.execution.executor import sessions_root_of
+from bftkit.execution.state_machine import supported_version
+from bftkit.node.backup.file import BackupFile
+from bftkit.node.backup.start_state import START_FILE
+from bftkit.node.from_files import LazyEngines
+from bftkit.node.load_application import load_application
+from bftkit.reconfig.commands import ChangeState
+from bftkit.storage.backends import open_existing
+from bftkit.storage.plain_file import replace_file, writing_private_file
+
+
+class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
+    """What a new cluster starts from."""
+
+    height: int
+    """The first command of the new cluster gets a greater height."""
+    state_root: str
+    sessions: int
+    """Number of client sessions."""
+    application_version: int
+    members: tuple[str, ...]
+    origin: str
+    """Name of the cluster that the backup is of."""
+    origin_genesis: str
+    """Digest of its first genesis, as `bftkit verify-chain` shows it."""
+    is_certified: bool = msgspec.field(name="certified")
+    has_dropped_change: bool = msgspec.field(name="dropped_change")
+    """Whether a reconfiguration was pending in the backup; it does not take place in the new cluster."""
+
+
+def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = False) -> RestoredBackup:
+    """Make a backup the start of the cluster that `testnet new` or `cluster new` has written into a folder.
+
+    A call that was interrupted can be repeated. Raises ConfigurationError, and changes nothing, if the file is no
+    intact backup, the cluster has run or has another application, or the disk has no room for the copies.
+    """
+    if not (directory / GENESIS_FILE).is_file():
+        raise ConfigurationError(f"{directory} holds no cluster: write one with `bftkit cluster new` or `testnet new`")
+    genesis = load_genesis(directory / GENESIS_FILE, LazyEngines())
+    genesis_files = [_genesis_of_unused(directory / member.name) for member in genesis.members]
+    backup = BackupFile(path)
+    if not backup.manifest.is_certified and not allow_uncertified:
+        raise ConfigurationError(
+            f"{path} was made with --replay, so no quorum has certified it: pass --allow-uncertified if you trust it"
+        )
+    start = _start_of(backup)
+    _require_application(backup, genesis, directory)
+    # Clients and operators have copies, too. The one of the whole cluster comes last.
+    copies = dict.fromkeys(file.resolve() for file in (*genesis_files, *directory.glob(f"*/{GENESIS_FILE}")))
+    files = [*copies, (directory / GENESIS_FILE).resolve()]
+    lacking = [file for file in dict.fromkeys(files) if _lacks_start(file, start)]
+    _copy_to(backup, [file.with_name(START_FILE) for file in genesis_files])
+    for file in lacking:
+        replace_file(file, file.read_bytes() + render_start(start).encode())
+    return RestoredBackup(
+        height=start.height,
+        state_root=start.state_root,
+        sessions=len(backup.sessions),
+        application_version=start.application_version,
+        members=tuple(member.name for member in genesis.members),
+        origin=backup.manifest.first.config.cluster,
+        origin_genesis=backup.manifest.first.digest().hex(),
+        is_certified=backup.manifest.is_certified,
+        has_dropped_change=backup.header.changes.open is not None,
+    )
+
+
+def _genesis_of_unused(folder: Path) -> Path:
+    """Return the genesis file of a member; raise ConfigurationError if its folder is not here, or it has run."""
+    if not (folder / NODE_FILE).is_file():
+        raise ConfigurationError(f"{folder} is missing: restore before you move the folders to their machines")
+    config = load_node_config(folder, LazyEngines())
+    if open_existing(config.node.data) is not None:
+        raise ConfigurationError(
+            f"{folder} has run before. A backup goes into a cluster that was never started: write a new one with "
+            "`bftkit cluster new` or `testnet new`"
+        )
+    return Path(config.node.genesis)
+
+
+def _start_of(backup: BackupFile) -> StartSection:
+    checkpoint, version = backup.manifest.checkpoint, backup.header.changes.application_version
+    return StartSection(
+        height=checkpoint.height,
+        position=checkpoint.position,
+        state_root=checkpoint.state_root.hex(),
+        # This root also covers the epoch and pending reconfigurations. The new cluster has epoch 0, and none.
+        sessions_root=sessions_root_of(backup.sessions, ChangeState(application_version=version)).hex(),
+        application_version=version,
+        origin=backup.manifest.genesis.digest().hex(),
+    )
+
+
+def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
+    old, new = class_of(backup.manifest.first.config.application), class_of(genesis.cluster.application)
+    if old != new:
+        raise ConfigurationError(
+            f"{backup.path} holds a state of {old}, and the cluster in {directory} runs {new}: write the new cluster "
+            "with the same --application as the old one"
+        )
+    needed = backup.header.changes.application_version
+    if needed == 1 or not genesis.cluster.application:
+        return
+    with scratch_folder(directory / START_FILE) as folder:
+        try:
+            installed = supported_version(load_application(genesis.cluster.application, folder))
+        except ConfigurationError:
+            return  # it need not be installed here: each node compares the versions at its start
+    if installed < needed:
+        raise ConfigurationError(
+            f"{backup.path} holds a state of version {needed} of {old}, and {installed} is installed"
+        )
+
+
+def _lacks_start(file: Path, start: StartSection) -> bool:
+    """Return whether a genesis file names no state yet; raise ConfigurationError if it names another one."""
+    present = load_genesis(file, LazyEngines()).start
+    if present not in (start, StartSection()):
+        raise ConfigurationError(f"{file} starts from another backup, of height {present.height}: write a new cluster")
+    return present != start
+
+
+def _copy_to(backup: BackupFile, targets: list[Path]) -> None:
+    """Copy a backup to all targets, or to none that was not there before."""
+    new = [target for target in targets if not target.exists()]
+    try:
+        for target in targets:
+            with backup.path.open("rb") as source, writing_private_file(target) as file:
+                copyfileobj(source, file)
+    except BaseException:
+        for target in new:
+            target.unlink(missing_ok=True)
+        raise

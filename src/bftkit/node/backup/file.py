@@ -1,0 +1,161 @@
+"""The file of a backup: one snapshot with everything that proves it.
+
+::
+
+    preamble 16 | length 8 | manifest | SHA-256 of the manifest 32 | state
+
+The manifest holds the chain of epochs, the certified checkpoint, and the Merkle root of the state. The state is a
+stream of `bftkit.execution.snapshot_codec`, and is never in memory as a whole.
+"""
+
+import os
+from collections import deque
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from hashlib import sha256
+from pathlib import Path
+
+import msgspec
+
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.epoch import Genesis
+from bftkit.core.ids import DIGEST_BYTES, canonical
+from bftkit.core.merkle import MerkleRoot, MerkleTree
+from bftkit.errors import ConfigurationError, StorageError
+from bftkit.execution.executor import sessions_root_of
+from bftkit.execution.sessions import SessionTable
+from bftkit.execution.snapshot_codec import SnapshotHeader, open_image
+from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
+from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
+from bftkit.wire.auth import verify
+
+MAGIC = b"bftback\0"
+VERSION = 1
+LONGEST_CHUNK_BYTES = 512 * 1024
+"""A chunk and its Merkle path must fit into one frame."""
+_LENGTH_BYTES = 8
+_LONGEST_MANIFEST_BYTES = 1 << 28
+
+
+class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What a backup holds, and the signatures that prove it."""
+
+    first: Genesis
+    """Genesis of the first epoch of the cluster."""
+    links: tuple[EpochTransition, ...]
+    certificate: CheckpointCertificate
+    head: MerkleRoot
+    """Identity of the state's bytes."""
+    saved_at: datetime
+    is_certified: bool = True
+    """False if the state comes from executing the log of one member: no quorum has signed its checkpoint then."""
+
+    @property
+    def checkpoint(self) -> Checkpoint:
+        """Return height and roots of the state."""
+        return self.certificate.checkpoint
+
+    @property
+    def genesis(self) -> Genesis:
+        """Return the genesis of the epoch that the state belongs to."""
+        return genesis_for_checkpoint(self.first, self.links, self.certificate)
+
+    def chain_problem(self) -> str | None:
+        """Return why the transitions do not follow from the first genesis, or None."""
+        problem = self.first.first_epoch_problem()
+        if problem is None:
+            try:
+                verify_epoch_chain(self.first, self.links, verify)
+            except BrokenChain as broken:
+                return str(broken)
+        return problem
+
+    def snapshot_problem(self) -> str | None:
+        """Return why the checkpoint is not certified in a valid chain, or the state's size is impossible; or None."""
+        if self.head.size < 1 or not 0 < self.head.chunk_bytes <= LONGEST_CHUNK_BYTES:
+            return "its size is impossible"
+        return certification_problem(self.genesis, self.certificate, verify) if self.is_certified else None
+
+    def library_state(self, chunks: Iterable[bytes]) -> tuple[SnapshotHeader, SessionTable]:
+        """Return header and sessions from the first chunks; StorageError if they are not those of the checkpoint."""
+        header, _ = open_image(chunks)
+        sessions = SessionTable(self.first.config.limits)
+        try:
+            sessions.load(header.sessions)
+        except msgspec.DecodeError as error:
+            raise StorageError(f"its client sessions cannot be decoded: {error}") from error
+        found = header.height, sessions_root_of(sessions, header.changes)
+        if found != (self.checkpoint.height, self.checkpoint.sessions_root):
+            raise StorageError("its height or its client sessions differ from the certified ones")
+        return header, sessions
+
+    def encode(self) -> bytes:
+        """Return the beginning of the file, up to the state."""
+        data = canonical(self)
+        return encode_preamble(MAGIC, VERSION) + len(data).to_bytes(_LENGTH_BYTES, "big") + data + sha256(data).digest()
+
+
+class BackupFile:
+    """A backup on the disk whose bytes and signatures are verified.
+
+    Only the application can compute the root of its own part, so the caller compares that one with the checkpoint.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Read the whole file once.
+
+        Raises:
+            ConfigurationError: it cannot be read, is no backup, is damaged or cut short, or is not certified.
+            UnsupportedFormat: another version of bftkit has written it.
+        """
+        self.path = path
+        try:
+            self.manifest, self._state_at = self._read_manifest()
+            deque(self.chunks(), maxlen=0)
+            problem = self.manifest.chain_problem() or self.manifest.snapshot_problem()
+        except OSError as error:
+            raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        if problem is not None:
+            raise self._unusable(problem)
+        try:
+            self.header, self.sessions = self.manifest.library_state(self.chunks())
+        except StorageError as error:
+            raise self._unusable(str(error)) from error
+
+    def _read_manifest(self) -> tuple[BackupManifest, int]:
+        """Return the manifest, and the offset of the state."""
+        with self.path.open("rb") as file:
+            size, preamble = os.fstat(file.fileno()).st_size, file.read(PREAMBLE_BYTES)
+            if not check_preamble(preamble, MAGIC, VERSION, str(self.path)):
+                raise self._unusable("`bftkit snapshot save` has not written it, or its beginning is damaged")
+            length = int.from_bytes(file.read(_LENGTH_BYTES), "big")
+            state_at = PREAMBLE_BYTES + _LENGTH_BYTES + length + DIGEST_BYTES
+            if state_at > size or length > _LONGEST_MANIFEST_BYTES:
+                raise self._unusable("it is cut short, or its beginning is damaged")
+            data = file.read(length)
+            if sha256(data).digest() != file.read(DIGEST_BYTES):
+                raise self._unusable("its manifest is damaged")
+        try:
+            manifest = msgspec.msgpack.decode(data, type=BackupManifest)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise self._unusable(f"its manifest is damaged: {error}") from error
+        expected = state_at + manifest.head.size
+        if size != expected or manifest.head.chunk_bytes < 1:
+            fault = "cut short" if size < expected else "damaged"
+            raise self._unusable(f"it is {fault}: it has {size:,} bytes, and was written with {expected:,}")
+        return manifest, state_at
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the state; raise ConfigurationError after the last chunk if one of them is damaged."""
+        head, digests = self.manifest.head, list[bytes]()
+        with self.path.open("rb") as file:
+            file.seek(self._state_at)
+            while chunk := file.read(min(head.chunk_bytes, LONGEST_CHUNK_BYTES)):
+                digests.append(sha256(chunk).digest())
+                yield chunk
+        if MerkleTree(head.size, head.chunk_bytes, digests).head != head:
+            raise self._unusable("its state is damaged")
+
+    def _unusable(self, problem: str) -> ConfigurationError:
+        return ConfigurationError(f"{self.path} is no usable backup: {problem}")

@@ -1,0 +1,205 @@
+"""A backup from running members holds every acknowledged command, whatever one Byzantine member answers."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Callable
+from hashlib import sha256
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from bftkit import Client
+from bftkit.admin.backup import from_members
+from bftkit.admin.backup.from_members import BackupOptions, save_backup, save_from_member
+from bftkit.admin.request_file import read_operator_keys
+from bftkit.client.config import client_parts
+from bftkit.core.merkle import MerkleTree
+from bftkit.errors import ConfigurationError, NotReady, Rejected
+from bftkit.network.credentials import write_signing_key
+from bftkit.node.backup.file import BackupFile
+from bftkit.node.backup.server import BACKUP_REQUESTS, BackupRequest, SnapshotList
+from bftkit.node.node import Node
+from bftkit.storage.snapshots.store import ServedChunk
+from bftkit.wire.auth import SigningKey
+from tests.admin.backup.clusters import PATIENT, count, counted, new_net, restored_net, running
+from tests.machines import KeyValue
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(scope="module")
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.mark.parametrize(("engine", "replicas"), [("raft", 3), ("pbft", 4), ("hotstuff", 4)])
+async def test_an_idle_cluster_without_a_snapshot_is_saved_with_every_command(tmp_path, engine, replicas):
+    file = tmp_path / "backup"
+    async with running(new_net(tmp_path / "net", engine, replicas)) as net:
+        for _ in range(2):  # the snapshot of the first round is too old for the second
+            height = await count(net)
+            saved = await save_backup(net.folder, file, PATIENT)
+            assert saved.height > height
+            assert saved.is_complete
+    assert file.stat().st_mode & 0o777 == 0o600
+    async with running(restored_net(file, tmp_path / "new")) as new:
+        assert await counted(new) == 2
+
+
+def forge_state(node: Node) -> None:
+    """Let a node offer and deliver another state under its true certificate, with a valid Merkle tree."""
+    server = node.runtime.parts().backups
+    honest = server._list
+
+    def forged(height: int) -> tuple[bytes, MerkleTree]:
+        data = b"".join(server._snapshots.parts(height)).replace(b"\xc4\x01n\xc4\x011", b"\xc4\x01n\xc4\x019")
+        return data, MerkleTree(len(data), 1 << 18, [sha256(data).digest()])
+
+    def listed(height: int) -> SnapshotList:
+        held = honest(height)
+        return replace(held, snapshots=tuple((one, forged(one.checkpoint.height)[1].head) for one, _ in held.snapshots))
+
+    async def chunk(height: int, number: int) -> ServedChunk:
+        return ServedChunk(forged(height)[0], ())
+
+    server._list, server._chunk = listed, chunk  # type: ignore[method-assign]
+
+
+def forge_chunks(node: Node) -> None:
+    async def chunk(height: int, number: int) -> ServedChunk:
+        return ServedChunk(b"".join(node.runtime.parts().backups._snapshots.parts(height))[:-1] + b"?", ())
+
+    node.runtime.parts().backups._chunk = chunk  # type: ignore[method-assign]
+
+
+def forge_height(node: Node) -> None:
+    """Let a node pass its old snapshot off as a new one."""
+    server = node.runtime.parts().backups
+    ((certificate, head),) = server._held()
+    later = replace(certificate, checkpoint=replace(certificate.checkpoint, height=10**6))
+    server._list = lambda height: SnapshotList(((later, head), (certificate, head)), 10**9)  # type: ignore[method-assign]
+
+
+def withhold_chunks(node: Node) -> None:
+    take = node.runtime._admin.take
+
+    async def silent(ask: Any, *rest: Any) -> None:
+        if ask.verb != "backup" or BACKUP_REQUESTS.decode(ask.body).chunk is None:
+            await take(ask, *rest)
+
+    node.runtime._admin.take = silent  # type: ignore[method-assign, assignment]
+
+
+@pytest.mark.parametrize("lie", [forge_state, forge_chunks, forge_height, withhold_chunks])
+async def test_one_byzantine_member_cannot_spoil_a_backup(tmp_path, monkeypatch, lie: Callable[[Node], None]):
+    monkeypatch.setattr(from_members, "FIRST_PATIENCE_S", 0.2)
+    file = tmp_path / "backup"
+    async with running(new_net(tmp_path / "net", "pbft", 4)) as net:
+        await save_backup(net.folder, file, PATIENT)
+        while not net.nodes["n0"].runtime.parts().backups._held():
+            await save_backup(net.folder, file, PATIENT)
+        await count(net)
+        lie(net.nodes["n0"])
+        saved = await save_backup(net.folder, file, PATIENT)
+    assert "n0" not in saved.source
+    async with running(restored_net(file, tmp_path / "new")) as new:
+        assert await counted(new) == 1
+
+
+class OwnEncoding(KeyValue):
+    """Each instance encodes equal states in other bytes."""
+
+    def state_root(self) -> bytes:
+        return sha256(super().snapshot()).digest()
+
+    def snapshot(self) -> bytes:
+        return super().snapshot() + id(self).to_bytes(8)
+
+    def restore(self, data: bytes) -> None:
+        super().restore(data[:-8])
+
+
+async def test_the_application_checks_bytes_that_no_other_member_confirms(tmp_path, monkeypatch):
+    monkeypatch.setattr(from_members, "AGREEMENT_S", 0.1)
+    file, application = tmp_path / "backup", f"{__name__}:OwnEncoding"
+    net = new_net(tmp_path / "net", "pbft", 4, application="")
+    net.machines = dict.fromkeys(net.names, OwnEncoding)
+    async with running(net):
+        await count(net)
+        forge_state(net.nodes["n0"])
+        with pytest.raises(NotReady, match="the application cannot check them here"):
+            await save_backup(net.folder, file, PATIENT)
+        assert list(tmp_path.glob("backup*")) == []
+        options = replace(PATIENT, application=application)
+        saved = await save_backup(net.folder, file, options)
+        assert (saved.checked_by, saved.source != "n0") == ("application", True)
+        before = file.read_bytes()
+        with pytest.raises(Rejected, match="n0: its state differs from the certified one"):
+            await save_from_member(net.folder, file, "n0", options)
+        assert file.read_bytes() == before
+
+
+async def test_only_operators_get_the_state(tmp_path):
+    async with running(new_net(tmp_path / "net")) as net:
+        with pytest.raises(ConfigurationError, match="only operators"):
+            await save_backup(net.folder / "client", tmp_path / "backup", PATIENT)
+        saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
+        (operator,), first = read_operator_keys(net.folder), client_parts(net.folder)["settings"].genesis
+        of_another_client = replace(BackupRequest.signed(first, bytes(32), operator), height=saved.height, chunk=0)
+        async with Client.open(net.folder, open_timeout_s=60) as client:
+            answers = await client.admin.ask("backup", BACKUP_REQUESTS.encode(of_another_client), timeout=60)
+        assert answers["n0"].body == b"the operator's signature is not valid"
+        (net.folder / "operator" / "signing.key").unlink()
+        write_signing_key(net.folder / "operator" / "signing.key", SigningKey.generate())
+        with pytest.raises(Rejected, match="only operators of the group"):
+            await save_backup(net.folder, tmp_path / "other", PATIENT)
+    lines = [line for path in (net.folder / "n0").rglob("audit/*") for line in path.read_bytes().splitlines()]
+    outcomes = [msgspec.json.decode(line)["outcome"] for line in lines if b"snapshot.read" in line]
+    assert outcomes[:2] == ["accepted", "refused"]
+
+
+async def test_without_a_quorum_a_survivor_gives_its_newest_snapshot(tmp_path):
+    async with running(new_net(tmp_path / "net", "raft", 3)) as net:
+        with pytest.raises(Rejected, match="n0 has no snapshot yet"):
+            await save_from_member(net.folder, tmp_path / "left", "n0", PATIENT)
+        await count(net)
+        saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
+        await count(net)
+        for name in set(net.names) - {saved.source}:
+            await net.stop(name)
+        left = await save_from_member(net.folder, tmp_path / "left", saved.source, PATIENT)
+        assert left.height >= saved.height
+        assert not left.is_complete
+        with pytest.raises(NotReady):
+            await save_backup(net.folder, tmp_path / "none", BackupOptions(timeout_s=0.3))
+    assert BackupFile(tmp_path / "left").manifest.checkpoint.height == left.height
+
+
+class Large(KeyValue):
+    """A state of 32 MiB that takes no memory."""
+
+    def state_root(self) -> bytes:
+        return bytes(32)
+
+    def snapshot_parts(self) -> list[bytes]:
+        return [bytes(1 << 16)] * 512
+
+    def restore_parts(self, parts: Any) -> None:
+        assert sum(map(len, parts)) == 1 << 25
+
+
+async def test_a_large_state_is_never_in_memory(tmp_path):
+    net = new_net(tmp_path / "net", application="")
+    net.machines = {"n0": Large}
+    async with running(net):
+        tracemalloc.start()
+        try:
+            saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
+            restored_net(tmp_path / "backup", tmp_path / "new", application="")
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert saved.size > 1 << 25 > 2 * peak

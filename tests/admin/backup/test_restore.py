@@ -1,0 +1,227 @@
+"""A restored cluster continues the state, the heights and the sessions of its backup, and none of its signatures."""
+
+from __future__ import annotations
+
+import shutil
+from hashlib import sha256
+from pathlib import Path
+from typing import NamedTuple
+
+import anyio
+import pytest
+from msgspec.structs import replace
+
+from bftkit import Client, Node
+from bftkit.admin.backup.from_members import save_backup
+from bftkit.admin.backup.restore import restore_backup
+from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.operator import Operator, next_engine
+from bftkit.admin.proof_file import judge_proof
+from bftkit.client.config import client_parts
+from bftkit.client.receipt import Receipt
+from bftkit.client.reconfigure import SwapRequest
+from bftkit.config.chain_file import ChainFile, verify_chain_file
+from bftkit.core.merkle import MerkleTree
+from bftkit.errors import ConfigurationError, OutcomeUnknown, Rejected, UnsupportedFormat
+from bftkit.execution.command_proof import CommandProof
+from bftkit.execution.requests import client_domain
+from bftkit.node.backup.file import MAGIC, VERSION, BackupFile
+from bftkit.node.backup.start_state import START_FILE
+from bftkit.reconfig.commands import ProposeChange
+from bftkit.storage.file_header import PREAMBLE_BYTES, encode_preamble
+from tests.admin.backup.clusters import PATIENT, contents, count, counted, new_net, restored_net, running
+from tests.machines import DurableNumbers, KeyValue, add, result
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(scope="module")
+def anyio_backend():
+    return "asyncio"
+
+
+class Origin(NamedTuple):
+    """A cluster that has counted to 3, and its backup, in which a reconfiguration is pending."""
+
+    folder: Path
+    unused: Path
+    """A copy of that folder from before the first start."""
+    file: Path
+    height: int
+    together: list[Receipt]
+    alone: Receipt
+    proof: CommandProof
+    request: ProposeChange
+
+
+@pytest.fixture(scope="module")
+async def origin(tmp_path_factory, anyio_backend) -> Origin:
+    folder = tmp_path_factory.mktemp("origin")
+    net = new_net(folder / "net")
+    shutil.copytree(net.folder, folder / "unused")
+    async with running(net), Operator.open(net.folder) as operator:
+        async with Client.open(net.folder, open_timeout_s=60) as client:
+            together = await client.submit_many([add(b"n", 1)] * 2, timeout=60)
+        async with Client.open(net.folder, open_timeout_s=60) as client:
+            alone = await client.submit(add(b"n", 1), timeout=60)
+            later = SwapRequest(engine="raft", options={"election_timeout_ms": "777"}, at=10_000)
+            request = (await operator.draft(next_engine(later), later)).command()
+            await operator.request_change(next_engine(later), later)
+            saved = await save_backup(net.folder, folder / "backup", PATIENT)
+            proof = await client.admin.prove(alone, timeout=60)
+    return Origin(net.folder, folder / "unused", folder / "backup", saved.height, together, alone, proof, request)
+
+
+@pytest.mark.parametrize(
+    ("engine", "then"),
+    [("pbft", "hotstuff"), *(pytest.param(engine, "pbft", marks=pytest.mark.slow) for engine in ("raft", "hotstuff"))],
+)
+async def test_a_restored_cluster_continues_and_can_be_changed_and_saved(tmp_path, origin, engine, then):
+    net = restored_net(origin.file, tmp_path / "new", engine, 4)
+    async with running(net):
+        assert await count(net) > origin.height
+    for name in net.names:
+        (net.folder / name / START_FILE).unlink()
+    async with running(net), Operator.open(net.folder) as operator:
+        assert not await operator.is_changing()
+        await operator.swap(SwapRequest(engine=then), timeout=60)
+        ClusterFolder(net.folder).update(operator)
+        await count(net)
+        await save_backup(net.folder, tmp_path / "second", PATIENT)
+    chain = ChainFile(operator.first, operator.links)
+    assert verify_chain_file(chain, net.folder / "genesis.toml").ok
+    async with running(restored_net(tmp_path / "second", tmp_path / "third")) as third:
+        assert await counted(third) == 5
+
+
+async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_path, origin):
+    net = restored_net(origin.file, tmp_path / "new")
+    shutil.copy(origin.folder / "client/keys/signing.key", net.folder / "client/keys/signing.key")
+    session, sequence = origin.alone.command_id
+    async with running(net), Client.open(net.folder, open_timeout_s=60) as client:
+        assert await client.repeating((session, sequence)).submit(add(b"n", 1), timeout=60) == origin.alone
+        with pytest.raises(OutcomeUnknown, match="executed in another envelope"):
+            await client.repeating(origin.together[1].command_id).submit(add(b"n", 1), timeout=60)
+        for _ in range(2):  # this one is not in the backup
+            receipt = await client.repeating((session, sequence + 1)).submit(add(b"n", 1), timeout=60)
+            assert result(receipt.result).value == b"4"
+        own = await client.submit(add(b"other", 1), timeout=60)
+        with pytest.raises(Rejected, match="younger than the backup"):
+            await client.repeating(own.command_id).submit(add(b"n", 1))
+        with pytest.raises(OutcomeUnknown, match="closed the session"):
+            await client.repeating(((1, 99), 1)).submit(add(b"n", 1), timeout=60)
+        assert await counted(net) == 4
+
+
+async def test_no_signature_of_the_origin_is_valid_even_with_the_same_name_and_keys(tmp_path, origin):
+    net = new_net(tmp_path / "new")
+    shutil.rmtree(net.folder)
+    shutil.copytree(origin.unused, net.folder)
+    assert restore_backup(origin.file, net.folder).has_dropped_change
+    old, new = (client_parts(folder)["settings"].genesis for folder in (origin.folder, net.folder))
+    assert old.config == new.config
+    assert old.domain() != new.domain()
+    assert client_domain(old) != client_domain(new)
+    assert judge_proof(origin.proof, origin.folder / "genesis.toml").ok
+    assert not judge_proof(origin.proof, net.folder / "genesis.toml").ok
+    assert not judge_proof(replace(origin.proof, genesis=new), net.folder / "genesis.toml").ok
+    async with running(net), Operator.open(net.folder) as operator:
+        with pytest.raises(Rejected, match="a signature is not valid"):
+            await operator.carry_out(origin.request)
+
+
+async def test_a_damaged_or_truncated_file_changes_nothing(tmp_path, origin):
+    net, data, file = new_net(tmp_path / "new"), origin.file.read_bytes(), tmp_path / "damaged"
+    before = contents(net.folder)
+    places = [*range(32), *range(32, len(data), 29), len(data) - 1]
+    flipped = [data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :] for at in places]
+    for damaged in (*flipped, *(data[:length] for length in places), data + b"\0"):
+        file.write_bytes(damaged)
+        with pytest.raises(ConfigurationError, match=r"is no usable backup: .*(damaged|cut short)"):
+            BackupFile(file)
+    with pytest.raises(ConfigurationError, match="is no usable backup"):
+        restore_backup(file, net.folder)
+    file.write_bytes(encode_preamble(MAGIC, VERSION + 1) + data[PREAMBLE_BYTES:])
+    with pytest.raises(UnsupportedFormat, match="newer"):
+        restore_backup(file, net.folder)
+    assert contents(net.folder) == before
+
+
+async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(tmp_path, origin):
+    backup, file = BackupFile(origin.file), tmp_path / "altered"
+    manifest, state = backup.manifest, b"".join(backup.chunks())
+    other_root = replace(manifest.certificate, checkpoint=replace(manifest.checkpoint, state_root=bytes(32)))
+    file.write_bytes(replace(manifest, certificate=other_root).encode() + state)
+    with pytest.raises(ConfigurationError, match="not certified"):
+        BackupFile(file)
+
+    state = state.replace(b"\xc4\x01n\xc4\x013", b"\xc4\x01n\xc4\x019")
+    head = MerkleTree(len(state), manifest.head.chunk_bytes, [sha256(state).digest()]).head
+    file.write_bytes(replace(manifest, head=head).encode() + state)
+    net = restored_net(file, tmp_path / "new")
+    start = net.folder / "n0" / START_FILE
+    with pytest.raises(ConfigurationError, match=r"not the one that \[start\] of the genesis file names"):
+        await Node.open(str(net.folder / "n0"), KeyValue())
+    start.unlink()
+    with pytest.raises(ConfigurationError, match="is missing: copy the backup there"):
+        await Node.open(str(net.folder / "n0"), KeyValue())
+    shutil.copy(origin.file, start)
+    async with running(net):
+        assert await counted(net) == 3
+
+
+async def test_only_an_unused_cluster_of_the_same_application_takes_a_backup(tmp_path, origin):
+    with pytest.raises(ConfigurationError, match="has run before"):
+        restore_backup(origin.file, origin.folder)
+    with pytest.raises(ConfigurationError, match="holds no cluster"):
+        restore_backup(origin.file, tmp_path / "nothing")
+    with pytest.raises(ConfigurationError, match=r"a state of KeyValue, and .* runs Dict"):
+        restored_net(origin.file, tmp_path / "other", application="")
+    net = restored_net(origin.file, tmp_path / "new", "raft", 3)
+    complete = contents(net.folder)
+    # As after a kill in the middle.
+    (net.folder / "n1" / START_FILE).unlink()
+    (net.folder / "genesis.toml").write_bytes(complete[net.folder / "genesis.toml"].partition(b"\n[start]")[0])
+    restore_backup(origin.file, net.folder)
+    assert contents(net.folder) == complete
+    shutil.rmtree(net.folder / "n2")
+    with pytest.raises(ConfigurationError, match="n2 is missing"):
+        restore_backup(origin.file, net.folder)
+
+
+class Versioned(KeyValue):
+    application_version = 2
+
+
+async def test_the_version_of_the_application_comes_along(tmp_path, monkeypatch):
+    application = f"{__name__}:Versioned"
+    net = new_net(tmp_path / "net", application=application)
+    net.machines = {"n0": Versioned}
+    async with running(net), Operator.open(net.folder) as operator:
+        await operator.upgrade(2, timeout=60)
+        await save_backup(net.folder, tmp_path / "backup", PATIENT)
+    new = restored_net(tmp_path / "backup", tmp_path / "new", application=application)
+    with monkeypatch.context() as older:
+        older.setattr(Versioned, "application_version", 1)
+        with pytest.raises(ConfigurationError, match="version 2 of Versioned, and 1 is installed"):
+            restored_net(tmp_path / "backup", tmp_path / "older", application=application)
+        with pytest.raises(ConfigurationError, match="runs version 1 of Versioned, not 2"):
+            await Node.open(str(new.folder / "n0"), Versioned())
+    async with Node.open(str(new.folder / "n0"), Versioned()) as node:
+        assert (await node.status()).application_version == 2
+
+
+async def test_a_state_machine_with_its_own_database_is_restored_and_restarts(tmp_path):
+    async def count_in(folder: Path, *, then_save: bool = False) -> bytes | None:
+        machine = DurableNumbers.in_folder(folder / "n0" / "data")
+        with anyio.fail_after(60):
+            async with Node.open(str(folder / "n0"), machine) as node:
+                receipt = await node.submit(add(b"n", 1), timeout=60)
+                if then_save:
+                    await save_backup(folder, tmp_path / "backup", PATIENT)
+        machine.database.close()
+        return result(receipt.result).value
+
+    await count_in(new_net(tmp_path / "net", application="").folder, then_save=True)
+    new = restored_net(tmp_path / "backup", tmp_path / "new", application="")
+    assert [await count_in(new.folder) for _ in range(2)] == [b"2", b"3"]
