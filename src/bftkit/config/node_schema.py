@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from bftkit.config.schema import RESTART, key, optional_address_rule, reachable_address_rule
+from bftkit.core.log import LEAST_LOG_BYTES
 from bftkit.core.membership import name_problem
 from bftkit.storage.backends import StorageKind, kind_problem
 
@@ -26,6 +27,13 @@ def _workers_rule(value: int | str) -> str | None:
     if isinstance(value, str) or 0 <= value <= MOST_WORKERS:
         return None
     return f'a node has from 0 to {MOST_WORKERS} workers, or "auto"'
+
+
+def log_limit_rule(value: int | str) -> str | None:
+    """Return why a value is no limit for the log, or None."""
+    if isinstance(value, str) or LEAST_LOG_BYTES <= value <= 1 << 50:
+        return None
+    return f'the log needs at least {LEAST_LOG_BYTES} bytes (16 MiB) and at most 1 PiB; or write "auto"'
 
 
 def _skip_rule(value: str) -> str | None:
@@ -201,6 +209,19 @@ class StorageSection(msgspec.Struct, frozen=True, kw_only=True):
             kind_problem,
         ),
     ] = "files"
+    max_log_bytes: Annotated[
+        int | Literal["auto"],
+        key(
+            "Limit of the log's size, in bytes, or auto: 512 MiB, or four times the state if that is more. A scarce "
+            "disk lowers it. Give all members the same value.",
+            RESTART,
+            log_limit_rule,
+        ),
+    ] = "auto"
+
+    def log_limit(self) -> int | None:
+        """Return `max_log_bytes`; None for auto."""
+        return None if self.max_log_bytes == "auto" else self.max_log_bytes
 
 
 class PolicySection(msgspec.Struct, frozen=True, kw_only=True):

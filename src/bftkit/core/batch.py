@@ -23,7 +23,7 @@ class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     origin: ReplicaIndex
     """The member that made the batch. The batch counts against the quota of this member."""
     count: int
-    """Number of commands in the batch, as its header states it."""
+    """Number of commands in the batch, as its header states it; 0 in a batch that only fills a position."""
     size: int
     """Length of the blob in bytes."""
     control: bool = False
@@ -106,7 +106,7 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     # same header always has the same digest.
     if canonical(parsed) != header:
         raise ValueError("batch header is not in canonical form")
-    if parsed.origin < 0 or parsed.count < 1 or parsed.epoch < 0 or parsed.number < 0:
+    if parsed.origin < 0 or parsed.count < 0 or parsed.epoch < 0 or parsed.number < 0:
         raise ValueError("batch header is out of range")
     ref = BatchRef(batch_digest(header, blob), parsed.origin, parsed.count, len(blob), parsed.control)
     return BatchBody(ref, header, blob)
@@ -148,7 +148,7 @@ def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
     # raise, and a negative one would put the batch into the queue of another member.
     if not 0 <= ref.origin < members:
         return "a batch names an origin that is no member"
-    if ref.count < 1 or not 0 < ref.size <= max_bytes:
+    if ref.count < 0 or not 0 < ref.size <= max_bytes:
         return "a batch is empty or too large"
     return None
 

@@ -7,6 +7,9 @@ import msgspec
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 
+LEAST_LOG_BYTES = 16 << 20
+"""Lowest limit of a log's size that operators may set, and that a scarce disk leads to."""
+
 
 class CommitProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Proof that a position is decided, for replicas that did not receive the votes.

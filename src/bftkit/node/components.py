@@ -56,6 +56,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     addresses: AddressExchange | None = None
     """Announces where this node is, and learns where the others are; None without a network."""
     storage: Storage
+    free_bytes: Callable[[], int] | None = None
+    """Returns the free space on the disk of `storage`, called in a thread; None if that is unknown."""
     evidence: Storage | None = None
     """Where a node that freezes writes its evidence, for people to read; None for `storage`."""
     transport: Transport

@@ -178,6 +178,20 @@ class SignatureWithheld(_Event, frozen=True):
         return f"did not sign a message: {self.reason}"
 
 
+class DiskScarce(_Event, frozen=True):
+    """The disk is too small for the limit of the log, so the node has lowered that."""
+
+    level: ClassVar[int] = logging.WARNING
+    free_bytes: int
+    missing_bytes: int
+
+    def __str__(self) -> str:
+        return (
+            f"the disk has only {self.free_bytes >> 20:,} MiB free: the node takes snapshots earlier, and may take "
+            f"commands more slowly. Free {(self.missing_bytes >> 20) + 1:,} MiB, or lower max_log_bytes in [storage]"
+        )
+
+
 class DiskFull(_Event, frozen=True):
     """The node waits for space on its disk."""
 
@@ -332,6 +346,7 @@ NodeEvent = (
     | StallEnded
     | PeerSilent
     | QuorumLost
+    | DiskScarce
     | DiskDamaged
     | CertificateExpires
     | CertificateRenewed

@@ -47,12 +47,13 @@ from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.ingress.signature_workers import cores, workers_for
 from bftkit.node.reconfig.rotated_keys import read_rotated_keys
 from bftkit.node.safety.data_folder import open_data_folder, prepare_data_folder
+from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.observability.log_lines import log_event
 from bftkit.plugins import installed_engines, load_engine
 from bftkit.reconfig.change import keys_of
 from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.files import FileStorage
 from bftkit.wire.auth import SigningKey
@@ -183,6 +184,7 @@ def connected_parts(
         later_keys=hello.rotated_keys,
         addresses=addresses,
         storage=storage,
+        free_bytes=partial(free_bytes_in, Path(config.node.data)),
         transport=transport,
         port=port,
         evidence=FileStorage(config.node.data),
@@ -205,7 +207,11 @@ def _first_settings(config: NodeConfig) -> ReplicaSettings:
     own = first.config.membership().index(config.node.name)
     if own is None:
         raise ConfigurationError(f"{config.path}: {config.node.name} is not a member in {config.node.genesis}")
-    return ReplicaSettings(own, spec, first, engine_options(config.genesis, spec))
+    return ReplicaSettings(own, spec, first, engine_options(config.genesis, spec), _tuning(config))
+
+
+def _tuning(config: NodeConfig) -> ReplicaTuning:
+    return ReplicaTuning(max_log_bytes=config.storage.log_limit())
 
 
 def _workers(config: NodeConfig, address: str, others: Sequence[str]) -> int:
@@ -233,7 +239,7 @@ def _audit(config: NodeConfig) -> AuditParts:
 def _settings_in(genesis: Genesis, config: NodeConfig) -> ReplicaSettings:
     """Return the replica settings of a node in a later epoch."""
     try:
-        return ReplicaSettings.of(config.node.name, genesis, _engine(genesis.config.engine))
+        return ReplicaSettings.of(config.node.name, genesis, _engine(genesis.config.engine), _tuning(config))
     except ValueError as error:
         raise ConfigurationError(f"{config.path}: {error}") from error
 

@@ -49,6 +49,7 @@ from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.recovery import recover_replica
 from bftkit.node.replica_loop import LoopCallbacks, NodeOutput, ReplicaLoop
 from bftkit.node.safety.data_folder import damage_found
+from bftkit.node.safety.disk_space import measure_disk
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
 from bftkit.node.view import NodeView
@@ -164,7 +165,7 @@ class NodeRuntime:
         """Recover the replica from the disk, and create the parts around it."""
         parts, clock, verifier = self._parts, self._parts.clock, SignatureVerifier()
         executor, disk = self._recover(log, verifier)
-        replica = self.replica
+        replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
         self.metrics = NodeMetrics(settings.genesis.config.group, settings.spec.name)
         self.limits = RateLimiter(clock, lambda: replica.settings, self._backlog, verifier)
@@ -275,6 +276,7 @@ class NodeRuntime:
         tasks.start_soon(self._guarded, watch_certificate, parts.certificate, self._events.publish)
         tasks.start_soon(self._guarded, transfer_leadership_if_slow, self.replica_loop, parts.clock, health.disk_hangs)
         self.replica_loop.start(tasks, self._uncommitted)
+        tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.replica_loop, parts.clock)
         self.pipeline.start(tasks)
         # Before any peer connects: the epoch decides who the peers are.
         await changes.rejoin()

@@ -9,7 +9,7 @@ import msgspec
 from bftkit.clock import SystemClock
 from bftkit.config.genesis_schema import ClusterSection, GenesisConfig, LimitsSection, MemberSection, OperatorsSection
 from bftkit.config.loader import NodeConfig, epoch_config
-from bftkit.config.node_schema import NodeSection
+from bftkit.config.node_schema import NodeSection, log_limit_rule
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Genesis, Limits, Operators
 from bftkit.core.membership import Member
@@ -19,7 +19,7 @@ from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.from_files import connected_parts
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engine
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.storage.files import FileStorage
 from bftkit.wire.auth import SigningKey
 
@@ -36,6 +36,8 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
     tls: CredentialFiles | None
     """Certificate and keys for connections, see `bftkit.admin.read_credentials`. None for connections without TLS: only
     for tests on one machine."""
+    max_log_bytes: int | None = None
+    """Limit of the log's size, as `max_log_bytes` in `[storage]`; None for "auto"."""
 
     members: tuple[Member, ...]
     """All members of the group."""
@@ -56,13 +58,15 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
 
     def components(self) -> NodeComponents:
         """Return the components of the node; raises ConfigurationError with what is wrong."""
+        if self.max_log_bytes is not None and (problem := log_limit_rule(self.max_log_bytes)):
+            raise ConfigurationError(f"max_log_bytes: {problem}")
         try:
             spec = load_engine(self.engine)
             options = msgspec.to_builtins(msgspec.convert(dict(self.options), spec.options_type))
             # As in genesis files, where TOML has no null.
             config = self._config({name: value for name, value in options.items() if value is not None})
             genesis = Genesis(epoch_config(config.genesis, spec, 0), EMPTY_CHECKPOINT)
-            settings = ReplicaSettings.of(self.name, genesis, spec)
+            settings = ReplicaSettings.of(self.name, genesis, spec, ReplicaTuning(max_log_bytes=self.max_log_bytes))
         except (ValueError, EngineError) as error:
             raise ConfigurationError(str(error)) from error
         if self.key.public_key != settings.membership.public_key(settings.own):

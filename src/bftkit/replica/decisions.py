@@ -11,6 +11,7 @@ from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.records import RecordKind
 from bftkit.replica.sync.checkpoints import PendingSnapshots
 from bftkit.replica.sync.commit_log import CommitLog
+from bftkit.replica.sync.log_budget import LogBudget
 
 
 @dataclass(eq=False)
@@ -23,17 +24,18 @@ class Decisions:
     _dissemination: Dissemination
     _epoch_end: EpochEnd
     _pending_snapshots: PendingSnapshots
+    _budget: LogBudget
 
     def decide(self, entry: CommitEntry) -> None:
         """Log the next decided position, whether the engine decided it or a peer proved it, and execute it."""
         self._commits.add(entry, self._context.append(RecordKind.COMMIT, entry, barrier=False))
+        self._budget.on_decided(entry)
         self._dissemination.on_decided(entry)
         self.execute_ready()
 
     def execute_ready(self) -> None:
         """Give decided batches to the application, in order, up to the first one whose body is missing."""
         commits, settings = self._commits, self._context.settings
-        tuning = settings.tuning
         while (refs := commits.next_refs) is not None:
             held = next((place for place, ref in enumerate(refs) if not self._bodies.holds(ref)), len(refs))
             # If the epoch ends within the batches that are here, the missing ones behind them are not needed.
@@ -43,7 +45,7 @@ class Decisions:
             position, epoch = commits.next_position, settings.epoch
             epoch = epoch if position > settings.start else epoch_at(self._context.transitions, position)
             trusted = self._context.trusts_members(epoch)
-            execute = commits.execute_next(tuning.snapshot_positions, tuning.snapshot_bytes, epoch, trusted)
+            execute = commits.execute_next(self._budget.schedule(), epoch, trusted)
             if execute.snapshot:
                 self._pending_snapshots.add(execute.position)
             self._context.emit(execute)

@@ -119,6 +119,15 @@ class TimeReached(msgspec.Struct, frozen=True):
     """Milliseconds since 1970, UTC."""
 
 
+class DiskMeasured(msgspec.Struct, frozen=True, gc=False):
+    """The free space on this replica's disk, and what its log and snapshots take there."""
+
+    now: int
+    free_bytes: int
+    log_bytes: int
+    snapshot_bytes: int
+
+
 class LinkUp(msgspec.Struct, frozen=True, gc=False):
     """A connection to another replica is established."""
 
@@ -146,6 +155,7 @@ ReplicaInput = (
     | EngineLoaded
     | ChainProvided
     | TimeReached
+    | DiskMeasured
     | LinkUp
     | LinkDown
     | ReadIndexRequest

@@ -65,6 +65,7 @@ from bftkit.replica.sync.catch_up import CatchUp
 from bftkit.replica.sync.checkpointing import Checkpointing
 from bftkit.replica.sync.checkpoints import Checkpoints, PendingSnapshots
 from bftkit.replica.sync.commit_log import CommitLog
+from bftkit.replica.sync.log_budget import LogBudget
 from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.serving import SyncServer
 from bftkit.replica.sync.state_transfer import StateTransfer
@@ -109,14 +110,17 @@ class Replica:
         }
         # Each part uses only parts that are built before it.
         self.host = host = EngineHost(context, engine, guard, incarnations, self.stall, commits, bodies, requests)
+        self.log_budget = budget = LogBudget(context, commits)
         self.peers = Peers(context, host, commits, checkpoints, incarnations)
         self.serving = SyncServer(context, commits, bodies, self.peers)
-        self.dissemination = Dissemination(context, host, commits, bodies, self.mempool, self.serving)
+        self.dissemination = Dissemination(context, host, commits, bodies, self.mempool, self.serving, budget)
         self.readiness = Readiness(context, host, changes, bodies, self.mempool, self.dissemination)
         self.epoch_end = EpochEnd(
             context, host, commits, bodies, changes, self.readiness, self.dissemination, self.serving
         )
-        self.decisions = Decisions(context, commits, bodies, self.dissemination, self.epoch_end, self.pending_snapshots)
+        self.decisions = Decisions(
+            context, commits, bodies, self.dissemination, self.epoch_end, self.pending_snapshots, budget
+        )
         self.checkpointing = Checkpointing(
             context, host, commits, checkpoints, self.pending_snapshots, self.peers, self.serving, self.dissemination
         )
@@ -256,11 +260,12 @@ class Replica:
 
     def _input_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
         return {
-            # peers and timers
+            # peers, timers and the disk
             Received: self._on_received,
             TimerFired: self._on_timer,
             inputs.LinkUp: lambda event: self.peers.on_peer_up(event.peer),
             inputs.LinkDown: self._on_link_down,
+            inputs.DiskMeasured: self.log_budget.on_measured,
             # clients and operators
             inputs.Submitted: lambda event: self.dissemination.on_submitted(event, self.checkpoints.divergence),
             ReadIndexRequest: self.host.queue,

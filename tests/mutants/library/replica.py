@@ -56,10 +56,10 @@ def _admitting(original: Any) -> Any:
 
 
 def _without_end(original: Any) -> Any:
-    def close_batches(self: Any, number: int, most: int) -> list[Any]:
+    def close_batches(self: Any, number: int, most: int, most_bytes: int) -> list[Any]:
         made: list[Any] = []
         while self._collecting:
-            made.append(self._make_batch(number + len(made)))
+            made.append(self._make_batch(number + len(made), most_bytes))
         return made
 
     return close_batches
@@ -189,7 +189,9 @@ MUTANTS = (
         "replica: batches wait for ever",
         "Requests that wait are put into a batch only when others come.",
         "bftkit.replica.batching.mempool:Mempool.close_batches",
-        lambda original: lambda self, number, most: original(self, number, most if len(self._collecting) > 1 else 0),
+        lambda original: (
+            lambda self, number, most, size: original(self, number, most * (len(self._collecting) > 1), size)
+        ),
         (Schedules(profile="calm"),),
     ),
     Mutant(

@@ -74,7 +74,7 @@ def _by_name(original: Any) -> Any:
 
 
 def _trusting(original: Any) -> Any:
-    return lambda self, positions, size, epoch, trusted: original(self, positions, size, epoch, True)
+    return lambda self, schedule, epoch, trusted: original(self, schedule, epoch, True)
 
 
 MUTANTS = (

@@ -39,6 +39,18 @@ def test_with_few_batches_in_flight_a_new_one_is_closed_at_once():
     assert (first.ref.origin, first.ref.count, second.ref.count) == (0, 1, 1)
 
 
+def test_undecided_batches_stay_within_a_number_of_bytes_and_an_empty_one_stands_in_for_a_long_request():
+    mempool = pool()
+    for number in range(6):
+        mempool.admit(submission(number, size=20))
+    (first,) = mempool.close_batches(1, 9, 45)
+    assert first.ref.count == 2
+    assert mempool.close_batches(2, 9, 45) == []
+    mempool.committed(first.ref)
+    assert [body.ref.count for body in mempool.close_batches(2, 9, 19)] == [0]
+    assert [body.ref.count for body in mempool.close_batches(3, 9, 500)] == [4]
+
+
 def test_with_more_batches_in_flight_commands_are_collected_until_one_is_full():
     mempool = pool()
     for number in range(2):

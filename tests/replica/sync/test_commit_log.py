@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.log import CommitEntry, CommitProof, extend_log_root
-from bftkit.replica.sync.commit_log import POSITION_BYTES, CommitLog
+from bftkit.replica.sync.commit_log import POSITION_BYTES, CommitLog, SnapshotSchedule
 from tests.replica.parts import body_of
 
 ROOT = b"r" * 32
@@ -38,7 +38,7 @@ def test_heights_count_batches_and_skip_empty_positions():
     for height, text in enumerate("abc", 21):
         root = extend_log_root(root, height, body_of(text).ref.digest)
     assert log.log_root == root
-    executes = [log.execute_next(100, 10**9) for _ in range(3)]
+    executes = [log.execute_next(SnapshotSchedule(100, 10**9)) for _ in range(3)]
     places = [(each.position, each.first_height, len(each.refs)) for each in executes]
     assert places == [(9, 21, 2), (10, 23, 0), (11, 23, 1)]
     assert log.next_refs is None
@@ -69,35 +69,39 @@ def test_roots_are_remembered_at_checkpoints():
 
 def test_roots_are_reported_at_checkpoints_and_snapshots_taken_when_due():
     log = filled(16)
-    executes = [log.execute_next(6, 10**9) for _ in range(16)]
+    executes = [log.execute_next(SnapshotSchedule(6, 10**9)) for _ in range(16)]
     assert [each.position for each in executes if each.roots] == [4, 8, 12, 16]
     assert [each.position for each in executes if each.snapshot] == [8, 16]
     log = filled(16)
-    assert [each.position for each in (log.execute_next(100, 1) for _ in range(16)) if each.snapshot] == [4]
+    assert [
+        each.position for each in (log.execute_next(SnapshotSchedule(100, 1)) for _ in range(16)) if each.snapshot
+    ] == [4]
 
 
 def test_large_states_are_saved_less_often():
     log = filled(40)
     log.state_bytes = 9 * POSITION_BYTES
-    taken = [each.position for each in (log.execute_next(4, 10**9) for _ in range(40)) if each.snapshot]
+    taken = [
+        each.position for each in (log.execute_next(SnapshotSchedule(4, 10**9)) for _ in range(40)) if each.snapshot
+    ]
     assert taken == [12, 24, 36]
 
 
 def test_a_snapshot_that_was_lost_is_taken_again_soon():
     log = filled(16)
-    executes = [log.execute_next(8, 10**9) for _ in range(8)]
+    executes = [log.execute_next(SnapshotSchedule(8, 10**9)) for _ in range(8)]
     assert executes[-1].snapshot
     log.snapshot_every_checkpoint()
-    assert [log.execute_next(8, 10**9).snapshot for _ in range(4)] == [False, False, False, True]
+    assert [log.execute_next(SnapshotSchedule(8, 10**9)).snapshot for _ in range(4)] == [False, False, False, True]
 
 
 def test_after_a_lost_snapshot_all_checkpoints_have_one_until_one_is_kept():
     log = filled(40)
     log.snapshot_every_checkpoint()
-    executes = [log.execute_next(12, 10**9) for _ in range(12)]
+    executes = [log.execute_next(SnapshotSchedule(12, 10**9)) for _ in range(12)]
     assert [each.position for each in executes if each.snapshot] == [4, 8, 12]
     log.resume_snapshot_schedule()
-    executes = [log.execute_next(12, 10**9) for _ in range(28)]
+    executes = [log.execute_next(SnapshotSchedule(12, 10**9)) for _ in range(28)]
     assert [each.position for each in executes if each.snapshot] == [24, 36]
 
 
@@ -126,22 +130,22 @@ def test_trimming_moves_the_base():
 
 def test_an_installed_snapshot_restarts_the_log():
     log = filled(5)
-    log.execute_next(9, 9)
+    log.execute_next(SnapshotSchedule(9, 9))
     log.reset(Checkpoint(20, 50, b"x" * 32, ROOT, ROOT))
     assert (log.base, log.position, log.executing, log.executed, log.height) == (20, 20, 20, 20, 50)
     assert log.log_root == b"x" * 32
     assert (log.next_refs, log.oldest_record, log.waiting) == (None, None, 0)
     assert log.roots_at(20) == (50, b"x" * 32)
     log.add(entry(21, "a"), 1)
-    assert log.execute_next(99, 10**9).first_height == 51
+    assert log.execute_next(SnapshotSchedule(99, 10**9)).first_height == 51
 
 
 def test_an_installed_snapshot_skips_the_execution_below_it():
     log = filled(6)
-    log.execute_next(99, 10**9)
+    log.execute_next(SnapshotSchedule(99, 10**9))
     log.skip_execution_to(4)
     assert (log.executing, log.executed, log.position, log.base) == (4, 4, 6, 0)
-    following = log.execute_next(99, 10**9)
+    following = log.execute_next(SnapshotSchedule(99, 10**9))
     assert (following.position, following.first_height) == (5, 5)
     log.skip_execution_to(2)
     assert (log.executing, log.executed) == (5, 4)
@@ -166,14 +170,17 @@ def test_a_truncated_log_equals_one_that_never_went_further(sizes, data):
             refs = each.refs if each.position < position else each.refs[:kept]
             short.add(CommitEntry(each.position, refs, each.proof), each.position)
     for _ in range(data.draw(st.integers(0, position - 1))):
-        assert whole.execute_next(100, 10**9) == short.execute_next(100, 10**9)
+        assert whole.execute_next(SnapshotSchedule(100, 10**9)) == short.execute_next(SnapshotSchedule(100, 10**9))
     behind = [ref for each in entries for ref in each.refs][height:]
     assert whole.truncate_at_epoch_end(position, height) == tuple(behind)
     assert (whole.position, whole.height, whole.log_root) == (short.position, short.height, short.log_root)
     assert whole.roots_at(position) == (short.height, short.log_root)
     assert whole.after(position - 1, 9) == (entries[position - 1],), "its proof speaks of all batches"
     while short.next_refs is not None:
-        executed, expected = whole.execute_next(100, 10**9), short.execute_next(100, 10**9)
+        executed, expected = (
+            whole.execute_next(SnapshotSchedule(100, 10**9)),
+            short.execute_next(SnapshotSchedule(100, 10**9)),
+        )
         assert (executed.position, executed.refs) == (expected.position, expected.refs)
         assert executed.roots == (executed.position % 4 == 0 or executed.position == position)
     assert whole.next_refs is None

@@ -7,6 +7,7 @@ from bftkit.node.events import (
     ChangeProgress,
     DiskFull,
     DiskHasSpace,
+    DiskScarce,
     EngineChanged,
     FellBehind,
     LeaderChanged,
@@ -56,6 +57,8 @@ class ReportEvents:
                 return FellBehind(detail)
             case "caught up":
                 return ReachedOthers(position)
+            case "disk scarce":
+                return DiskScarce(*data)
             case "disk full":
                 return DiskFull()
             case "disk has space":

@@ -31,6 +31,7 @@ from bftkit.replica.inputs import Submitted
 from bftkit.replica.messages import FetchBodies, OfferBodies
 from bftkit.replica.outputs import DeleteBodies, Refuse, Report
 from bftkit.replica.sync.commit_log import CommitLog
+from bftkit.replica.sync.log_budget import LogBudget
 from bftkit.replica.sync.serving import SyncServer
 
 FETCH_TIMER = "replica/fetch"
@@ -55,6 +56,7 @@ class Dissemination:
     _bodies: BodyIndex
     _mempool: Mempool
     _serving: SyncServer
+    _budget: LogBudget
 
     def __post_init__(self) -> None:
         self.requested: dict[bytes, BatchRef] = {}
@@ -131,6 +133,8 @@ class Dissemination:
         from making batches at all.
         """
         mempool = self._mempool
+        if not mempool.fits_in_flight(self._budget.room_in_flight()):
+            return 0
         if not self.execution_lags():
             return self._context.settings.tuning.max_batches_in_flight
         decided_at = self._bodies.committed_at(mempool.newest)
@@ -139,7 +143,10 @@ class Dissemination:
 
     def close_batches(self) -> None:
         """Make batches from waiting requests, store them, and broadcast them."""
-        for body in self._mempool.close_batches(self._batch_number(), self.room_for_batches()):
+        most = self.room_for_batches()
+        if not most:
+            return
+        for body in self._mempool.close_batches(self._batch_number(), most, self._budget.room_in_flight()):
             self._store(body, self._context.settings.own)
             # A body promises nothing, so peers may receive it before it is durable here (decision 0035).
             self._context.emit(Broadcast(body, early=True))

@@ -4,6 +4,7 @@ Batch size adapts to the load. While few own batches are in flight, a new one is
 that, requests are collected until a batch is full. Quotas per client and per member keep faulty ones from filling it.
 """
 
+import sys
 from collections.abc import Sequence
 
 from bftkit.core.batch import BatchBody, BatchRef, make_batch
@@ -24,6 +25,7 @@ class Mempool:
     """Requests that are not in a batch yet, and batches that are not committed yet."""
 
     __slots__ = (
+        "_bytes_in_flight",
         "_bytes_of_member",
         "_collecting",
         "_count_of_member",
@@ -45,6 +47,7 @@ class Mempool:
         """Requests in progress by key, each with the tokens of its retransmissions."""
         self._keys_of_batch: dict[bytes, tuple[bytes, ...]] = {}
         """Request keys of each own batch in flight."""
+        self._bytes_in_flight = 0
         self._uncommitted: dict[bytes, tuple[BatchRef, ReplicaIndex | None]] = {}
         """Batches held here, each with the member whose quota it counts against."""
         members = len(settings.membership)
@@ -82,8 +85,16 @@ class Mempool:
         self._collecting.append(submission)
         return None
 
-    def close_batches(self, number: int, most: int) -> list[BatchBody]:
-        """Make batches from the collected requests, at most `most` and as many as may be in flight.
+    def fits_in_flight(self, most_bytes: int) -> bool:
+        """Return whether the next request fits beside the own undecided batches; True if there is none of these."""
+        if not self._keys_of_batch or not self._collecting:
+            return True
+        return self._bytes_in_flight + len(self._collecting.first().data) <= most_bytes
+
+    def close_batches(self, number: int, most: int, most_bytes: int = sys.maxsize) -> list[BatchBody]:
+        """Make batches from the collected requests: at most `most`, and as many as may be in flight, with `most_bytes`.
+
+        If the next request alone is longer than that, the batch is empty: its position earns the room for the request.
 
         `number` makes each batch unique. A request that is sent again after its commit must get into a different
         batch: the engine would not order the same one twice, and the client would never get a reply.
@@ -91,7 +102,7 @@ class Mempool:
         made: list[BatchBody] = []
         tuning = self._settings.tuning
         full = self._settings.limits.max_batch_bytes
-        while self._collecting and len(made) < most:
+        while self._collecting and len(made) < most and self.fits_in_flight(most_bytes):
             in_flight = len(self._keys_of_batch)
             if in_flight >= tuning.max_batches_in_flight:
                 break
@@ -101,11 +112,11 @@ class Mempool:
                 and self._collecting.size + len(self._collecting.first().data) <= full
             ):
                 break
-            made.append(self._make_batch(number + len(made)))
+            made.append(self._make_batch(number + len(made), most_bytes - self._bytes_in_flight))
         return made
 
-    def _make_batch(self, number: int) -> BatchBody:
-        room = self._settings.limits.max_batch_bytes - _ARRAY_HEADER_BYTES
+    def _make_batch(self, number: int, most_bytes: int) -> BatchBody:
+        room = min(self._settings.limits.max_batch_bytes - _ARRAY_HEADER_BYTES, most_bytes)
         chosen: list[Submission] = []
         count = 0
         # Stop at the first request that does not fit. If shorter ones could overtake it, a long request might wait for
@@ -118,6 +129,7 @@ class Mempool:
         data = [submission.data for submission in chosen]
         body = make_batch(self._settings.epoch, self._own, data, count, number=number)
         self._keys_of_batch[body.ref.digest] = tuple(submission.key for submission in chosen)
+        self._bytes_in_flight += body.ref.size
         self.newest = body.ref.digest
         return body
 
@@ -185,6 +197,8 @@ class Mempool:
         # A batch that never waited here, such as one whose body is still missing, is charged to no member.
         known, charged = self._uncommitted.pop(ref.digest, (ref, None))
         self._charge(charged, -1, -known.size)
+        if ref.digest in self._keys_of_batch:
+            self._bytes_in_flight -= known.size
         for key in self._keys_of_batch.pop(ref.digest, ()):
             self._known_keys.pop(key, None)
 

@@ -19,6 +19,23 @@ POSITION_BYTES = 16_384
 """Cost of executing a position again, beside its bodies: bytes of a snapshot that are read in that time."""
 
 
+def logged_bytes(positions: int, batch_bytes: int) -> int:
+    """Return an estimate of what positions take in the log: their batches, and 2 KiB each for votes and the proof."""
+    return batch_bytes + 2048 * positions
+
+
+class SnapshotSchedule(NamedTuple):
+    """When a checkpoint takes a snapshot. Everything counts from the last snapshot."""
+
+    positions: int
+    batch_bytes: int
+    """Either of these two makes it due, unless the state is larger than the log since."""
+    latest_bytes: float = float("inf")
+    """Bytes in the log that the period should not exceed, however large the state."""
+    share: float = 1.0
+    """Part of each threshold that applies to this replica."""
+
+
 class _Unexecuted(NamedTuple):
     """An entry that the application has not received, with height and log root before it."""
 
@@ -165,9 +182,7 @@ class CommitLog:
         for entry, height, *_ in self._waiting:
             yield from enumerate(entry.refs, height + 1)
 
-    def execute_next(
-        self, snapshot_positions: int, snapshot_bytes: int, epoch: int = 0, trusts_members: bool = False
-    ) -> Execute:
+    def execute_next(self, schedule: SnapshotSchedule, epoch: int = 0, trusts_members: bool = False) -> Execute:
         """Return the output that passes the next position to the application, and count it as executing.
 
         It asks for a snapshot at a checkpoint if enough positions or bytes were committed since the last one, and at
@@ -177,12 +192,9 @@ class CommitLog:
         first_height = height + 1
         self.executing = entry.position
         at_checkpoint = entry.position % self.interval == 0 and not at_cut
-        positions, decided = entry.position - self._last_snapshot, self.bytes_since_snapshot
-        due = positions >= snapshot_positions or decided >= snapshot_bytes
-        # A large state is worth saving only when executing the log again would take as long as reading it.
-        due = due and decided + positions * POSITION_BYTES >= self.state_bytes
-        due = due or self._snapshot_height < self._wanted_height <= height + len(entry.refs)
-        snapshot = (at_checkpoint and (due or self._snapshot_at_every_checkpoint)) or (at_cut and self.keep_final_state)
+        is_wanted = self._snapshot_height < self._wanted_height <= height + len(entry.refs)
+        is_due = at_checkpoint and (is_wanted or self._is_due(entry.position, schedule))
+        snapshot = is_due or (at_cut and self.keep_final_state)
         if snapshot:
             self._last_snapshot, self._snapshot_height = entry.position, height + len(entry.refs)
             self.bytes_since_snapshot = 0
@@ -200,6 +212,17 @@ class CommitLog:
         if self._snapshot_height >= self._wanted_height and not self._snapshot_at_every_checkpoint:
             return 0
         return max(0, (self.executing // self.interval + 1) * self.interval - self.position)
+
+    def _is_due(self, position: int, schedule: SnapshotSchedule) -> bool:
+        """Return whether the checkpoint at a position takes a snapshot."""
+        positions, decided, share = position - self._last_snapshot, self.bytes_since_snapshot, schedule.share
+        # Look two checkpoints ahead: the next chance comes only with the next one, and the window grows with the load.
+        expected = logged_bytes(positions, decided) * (1 + 2 * self.interval / max(1, positions))
+        if self._snapshot_at_every_checkpoint or expected >= share * schedule.latest_bytes:
+            return True
+        due = positions >= share * schedule.positions or decided >= share * schedule.batch_bytes
+        # A large state is worth saving only when executing the log again would take as long as reading it.
+        return due and decided + positions * POSITION_BYTES >= share * self.state_bytes
 
     def snapshot_every_checkpoint(self) -> None:
         """Take a snapshot at every checkpoint until one becomes durable.

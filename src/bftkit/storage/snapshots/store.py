@@ -78,6 +78,10 @@ class SnapshotStore:
         names = [name.removesuffix(SUFFIX) for name in self._storage.list(self._directory) if name.endswith(SUFFIX)]
         return sorted(int(name) for name in names if name.isdecimal())
 
+    def total_bytes(self) -> int:
+        """Return the length of all files here, also of incomplete ones; StorageError if one is removed meanwhile."""
+        return sum(self._storage.size(join(self._directory, name)) for name in self._storage.list(self._directory))
+
     def save(self, height: int, parts: Iterable[Buffer], manifest: bytes) -> SnapshotInfo:
         """Write a snapshot from data in parts, in place of one with the same height; durable when this returns.
 

@@ -87,7 +87,9 @@ class Log:
         self._slot = slot
         self._file_lock = lock
         self._kinds = kinds
-        self._segment_bytes, self._buffer_bytes = limits
+        self._buffer_bytes = limits[1]
+        self.segment_bytes = limits[0]
+        """Length from which on the next flush begins another segment; may be changed at any time."""
         self._io = threading.Lock()
         """Held while files change, so for as long as a sync takes."""
         self._memory = threading.Lock()
@@ -390,7 +392,7 @@ class Log:
         if not batch:
             return self._durable_index
         try:
-            if self._segments[self._tail].size >= self._segment_bytes:
+            if self._segments[self._tail].size >= self.segment_bytes:
                 self._roll()
             self._write(batch)
         except StorageFull:

@@ -131,6 +131,10 @@ class Profile(msgspec.Struct, frozen=True):
     checkpoint_interval: int = 8
     snapshot_positions: int = 24
     """See `ReplicaTuning`. Small, so that runs include snapshots, trimming and state transfer."""
+    snapshot_spread: float = 0.0
+    """See `ReplicaTuning`. With 0, members take their snapshots at the same positions."""
+    max_log_bytes: int = 0
+    """See `ReplicaTuning`; 0 keeps its default, which no simulated run reaches."""
     segment_bytes: int = 16_384
     """Size of a log segment."""
     max_sessions: int = 0

@@ -80,5 +80,7 @@ def _tuning(profile: Profile, limits: Limits) -> ReplicaTuning:
         unexecuted_commands=32,
         sync_entries=8,
         snapshot_positions=profile.snapshot_positions,
+        snapshot_spread=profile.snapshot_spread,
+        max_log_bytes=profile.max_log_bytes or None,
         snapshot_chunk_bytes=256,
     )

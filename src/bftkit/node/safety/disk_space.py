@@ -1,0 +1,43 @@
+"""Measure the disk of a node for its replica, which limits the log by it (`bftkit.replica.sync.log_budget`)."""
+
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import anyio
+import anyio.to_thread
+
+from bftkit.clock import Clock
+from bftkit.errors import StorageError
+from bftkit.node.disk import ReplicaDisk
+from bftkit.node.replica_loop import ReplicaLoop
+from bftkit.replica.inputs import DiskMeasured
+from bftkit.replica.sync.log_budget import SEGMENTS
+from bftkit.storage.wal.log import SEGMENT_BYTES
+
+MEASURE_EVERY_S = 0.5
+
+
+def free_bytes_in(folder: Path) -> int:
+    """Return the bytes that an ordinary user may still write to the file system of a folder. Raises OSError."""
+    return shutil.disk_usage(folder).free
+
+
+async def measure_disk(
+    free_bytes: Callable[[], int] | None, disk: ReplicaDisk, loop: ReplicaLoop, clock: Clock
+) -> None:
+    """Pass measurements to the replica and fit the log's segments to its limit, until cancelled."""
+    limiter = anyio.CapacityLimiter(1)
+    while True:
+        disk.log.segment_bytes = min(SEGMENT_BYTES, loop.replica.log_budget.limit // SEGMENTS)
+        if free_bytes is None:
+            return
+        # The last measurement stays valid if a snapshot is removed meanwhile. The log reports a disk that fails.
+        with suppress(OSError, StorageError):
+            free, snapshots = await anyio.to_thread.run_sync(
+                lambda: (free_bytes(), disk.snapshots.total_bytes()), abandon_on_cancel=True, limiter=limiter
+            )
+            measured = DiskMeasured(clock.now_ms(), free, disk.log.total_bytes, snapshots)
+            loop.handle(measured)
+        await anyio.sleep(MEASURE_EVERY_S)

@@ -1,0 +1,132 @@
+"""The limit on the size of the log, and what a replica does to keep it (decision 0061).
+
+The log reaches back one window behind the older of two snapshots, and snapshots exist at checkpoints only. So two
+things keep it small: snapshots come early enough, and members put so few bytes into each position that all positions
+which the log must hold fit.
+"""
+
+from dataclasses import dataclass
+
+from bftkit.core.log import LEAST_LOG_BYTES, CommitEntry
+from bftkit.replica.context import ReplicaContext
+from bftkit.replica.inputs import DiskMeasured
+from bftkit.replica.outputs import Report
+from bftkit.replica.sync.commit_log import CommitLog, SnapshotSchedule, logged_bytes
+
+DEFAULT_LOG_BYTES = 512 << 20
+"""Limit of the log beside a small state, if the operator has set none."""
+
+SEGMENTS = 32
+"""Segments in a log at its limit. Only whole segments are deleted, so one of them is waste."""
+
+_STATES_ON_DISK = 3
+"""Two snapshots are kept, and a third one is being written."""
+
+_RESERVE = 2
+"""Space for the log, in multiples of its limit: after a restart, a replica keeps all batches for two more windows."""
+
+_EARLIEST_SNAPSHOT_BYTES = 16 << 20
+"""Bytes of batches before which no snapshot is worth its syncs, however small the state."""
+
+
+def wanted_log_bytes(max_log_bytes: int | None, state_bytes: int) -> int:
+    """Return the limit of the log on a disk with enough space; `max_log_bytes` is the operator's setting, if any."""
+    return max_log_bytes or max(DEFAULT_LOG_BYTES, 4 * state_bytes)
+
+
+def needed_bytes(log_bytes: int, state_bytes: int) -> int:
+    """Return the space that log and snapshots need, for a limit of the log and the size of one snapshot."""
+    return _STATES_ON_DISK * state_bytes + _RESERVE * log_bytes
+
+
+@dataclass(eq=False)
+class LogBudget:
+    """Computes the limit of one replica's log, when snapshots are due, and how much its next batches may hold."""
+
+    _context: ReplicaContext
+    _commits: CommitLog
+
+    def __post_init__(self) -> None:
+        self.disk: DiskMeasured | None = None
+        """The newest measurement; None if the runtime makes none."""
+        self._is_reported = False
+        self._spent = 0
+        """Bytes by which the last positions have exceeded their allowance: a token bucket, refilled by positions."""
+        self._saved = 0
+        """Bytes of this member's part of the allowances that it has not used, up to one batch."""
+
+    @property
+    def limit(self) -> int:
+        """Return the most bytes that the log should have now."""
+        wanted, affordable = self._wanted(), self._affordable()
+        if affordable is None or affordable >= wanted:
+            return wanted
+        return min(wanted, max(LEAST_LOG_BYTES, int(affordable * self._share())))
+
+    def _wanted(self) -> int:
+        return wanted_log_bytes(self._context.settings.tuning.max_log_bytes, self._commits.state_bytes)
+
+    def _affordable(self) -> int | None:
+        """Return the highest limit for which the disk has space; None before the first measurement."""
+        if self.disk is None:
+            return None
+        space = self.disk.free_bytes + self.disk.log_bytes + self.disk.snapshot_bytes
+        return (space - needed_bytes(0, self._commits.state_bytes)) // _RESERVE
+
+    def _share(self) -> float:
+        """Return a factor up to 1 that differs among members, so that they reach equal thresholds one by one."""
+        settings = self._context.settings
+        return 1 - settings.tuning.snapshot_spread * settings.own / len(settings.membership.replicas)
+
+    def _is_exceeded(self, limit: int) -> bool:
+        return self.disk is not None and self.disk.log_bytes > limit
+
+    def on_measured(self, event: DiskMeasured) -> None:
+        """Store a measurement, and report a disk that has become too small for the wanted limit."""
+        self.disk = event
+        wanted, affordable = self._wanted(), self._affordable() or 0
+        if affordable < wanted and not self._is_reported:
+            self._is_reported = True
+            self._context.emit(Report("disk scarce", "", (event.free_bytes, _RESERVE * (wanted - affordable))))
+        elif affordable > 1.1 * wanted:  # a disk near the threshold is reported once
+            self._is_reported = False
+
+    def schedule(self) -> SnapshotSchedule:
+        """Return when the next snapshot is due."""
+        tuning, limit = self._context.settings.tuning, self.limit
+        size = min(tuning.snapshot_bytes, max(_EARLIEST_SNAPSHOT_BYTES, 8 * self._commits.state_bytes))
+        # The log holds two periods between snapshots: they get half of it.
+        latest = 0 if self._is_exceeded(limit) else limit // 4
+        return SnapshotSchedule(tuning.snapshot_positions, size, latest, self._share())
+
+    def _allowance(self, limit: int) -> int:
+        """Return the mean size of a position with which the log keeps its limit, with a snapshot at each checkpoint."""
+        settings = self._context.settings
+        # One window, two periods between snapshots, and half a period in which the next snapshot becomes durable.
+        positions = settings.window + 5 * settings.limits.checkpoint_interval // 2
+        # The last eighth is for the burst in `room_in_flight`, and for the oldest segment.
+        allowance = limit * 7 // 8 // positions
+        return allowance // 2 if self._is_exceeded(limit) else allowance
+
+    def on_decided(self, entry: CommitEntry) -> None:
+        """Count a decided position against the allowance of the group, and against this member's part of it."""
+        settings, limit = self._context.settings, self.limit
+        allowance, members, batch = self._allowance(limit), len(settings.membership), settings.limits.max_batch_bytes
+        spent = self._spent + logged_bytes(1, sum(ref.size for ref in entry.refs)) - allowance
+        # Beyond the burst lies what members have sent from their own savings. Further debt is not counted.
+        self._spent = min(max(0, spent), _burst(limit) + members * batch)
+        part = max(1, allowance // members)
+        own = sum(ref.size for ref in entry.refs if ref.origin == settings.own)
+        self._saved = min(max(0, self._saved - own) + part, max(part, batch))
+
+    def room_in_flight(self) -> int:
+        """Return how many bytes the undecided batches of this member may have together.
+
+        A position orders undecided batches only, so this limits its size. A Byzantine member can spend the whole burst
+        of the group, but not what this member has saved; and that grows until any request fits.
+        """
+        return max((_burst(self.limit) - self._spent) // len(self._context.settings.membership), self._saved)
+
+
+def _burst(limit: int) -> int:
+    return limit // 16

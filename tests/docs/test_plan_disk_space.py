@@ -1,0 +1,123 @@
+"""The page on disk space: its formula and its limit hold in a real run, and a scarce disk lowers the limit."""
+
+import re
+import tomllib
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+
+import anyio
+import msgspec
+import pytest
+
+from bftkit import Node
+from bftkit.admin import DiskScarce
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.config.loader import LimitsSection
+from bftkit.node.from_files import node_parts
+from bftkit.replica.sync.log_budget import needed_bytes, wanted_log_bytes
+
+pytestmark = [pytest.mark.network, pytest.mark.anyio]
+
+PAGE = (Path(__file__).parents[2] / "docs/howto/plan-disk-space.md").read_text(encoding="utf-8")
+FORMULA, SETTING = re.findall(r"```\w*\n(.*?)\n```", PAGE, re.DOTALL)
+LIMIT = tomllib.loads(SETTING)["storage"]["max_log_bytes"]
+MIB = 1 << 20
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+class Tail:
+    """The last MiB of commands."""
+
+    def __init__(self) -> None:
+        self.commands: list[bytes] = []
+
+    def apply(self, command: bytes) -> bytes:
+        self.commands = [*self.commands[-63:], command]
+        return b""
+
+    def snapshot(self) -> bytes:
+        return msgspec.msgpack.encode(self.commands)
+
+    def restore(self, data: bytes) -> None:
+        self.commands = msgspec.msgpack.decode(data)
+
+
+def by_the_page(state: int, max_log_bytes: int, audit: int) -> int:
+    states, logs = re.fullmatch(r"(\d+) \* state \+ (\d+) \* max_log_bytes \+ audit log", FORMULA).groups()
+    return int(states) * state + int(logs) * max_log_bytes + audit
+
+
+def sizes(folder: Path) -> list[int]:
+    found = []
+    for path in folder.rglob("*"):
+        with suppress(FileNotFoundError):
+            found.append(path.stat().st_size)
+    return found
+
+
+def write(net: Path, engine: str, members: int, setting: str) -> list[Path]:
+    # Without the limit, 72 positions of these 256 commands in flight have several times 16 MiB.
+    limits = LimitsSection(checkpoint_interval=16)
+    write_testnet(net, NewCluster(replicas=members, engine=engine, base_port=0, limits=limits, insecure=True))
+    for file in net.glob("n*/bftkit.toml"):
+        text = file.read_text().replace('max_log_bytes = "auto"', setting).replace('workers = "auto"', "workers = 0")
+        file.write_text(text)
+    return sorted(net.glob("n*"))
+
+
+async def load(nodes: list[Node], folders: list[Path], mib: int) -> tuple[int, int]:
+    """Submit commands of 16 KiB from 256 tasks; return the greatest size of a log, and of a data folder."""
+    numbers, peaks = iter(range(64 * mib)), [0, 0]
+
+    async def submit(node: Node) -> None:
+        for number in numbers:
+            await node.submit(b"%16384d" % number, timeout=120)
+            if number % 32 == 0:
+                peaks[0] = max(peaks[0], *(sum(sizes(folder / "data/log")) for folder in folders))
+                peaks[1] = max(peaks[1], *(sum(sizes(folder / "data")) for folder in folders))
+
+    async with anyio.create_task_group() as tasks:
+        for number in range(min(256, 96 * len(nodes))):
+            tasks.start_soon(submit, nodes[number % len(nodes)])
+    return peaks[0], peaks[1]
+
+
+def test_the_formula_and_its_examples_are_those_of_the_code():
+    assert by_the_page(7, 1_000, 0) == needed_bytes(1_000, 7)
+    for words, state in (("1 MiB needs", MIB), ("1 GiB needs", 1 << 30)):
+        assert f"{words} {by_the_page(state, wanted_log_bytes(None, state), 100 * MIB) / (1 << 30):.1f} GiB" in PAGE
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    ("engine", "members"),
+    [("raft", 3), pytest.param("pbft", 4, marks=pytest.mark.slow), pytest.param("hotstuff", 4, marks=pytest.mark.slow)],
+)
+async def test_log_and_data_folder_stay_within_what_the_page_says(tmp_path, engine, members):
+    folders = write(tmp_path / "net", engine, members, SETTING.splitlines()[1])
+    for allowed in (LIMIT, 2 * LIMIT):  # the second round follows a restart
+        async with AsyncExitStack() as stack:
+            nodes = [await stack.enter_async_context(Node.open(folder, Tail())) for folder in folders]
+            log, data = await load(nodes, folders, 40)
+        print(engine, log / MIB, data / MIB)
+        assert LIMIT // 4 < log <= allowed
+        state, audit = max(sizes(folders[0] / "data/snapshots")), sum(sizes(folders[0] / "data/audit"))
+        assert data <= by_the_page(state, LIMIT, audit)
+
+
+async def test_a_node_on_a_small_disk_says_so_and_keeps_within_it(tmp_path):
+    (folder,) = write(tmp_path / "net", "raft", 1, 'max_log_bytes = "auto"')
+    disk = [1 << 40]
+    parts = node_parts(folder)
+    parts.free_bytes = lambda: disk[0] - sum(sizes(folder / "data"))
+    async with Node(parts, Tail()) as node:
+        events = node.events()
+        disk[0] = 36 * MIB
+        with anyio.fail_after(60):
+            scarce = await anext(event async for event in events if isinstance(event, DiskScarce))
+        assert scarce.missing_bytes >> 20 == 1024 - 36
+        assert (await load([node], [folder], 64))[1] < 24 * MIB
