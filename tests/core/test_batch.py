@@ -59,7 +59,7 @@ def test_the_header_of_an_array_is_msgpack(length):
         canonical([1, 2]),
         canonical(BatchHeader(0, 0, 1))[:-1],
         canonical(BatchHeader(0, -1, 1)),
-        canonical(BatchHeader(0, 0, 0)),
+        canonical(BatchHeader(0, 0, -1)),
         canonical(BatchHeader(-1, 0, 1)),
         b"\x94\xcd\x00\x00\x00\x01\xc2",
     ],
@@ -75,7 +75,7 @@ def test_a_reference_of_a_peer_is_checked():
         ({"digest": b"short"}, "digest"),
         ({"origin": 4}, "origin"),
         ({"origin": -1}, "origin"),
-        ({"count": 0}, "empty"),
+        ({"count": -1}, "empty"),
         ({"size": 0}, "empty"),
         ({"size": 101}, "too large"),
     ]

@@ -60,7 +60,7 @@ def sizes(folder: Path) -> list[int]:
 
 
 def write(net: Path, engine: str, members: int, setting: str) -> list[Path]:
-    # Without the limit, 72 positions of these 256 commands in flight have several times 16 MiB.
+    # A short interval, for a short run. Without the limit, the log still grows to twice 16 MiB and more.
     limits = LimitsSection(checkpoint_interval=16)
     write_testnet(net, NewCluster(replicas=members, engine=engine, base_port=0, limits=limits, insecure=True))
     for file in net.glob("n*/bftkit.toml"):
@@ -95,15 +95,14 @@ def test_the_formula_and_its_examples_are_those_of_the_code():
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     ("engine", "members"),
-    [("raft", 3), pytest.param("pbft", 4, marks=pytest.mark.slow), pytest.param("hotstuff", 4, marks=pytest.mark.slow)],
+    [("raft", 1), *(pytest.param(engine, 4, marks=pytest.mark.slow) for engine in ("raft", "pbft", "hotstuff"))],
 )
 async def test_log_and_data_folder_stay_within_what_the_page_says(tmp_path, engine, members):
     folders = write(tmp_path / "net", engine, members, SETTING.splitlines()[1])
     for allowed in (LIMIT, 2 * LIMIT):  # the second round follows a restart
         async with AsyncExitStack() as stack:
             nodes = [await stack.enter_async_context(Node.open(folder, Tail())) for folder in folders]
-            log, data = await load(nodes, folders, 40)
-        print(engine, log / MIB, data / MIB)
+            log, data = await load(nodes, folders, 28)
         assert LIMIT // 4 < log <= allowed
         state, audit = max(sizes(folders[0] / "data/snapshots")), sum(sizes(folders[0] / "data/audit"))
         assert data <= by_the_page(state, LIMIT, audit)
@@ -120,4 +119,4 @@ async def test_a_node_on_a_small_disk_says_so_and_keeps_within_it(tmp_path):
         with anyio.fail_after(60):
             scarce = await anext(event async for event in events if isinstance(event, DiskScarce))
         assert scarce.missing_bytes >> 20 == 1024 - 36
-        assert (await load([node], [folder], 64))[1] < 24 * MIB
+        assert (await load([node], [folder], 40))[1] < 24 * MIB

@@ -347,7 +347,7 @@ async def test_an_empty_batch_and_a_message_that_does_not_decode(tmp_path: Path)
     async with _net(tmp_path) as net:
 
         async def attack(liar: Node) -> None:
-            header = canonical(BatchHeader(0, 3, 0))
+            header = canonical(BatchHeader(0, 3, -1))
             parts = [bytes(part) for part in encode_body(header, b"\x90")]
             size = sum(map(len, parts))
             transport = liar.runtime._parts.transport

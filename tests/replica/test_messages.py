@@ -85,7 +85,7 @@ BAD_REFS = [
     changed(REF, digest=b"short"),
     changed(REF, origin=4),
     changed(REF, origin=-1),
-    changed(REF, count=0),
+    changed(REF, count=-1),
     changed(REF, size=0),
     changed(REF, size=SETTINGS.limits.max_batch_bytes + 1),
 ]

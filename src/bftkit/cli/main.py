@@ -95,6 +95,7 @@ class Bftkit(LazyGroup):
         "verify-proof": "verify:verify_proof",
         "check-app": "check_app:check_app",
         "divergence": "divergence:divergence",
+        "doctor": "doctor:doctor",
         "config": "config:config",
         "audit": "audit:audit",
         "wal": "wal:wal",

@@ -25,6 +25,7 @@ class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     verb      the node returns or does                                        body
     ========= =============================================================== ============================
     status    its status, as JSON                                             empty
+    machine   a `MachineReport`, as JSON                                      empty
     explain   what it waits for, in sentences, as JSON                        empty
     profile   a `CpuProfile`; for operators only                              a `ProfileOrder`
     backup    its snapshots, or a chunk of one; for operators only             a `BackupRequest`

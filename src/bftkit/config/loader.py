@@ -104,8 +104,10 @@ class NodeConfig(NodeFile, frozen=True, kw_only=True):
     """Problems that do not keep the node from starting."""
 
 
-def load_node_config(path: str | Path, engines: Engines) -> NodeConfig:
+def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = True) -> NodeConfig:
     """Return the settings of a node from its file and the genesis file that it names; `path` may be the node's folder.
+
+    Without `check_keys`, the key files may be missing or open to other users.
 
     Raises:
         ConfigurationError: a file has errors. `problems` lists all problems, and the message shows them.
@@ -113,7 +115,7 @@ def load_node_config(path: str | Path, engines: Engines) -> NodeConfig:
     problems: list[Problem] = []
     file = Path(path) / NODE_FILE if Path(path).is_dir() else Path(path)
     refuse_retired(file.parent)
-    config = _read_node(file, engines, problems)
+    config = _read_node(file, engines, problems, check_keys=check_keys)
     if config is None:
         raise ConfigurationError(render(problems), problems)
     return msgspec.structs.replace(config, warnings=tuple(problems))
@@ -335,7 +337,7 @@ def _check_membership(
         file.note(("limits", "checkpoint_interval"), problem)
 
 
-def _read_node(path: Path, engines: Engines, problems: list[Problem]) -> NodeConfig | None:
+def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_keys: bool = True) -> NodeConfig | None:
     """Return the settings of a node, or None if one of its files has errors; add all problems to the list."""
     before = _errors(problems)
     file = ConfigFile(path, problems)
@@ -363,7 +365,8 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem]) -> NodeCon
         check_addresses(file, msgspec.convert(node, NodeSection), values.get("peers", {}), genesis)
     written = msgspec.structs.asdict(msgspec.convert(values.get("keys", {}), KeysSection))
     keys = {name: str(folder / value) if value else "" for name, value in written.items()}
-    _check_key_files(file, keys, insecure=values.get("runtime", {}).get("insecure", False))
+    if check_keys:
+        _check_key_files(file, keys, insecure=values.get("runtime", {}).get("insecure", False))
     check_policy(file, values.get("policy", {}), has_key=bool(keys["operator"]))
     if genesis is None or _errors(problems) > before:
         return None

@@ -100,6 +100,14 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = ""
     data: Annotated[str, key("Folder for the log and snapshots.", RESTART, _file_rule)] = "data"
+    failure_domain: Annotated[
+        str,
+        key(
+            "Name of the rack or zone of this machine. `bftkit doctor` warns if too many members share one.",
+            RESTART,
+            lambda value: name_problem(value) if value else None,
+        ),
+    ] = ""
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"],
         key("Least severe events that are logged: debug, info, warning or error.", RESTART),

@@ -65,6 +65,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Where clients connect; None if only the node's own program submits."""
     certificate: CertificateWatch | None = None
     """Watches the files of the node's TLS certificate; None without TLS."""
+    failure_domain: str = ""
+    """The operator's name for the rack or zone of this machine."""
     metrics_address: str = ""
     """Where metrics are served, "host:port"; empty for no metrics."""
     first_start: FirstStart | None = None

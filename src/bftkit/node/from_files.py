@@ -190,6 +190,7 @@ def connected_parts(
         evidence=FileStorage(config.node.data),
         skip=config.node.skipped_commands(),
         certificate=None if credentials is None else CertificateWatch(credentials, users, clock),
+        failure_domain=config.node.failure_domain,
         metrics_address=config.metrics.address,
         lanes=config.runtime.lanes,
         workers=_workers(config, own.address, others),

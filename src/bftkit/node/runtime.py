@@ -42,6 +42,7 @@ from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
 from bftkit.node.monitoring.failure_log import FailureLog
 from bftkit.node.monitoring.http import MetricsServer
+from bftkit.node.monitoring.machine import machine_report
 from bftkit.node.monitoring.metrics import NodeMetrics
 from bftkit.node.monitoring.report_events import ReportEvents
 from bftkit.node.reconfig.epoch_history import epoch_notification
@@ -251,6 +252,7 @@ class NodeRuntime:
             certificate=self._parts.certificate,
             health=HealthMonitor(self._parts, self.replica_loop, self.apply_loop, self._events),
             transport=self._parts.transport,
+            machine=partial(machine_report, self._parts, self.replica),
             refusals=self._parts.refusals(),
             addresses=self._parts.addresses,
             damage=self.damage,

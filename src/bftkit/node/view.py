@@ -1,6 +1,6 @@
 """The parts of a running node that its status, its metrics and administrative requests read."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -22,6 +22,7 @@ from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.replica_loop import ReplicaLoop
 from bftkit.node.safety.freeze import Freezer
+from bftkit.observability.machine_report import MachineReport
 from bftkit.replica.replica import Replica
 
 
@@ -45,6 +46,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     certificate: CertificateWatch | None
     health: HealthMonitor
     transport: Transport
+    machine: Callable[[], MachineReport]
     refusals: Sequence[Refusals]
     """Refused connections, by port."""
     addresses: AddressExchange | None

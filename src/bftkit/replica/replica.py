@@ -103,11 +103,7 @@ class Replica:
         self.stall = StallDetector(len(settings.membership), settings.tuning.progress_ms)
         self._places: list[ReplicaIndex | None] = []
         """For each replica of the previous epoch its index in this one, or None."""
-        requests: dict[type, Callable[[Any], None]] = {
-            Commit: self._on_commit,
-            FetchBatches: lambda output: self.dissemination.want(output.refs, output.sources),
-            StartCatchUp: self._on_start_catch_up,
-        }
+        requests = self._request_handlers()
         # Each part uses only parts that are built before it.
         self.host = host = EngineHost(context, engine, guard, incarnations, self.stall, commits, bodies, requests)
         self.log_budget = budget = LogBudget(context, commits)
@@ -357,6 +353,13 @@ class Replica:
         return self.context.take_outputs()
 
     # -- requests of the engine -----------------------------------------------------------------------------------
+
+    def _request_handlers(self) -> dict[type, Callable[[Any], None]]:
+        return {
+            Commit: self._on_commit,
+            FetchBatches: lambda output: self.dissemination.want(output.refs, output.sources),
+            StartCatchUp: self._on_start_catch_up,
+        }
 
     def _on_commit(self, output: Commit) -> None:
         """Handle a decision of the engine. Decisions behind the end of the epoch have no effect."""

@@ -13,10 +13,9 @@ from typing import Any
 
 from bftkit.bench.load.cluster import PROC
 from bftkit.node.ingress.signature_workers import allowed_cores, cpu_limit
+from bftkit.storage.file_system import IN_MEMORY, file_system
 
 LIBRARIES = ("bftkit", "anyio", "msgspec", "cryptography", "uvloop")
-IN_MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
-"""File systems on which a sync reaches no disk."""
 PLACE = ("cpu", "cores", "cores_usable", "cpu_limit", "system", "python", "libraries", "openssl", "file_system")
 """What must be equal for figures to be comparable, except the version of bftkit itself."""
 
@@ -53,20 +52,6 @@ def digest_of(environment: Mapping[str, Any]) -> str:
     """Return 12 hexadecimal digits that are equal if and only if `place_of` is."""
     text = json.dumps(place_of(environment), sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
-
-
-def file_system(path: Path) -> str:
-    """Return the type of a path's file system, such as ext4 or tmpfs."""
-    path = path.resolve()
-    best, kind = -1, "unknown"
-    for line in _lines("self/mountinfo"):
-        # proc(5): the mount point is the fifth field, and the type is the first one after a single dash.
-        fields, _, rest = line.partition(" - ")
-        mount = Path(fields.split()[4].encode().decode("unicode_escape"))
-        # At the same place, a later mount hides the earlier one.
-        if path.is_relative_to(mount) and len(mount.parts) >= best:
-            best, kind = len(mount.parts), rest.split()[0]
-    return kind
 
 
 def syncs_to_disk(path: Path) -> bool:

@@ -70,6 +70,8 @@ class AdminHandler:
             return AdminResponse(ask.id, False, node.request_handler.closed.encode(), height, retry=True)
         if ask.verb == "status":
             return AdminResponse(ask.id, True, msgspec.json.encode(await status_of(node)), height)
+        if ask.verb == "machine":
+            return AdminResponse(ask.id, True, msgspec.json.encode(node.machine()), height)
         if ask.verb == "explain":
             full = [f"It waits for {DISK_IS_FULL}."] if node.replica_loop.disk_is_full else []
             sentences = [*node.health.explain(), *explain(node.replica), *full, *node.freezer.explain()]

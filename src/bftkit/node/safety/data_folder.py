@@ -30,12 +30,14 @@ def prepare_data_folder(path: Path) -> None:
         raise ConfigurationError(f"the data folder {path} cannot be made: a file is in its place") from error
     except OSError as error:
         raise ConfigurationError(f"the data folder {path} cannot be made: {error.strerror}") from error
-    if not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
-        raise ConfigurationError(f"the data folder {path} cannot be used: {_obstacle(path)}")
+    if (problem := folder_problem(path)) is not None:
+        raise ConfigurationError(f"the data folder {path} cannot be used: {problem}")
 
 
-def _obstacle(path: Path) -> str:
-    """Return why this user cannot read and write in a folder."""
+def folder_problem(path: Path) -> str | None:
+    """Return why this user cannot read and write in a folder, or None."""
+    if os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
+        return None
     try:
         if os.statvfs(path).f_flag & os.ST_RDONLY:
             return "its file system is mounted read-only"

@@ -27,7 +27,7 @@ from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import ProgressMark
 from bftkit.storage.atomic_write import join
 
-FROZEN_VERBS = ("status", "explain", "lineage")
+FROZEN_VERBS = ("status", "machine", "explain", "lineage")
 """Admin requests that a frozen node still answers."""
 PAIRS_IN_BLOCK = 1024
 """Keys with their digests in one block of the bundle."""

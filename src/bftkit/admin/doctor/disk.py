@@ -1,0 +1,137 @@
+"""Checks of a node's disk and of what is stored there."""
+
+import os
+import statistics
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+
+from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_space, size
+from bftkit.admin.doctor.site import LocalNode
+from bftkit.admin.wal_inspect import TORN, inspect_folder
+from bftkit.errors import ConfigurationError, StorageError, UnsupportedFormat
+from bftkit.node.runtime import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from bftkit.node.safety.data_folder import folder_problem
+from bftkit.node.safety.disk_space import free_bytes_in
+from bftkit.observability.machine_report import DiskUse
+from bftkit.replica.settings import ReplicaTuning
+from bftkit.storage.backends import open_existing
+from bftkit.storage.file_system import IN_MEMORY, UNKNOWN, file_system
+from bftkit.storage.interface import Storage
+from bftkit.storage.snapshots.file import read_snapshot
+from bftkit.storage.snapshots.store import SUFFIX
+
+SLOW_SYNC_MS = 10
+UNUSABLE_SYNC_MS = 200
+"""A commit takes several syncs in a row; beyond this, leaders time out."""
+_SYNCS = 20
+_REMOTE = ("nfs", "cifs", "smb", "fuse", "9p", "afpfs", "virtiofs", "vboxsf")
+
+
+def data_folder(node: LocalNode) -> Iterator[Observation]:
+    """This user can use the data folder, or create it."""
+    problem = folder_problem(node.disk) if node.disk.is_dir() else "it is a file"
+    if problem is not None:
+        way_out = "Give the folder to the user who runs the node, on a writable disk; run this check as that user."
+        yield Observation("FAIL", f"{node.disk}: {problem}", way_out)
+    else:
+        yield Observation("PASS", "it is writable" if node.data.exists() else "it can be created")
+
+
+def disk_space(node: LocalNode) -> Iterator[Observation]:
+    """The disk has room for the log at its limit and for three snapshots."""
+    storage = open_existing(node.data)
+    log, snapshots = _sizes(storage, LOG_DIRECTORY), _sizes(storage, SNAPSHOT_DIRECTORY)
+    used, state = sum(log.values()) + sum(snapshots.values()), max(snapshots.values(), default=0)
+    disk = DiskUse(free_bytes=free_bytes_in(node.disk), used_bytes=used, state_bytes=state)
+    yield judge_space(disk, node.config.storage.log_limit())
+
+
+def _sizes(storage: Storage | None, directory: str) -> dict[str, int]:
+    sizes: dict[str, int] = {}
+    if storage is not None and storage.exists(directory):
+        for name in storage.list(directory):
+            with suppress(StorageError):  # a running node has removed the file
+                sizes[name] = storage.size(f"{directory}/{name}")
+    return sizes
+
+
+def disk_sync(node: LocalNode) -> Iterator[Observation]:
+    """A short write is durable soon. The probe is a file without a name, of 80 KiB at most."""
+    times: list[float] = []
+    with tempfile.TemporaryFile(dir=node.disk, buffering=0) as probe:
+        while len(times) < _SYNCS and sum(times) < 1000:
+            began = time.perf_counter()
+            probe.write(os.urandom(4096))
+            os.fsync(probe.fileno())
+            times.append(1000 * (time.perf_counter() - began))
+    median = statistics.median(times)
+    status: Verdict = "FAIL" if median > UNUSABLE_SYNC_MS else "WARN" if median > SLOW_SYNC_MS else "PASS"
+    way_out = "Every vote waits for a sync: put the data folder on a local SSD that no busy program shares."
+    yield Observation(status, f"median {median:.1f} ms, slowest {max(times):.1f} ms", way_out)
+
+
+def file_system_kind(node: LocalNode) -> Iterator[Observation]:
+    """The data folder is on a local file system that outlives a restart."""
+    kind = file_system(node.disk)
+    way_out = "Put the data folder on a local disk or volume, with ext4 or XFS."
+    if kind == UNKNOWN:
+        raise CannotCheck("this system does not list its mounts")
+    if kind in IN_MEMORY:
+        yield Observation("WARN" if node.is_for_tests else "FAIL", f"{kind}: a reboot deletes the log", way_out)
+    elif kind == "overlay":
+        yield Observation("WARN", "overlay: the log is deleted with the container", way_out)
+    elif kind.startswith(_REMOTE):
+        yield Observation("WARN", f"{kind}: syncs and locks may not hold on it", way_out)
+    else:
+        yield Observation("PASS", kind)
+
+
+def log(node: LocalNode) -> Iterator[Observation]:
+    """Every durable record of the log is intact, and of this release's format."""
+    replace = "Replace the member by one with a new identity: `bftkit cluster replace`."
+    if not node.has_started and not _sizes(open_existing(node.data), LOG_DIRECTORY):
+        raise CannotCheck("it has not started yet")
+    if not os.access(node.data, os.R_OK | os.X_OK):
+        raise CannotCheck("this user may not read the data folder")
+    try:
+        report = inspect_folder(node.data)
+        if not report.ok:
+            report = inspect_folder(node.data)  # a running node may have begun or removed a segment meanwhile
+    except UnsupportedFormat as error:
+        yield Observation("FAIL", str(error), "Run the release that has written it.")
+    except ConfigurationError:
+        yield Observation("FAIL", "it has run before, and its log is gone", replace)
+    except StorageError as error:
+        yield Observation("FAIL", str(error), replace)
+    else:
+        found = [damage for damage in report.damage if damage.meaning != TORN]
+        if not found:
+            yield Observation("PASS", f"{size(sum(segment.bytes for segment in report.segments))}, intact")
+            return
+        evidence = f"{found[0].file}, record {found[0].index}: {found[0].fault} (`bftkit wal inspect` lists all)"
+        fetches = "The node fetches such batches from other members. Examine the disk."
+        yield Observation("WARN", evidence, fetches) if report.starts else Observation("FAIL", evidence, replace)
+
+
+def snapshots(node: LocalNode) -> Iterator[Observation]:
+    """The snapshots are intact."""
+    storage, damaged, intact = open_existing(node.data), [], 0
+    for name in _sizes(storage, SNAPSHOT_DIRECTORY):
+        height, path = name.removesuffix(SUFFIX), f"{SNAPSHOT_DIRECTORY}/{name}"
+        if storage is None or not name.endswith(SUFFIX) or not height.isdecimal():
+            continue
+        try:
+            found = read_snapshot(storage, path, int(height), ReplicaTuning().snapshot_chunk_bytes)
+        except (StorageError, UnsupportedFormat) as error:
+            found = str(error)
+        if not isinstance(found, str):
+            intact += 1
+        elif storage.exists(path):  # else a running node has removed it
+            damaged.append(f"{name}: {found}")
+    if damaged:
+        way_out = "Examine the disk. Keep the node running until its next snapshot, or replace the member."
+        yield Observation("WARN" if intact else "FAIL", "; ".join(damaged), way_out)
+    else:
+        yield Observation("PASS", f"{intact} intact") if intact else Observation("SKIP", "there is none yet")

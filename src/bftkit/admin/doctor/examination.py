@@ -1,0 +1,121 @@
+"""The list of all checks, and how they are run. Their codes are stable: scripts read them."""
+
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import NamedTuple, get_args
+
+import msgspec
+
+from bftkit.admin.doctor import disk, files, machine, members
+from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict
+from bftkit.admin.doctor.site import LocalNode, Site
+
+PATIENCE_S = 30.0
+"""How long a check may take, beyond the time for which members may be waited for."""
+
+_ORDER: tuple[Verdict, ...] = get_args(Verdict)
+
+
+class DoctorCheck(NamedTuple):
+    """One check: it examines either the whole site, or each node's folder."""
+
+    code: str
+    of_site: Callable[[Site], Iterable[Observation]] | None = None
+    of_node: Callable[[LocalNode], Iterable[Observation]] | None = None
+    if_it_hangs: Observation = Observation("SKIP", "it has not finished in time")
+
+
+class CheckOutcome(msgspec.Struct, frozen=True):
+    """The result of one check."""
+
+    code: str
+    status: Verdict
+    evidence: str
+    """One line for each finding."""
+    way_out: str | None
+    """What to do; None unless the status is WARN or FAIL."""
+
+
+_HANGS = Observation("FAIL", "a sync does not return", "Replace the disk, or the member: `bftkit cluster replace`.")
+
+CHECKS = (
+    DoctorCheck("clock-sync", machine.clock_sync),
+    DoctorCheck("open-files", machine.open_files),
+    DoctorCheck("config", of_node=files.config),
+    DoctorCheck("file-modes", files.file_modes),
+    DoctorCheck("keys", of_node=files.keys),
+    DoctorCheck("tls", of_node=files.tls),
+    DoctorCheck("certificate", of_node=files.certificate),
+    DoctorCheck("authority", of_node=files.authority),
+    DoctorCheck("address", of_node=machine.address),
+    DoctorCheck("listen", of_node=machine.listen),
+    DoctorCheck("peers", of_node=machine.peers),
+    DoctorCheck("data-folder", of_node=disk.data_folder),
+    DoctorCheck("file-system", of_node=disk.file_system_kind),
+    DoctorCheck("disk-space", of_node=disk.disk_space),
+    DoctorCheck("disk-sync", of_node=disk.disk_sync, if_it_hangs=_HANGS),
+    DoctorCheck("log", of_node=disk.log),
+    DoctorCheck("snapshots", of_node=disk.snapshots),
+    DoctorCheck("client", files.client),
+    DoctorCheck("members", members.members),
+    DoctorCheck("quorum", members.quorum),
+    DoctorCheck("links", members.links),
+    DoctorCheck("progress", members.progress),
+    DoctorCheck("lag", members.lag),
+    DoctorCheck("states", members.states),
+    DoctorCheck("versions", members.versions),
+    DoctorCheck("settings", members.settings),
+    DoctorCheck("clock-skew", members.clock_skew),
+    DoctorCheck("failure-domains", members.failure_domains),
+    DoctorCheck("member-disks", members.member_disks),
+    DoctorCheck("member-tls", members.member_tls),
+    DoctorCheck("backup", files.backup),
+)
+
+
+def examine(site: Site, check: DoctorCheck, patience_s: float = PATIENCE_S) -> CheckOutcome:
+    """Run one check. It never raises: what keeps the check from running is the evidence of a SKIP."""
+    findings: list[Observation] = []
+    if check.of_site is not None:
+        findings = _attempt(partial(check.of_site, site), patience_s, check.if_it_hangs)
+    elif check.of_node is not None:
+        for node in site.nodes:
+            found = _attempt(partial(check.of_node, node), patience_s, check.if_it_hangs)
+            findings += [finding._replace(subject=node.name) for finding in found]
+    findings = findings or [
+        Observation("SKIP", "there is no node's folder here" if check.of_node else "nothing to examine")
+    ]
+    status = max((finding.status for finding in findings), key=_ORDER.index)
+    problems = [finding for finding in findings if finding.status in ("WARN", "FAIL")]
+    way_out = "\n".join(dict.fromkeys(finding.way_out for finding in problems)) or None
+    return CheckOutcome(check.code, status, "\n".join(_lines(problems or findings)), way_out)
+
+
+def _attempt(
+    run: Callable[[], Iterable[Observation]], patience_s: float, if_it_hangs: Observation
+) -> list[Observation]:
+    """Return what a check finds, in a thread that is left behind if a disk or a resolver hangs."""
+    findings: list[Observation] = []
+
+    def collect() -> None:
+        try:
+            findings.extend(run())
+        except CannotCheck as reason:
+            findings.append(Observation("SKIP", str(reason)))
+        except Exception as error:  # a damaged installation can raise anything; the other checks must still run
+            findings.append(Observation("SKIP", f"it could not run: {type(error).__name__}: {error}"))
+
+    thread = threading.Thread(target=collect, name="bftkit doctor", daemon=True)
+    thread.start()
+    thread.join(patience_s)
+    return [*findings, if_it_hangs] if thread.is_alive() else findings
+
+
+def _lines(findings: Iterable[Observation]) -> Iterator[str]:
+    """Yield each evidence once, behind the names of all its subjects."""
+    subjects: dict[str, dict[str, None]] = {}
+    for finding in findings:
+        subjects.setdefault(finding.evidence, {})[finding.subject] = None
+    for evidence, names in subjects.items():
+        yield f"{', '.join(filter(None, names))}: {evidence}" if any(names) else evidence

@@ -1,0 +1,56 @@
+"""What a check finds, and the judgements that checks of folders and of running members share."""
+
+from typing import Literal, NamedTuple
+
+from bftkit.core.log import LEAST_LOG_BYTES
+from bftkit.network.certificate_watch import WARNED_DAYS
+from bftkit.observability.machine_report import DiskUse
+from bftkit.replica.sync.log_budget import needed_bytes, wanted_log_bytes
+
+Verdict = Literal["SKIP", "PASS", "WARN", "FAIL"]
+"""In ascending order: the highest of a check's findings is its result."""
+
+URGENT_DAYS = 7
+"""A certificate that expires sooner fails its check."""
+
+
+class Observation(NamedTuple):
+    """One finding of a check."""
+
+    status: Verdict
+    evidence: str
+    way_out: str = ""
+    """What the operator can do; for WARN and FAIL."""
+    subject: str = ""
+    """The member or folder that it is about; empty for the machine or the cluster."""
+
+
+class CannotCheck(Exception):
+    """A check lacks what it needs; the text says what. Its result is SKIP."""
+
+
+def size(count: int) -> str:
+    """Return a number of bytes for people."""
+    return f"{count / (1 << 30):,.1f} GiB" if count >= 1 << 30 else f"{count / (1 << 20):,.0f} MiB"
+
+
+def judge_expiry(days: int, way_out: str) -> Observation:
+    """Judge the whole days that a certificate has left."""
+    if days < 0:
+        return Observation("FAIL", "it has expired", way_out)
+    status: Verdict = "FAIL" if days < URGENT_DAYS else "WARN" if days < WARNED_DAYS else "PASS"
+    return Observation(status, f"{days:,} days left", way_out)
+
+
+def judge_space(disk: DiskUse, max_log_bytes: int | None) -> Observation:
+    """Judge a disk by the space that the log with its limit, and the snapshots, can take."""
+    needed = needed_bytes(wanted_log_bytes(max_log_bytes, disk.state_bytes), disk.state_bytes)
+    space = disk.free_bytes + disk.used_bytes
+    evidence = f"{size(disk.free_bytes)} free; log and snapshots can take {size(needed)}"
+    if disk.free_bytes < LEAST_LOG_BYTES or space < needed_bytes(LEAST_LOG_BYTES, disk.state_bytes):
+        return Observation(
+            "FAIL", evidence, "Free space or enlarge the disk now: a member with a full disk cannot vote."
+        )
+    if space < needed:
+        return Observation("WARN", evidence, "Free space, or lower max_log_bytes in [storage] on all members.")
+    return Observation("PASS", evidence)

@@ -1,0 +1,142 @@
+"""Checks of this machine: its clock, its limits, and its network as a node will use it."""
+
+import ctypes
+import errno
+import fcntl
+import resource
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from bftkit.admin.doctor.findings import CannotCheck, Observation
+from bftkit.admin.doctor.site import LocalNode, Site, is_loopback
+from bftkit.config.addresses import address_hints
+from bftkit.config.loader import split_address
+from bftkit.node.safety.data_folder import WANTED
+
+LEAST_OPEN_FILES = 256
+CONNECT_S = 3.0
+_TIME_ERROR = 5
+"""Result of ntp_adjtime(3) for a clock that no service keeps right."""
+
+
+def clock_state() -> int:
+    """Return the result of ntp_adjtime(3), which Linux and macOS have; -1 if the system does not answer."""
+    call = getattr(ctypes.CDLL(None), "ntp_adjtime", None)
+    # All zeros, and longer than `struct timex` on any system: the call only reads the clock.
+    return -1 if call is None else int(call(ctypes.create_string_buffer(1024)))
+
+
+def clock_sync(site: Site) -> Iterator[Observation]:
+    """The kernel's clock is synchronised."""
+    state = clock_state()
+    if state < 0:
+        raise CannotCheck("this system does not say whether its clock is synchronised")
+    if state == _TIME_ERROR:
+        way_out = "Run a time service such as chrony: certificates and scheduled changes depend on the time."
+        yield Observation("WARN", "the kernel reports an unsynchronised clock", way_out)
+    else:
+        yield Observation("PASS", "the kernel reports a synchronised clock")
+
+
+def open_files(site: Site) -> Iterator[Observation]:
+    """A node that is started from here can raise its limit of open files far enough."""
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    if hard == resource.RLIM_INFINITY or hard >= WANTED:
+        yield Observation("PASS", f"a node gets the {WANTED:,} that it wants")
+    else:
+        evidence = f"the hard limit is {hard:,}, which leaves room for {hard // 4:,} clients"
+        way_out = f"Raise it to {WANTED}: `ulimit -Hn`, or LimitNOFILE in the systemd unit."
+        yield Observation("FAIL" if hard < LEAST_OPEN_FILES else "WARN", evidence, way_out)
+
+
+def address(node: LocalNode) -> Iterator[Observation]:
+    """The addresses at which the node is reached resolve, and not to loopback if its peers are elsewhere."""
+    node.require_here()
+    own = node.addresses
+    is_spread = any(not is_loopback(split_address(peer)[0]) for peer in _peer_addresses(node).values())
+    for each in filter(None, (own.address, own.client_address)):
+        try:
+            hosts = [str(found[4][0]) for found in socket.getaddrinfo(*split_address(each), type=socket.SOCK_STREAM)]
+        except (OSError, UnicodeError) as error:
+            yield Observation(
+                "FAIL", f"{each} does not resolve: {error}", "Add the name to DNS, or correct [node] address."
+            )
+            return
+        if is_spread and each == own.address == own.listen and all(map(is_loopback, hosts)):
+            evidence = f"{each} is {hosts[0]} here, where other machines cannot reach the node"
+            yield Observation("WARN", evidence, "Set address and listen in [node], or correct /etc/hosts.")
+            return
+    yield Observation("PASS", "its addresses resolve")
+
+
+def listen(node: LocalNode) -> Iterator[Observation]:
+    """The node can listen at its addresses, or does so now."""
+    data, own = node.data, node.addresses
+    for each in filter(None, (own.listen, own.client_listen, node.config.metrics.address)):
+        try:
+            _bind(each)
+        except (OSError, UnicodeError) as error:
+            if getattr(error, "errno", None) != errno.EADDRINUSE:
+                way_out = 'Behind NAT or in a container, set listen = "0.0.0.0:PORT" in [node].'
+                yield Observation("FAIL", f"it cannot listen at {each}: {error}", way_out)
+            elif _is_locked(data):
+                yield Observation("PASS", "it runs, and its ports are in use")
+            else:
+                yield Observation(
+                    "FAIL", f"another program listens at {each}", "Stop that program, or use another port."
+                )
+        else:
+            yield Observation("PASS", "its ports are free")
+
+
+def _bind(place: str) -> None:
+    """Bind without listening: on Linux, a node that starts at this moment still gets the port."""
+    host, port = split_address(place)
+    family, kind, _, _, where = socket.getaddrinfo("0.0.0.0" if host == "*" else host, port, type=socket.SOCK_STREAM)[0]
+    with socket.socket(family, kind) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind(where)
+
+
+def _is_locked(data: Path) -> bool:
+    """Return whether a node holds the lock of its log. Only for a port in use: the probe could delay a start."""
+    for path in (data / "log" / "lock", data / "log%2Flock"):  # in files, and beside a database
+        try:
+            with path.open("rb") as file:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+    return False
+
+
+def peers(node: LocalNode) -> Iterator[Observation]:
+    """The other members accept a TCP connection from this machine, at the addresses in the node's files."""
+    node.require_here()
+    if node.is_for_tests and not node.is_named:
+        raise CannotCheck("all members are on this machine, see members")
+    known = _peer_addresses(node)
+    with ThreadPoolExecutor(16) as pool:
+        problems = dict(zip(known, pool.map(_connect, known.values()), strict=True))
+    way_out = "Start those members, open the firewall, or give their present addresses in [peers]."
+    for name, problem in problems.items():
+        if problem:
+            yield Observation("WARN", f"{name} at {known[name]}: {problem}", way_out)
+    if not any(problems.values()):
+        yield Observation("PASS", f"all {len(known)} known addresses accept a connection")
+
+
+def _peer_addresses(node: LocalNode) -> dict[str, str]:
+    known = {name: hint for name, (hint, _) in address_hints(node.config.genesis).items() if hint} | node.config.peers
+    return {name: place for name, place in known.items() if name != node.name}
+
+
+def _connect(place: str) -> str:
+    try:
+        socket.create_connection(split_address(place), CONNECT_S).close()
+    except (OSError, UnicodeError) as error:
+        return getattr(error, "strerror", None) or str(error)
+    return ""

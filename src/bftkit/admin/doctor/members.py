@@ -1,0 +1,228 @@
+"""Checks of a running cluster, from the answers of its members."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from statistics import median_high, median_low
+from typing import TypeVar
+
+from bftkit.admin.config_check import check_cluster_files
+from bftkit.admin.doctor.files import RENEW
+from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry, judge_space, size
+from bftkit.admin.doctor.site import Site
+from bftkit.node.from_files import LazyEngines
+from bftkit.node.monitoring.versions import own_versions
+from bftkit.observability.causes import Survey, diagnose, listed, refused_connections
+from bftkit.observability.machine_report import MachineReport
+from bftkit.observability.node_status import SilentNode
+
+K = TypeVar("K")
+
+SKEW_S = 1
+WRONG_CLOCK_S = 60
+LAG_HEIGHTS = 1_000
+
+EXPLAIN = "`bftkit cluster explain` says what each member waits for."
+
+
+def members(site: Site) -> Iterator[Observation]:
+    """Every member answers a client."""
+    answers = site.answers
+    way_out = "Start the member and read its log; or replace it: `bftkit cluster replace`."
+    if not answers.answering:
+        if site.folders and all(node.is_for_tests and not node.has_started for node in site.folders):
+            raise CannotCheck("this testnet has not been started yet")
+        way_out = "Start the members; before their first start this is expected. Else see the addresses and firewalls."
+        if answers.problem:
+            yield Observation("FAIL", answers.problem, way_out)
+    silent = [status for status in answers.statuses if isinstance(status, SilentNode)]
+    for status in silent:
+        yield Observation("FAIL", f"no answer: {status.error}", way_out, status.id)
+    if answers.answering and not silent:
+        yield Observation("PASS", f"all {len(answers.statuses)} answer")
+
+
+def quorum(site: Site) -> Iterator[Observation]:
+    """The cluster can decide, also after one more failure."""
+    statuses = site.running().statuses
+    diagnosis, survey = diagnose(statuses), Survey(statuses)
+    if not diagnosis.can_decide:
+        yield Observation("FAIL", diagnosis.summary, EXPLAIN)
+        return
+    able = len(survey.running.keys() - {name for cause in diagnosis.causes for name in cause.members})
+    spare = able - survey.quorum
+    evidence = f"{able} of {len(statuses)} can vote, {survey.quorum} must: {spare} more may fail"
+    yield Observation(
+        "PASS" if spare else "WARN", evidence, "Bring the other members back, or add some: `bftkit cluster add`."
+    )
+
+
+def links(site: Site) -> Iterator[Observation]:
+    """All running members are connected to each other."""
+    statuses = site.running().statuses
+    running = Survey(statuses).running
+    for line in refused_connections(statuses):
+        yield Observation("FAIL", line, "Correct what the refusal names, and restart that member.")
+    for name, status in running.items():
+        missed = [other for other in running if other > name and other not in status.peers]
+        if missed:
+            way_out = "Open the firewall between them, and compare address in [node] and [peers]."
+            yield Observation("WARN", f"no connection to {listed(missed)}", way_out, name)
+    yield Observation("PASS", f"{len(running)} members are connected to each other")
+
+
+def progress(site: Site) -> Iterator[Observation]:
+    """A cluster that has work decides something."""
+    answers = site.running()
+    waiting = [
+        status
+        for status in answers.later.values()
+        for before in answers.answering
+        if before.id == status.id and before.waiting_for and status.waiting_for and before.height == status.height
+    ]
+    for status in waiting:
+        yield Observation(
+            "WARN", f"it stays at height {status.height:,}, waiting for {status.waiting_for}", EXPLAIN, status.id
+        )
+    if not waiting:
+        yield Observation("PASS", "no member is stuck")
+
+
+def lag(site: Site) -> Iterator[Observation]:
+    """Every member has executed what most have decided, or nearly."""
+    answers = site.running()
+    decided = median_high(status.height for status in answers.answering)
+    for status in answers.answering:
+        applied = answers.later.get(status.id, status).applied
+        if decided - applied > LAG_HEIGHTS or status.applied == applied < decided:
+            way_out = f"A member that has just returned catches up by itself. Otherwise {EXPLAIN}"
+            yield Observation("WARN", f"it is at height {applied:,}, the others at {decided:,}", way_out, status.id)
+    yield Observation("PASS", f"all keep up, at height {decided:,}")
+
+
+def states(site: Site) -> Iterator[Observation]:
+    """Members at one height have one state, and none is frozen."""
+    answering, way_out = site.running().answering, "Find the command that is not deterministic: `bftkit check-app`."
+    for status in answering:
+        if status.frozen is not None and status.frozen.forgot:
+            yield Observation("FAIL", "frozen: its disk was rolled back", "Run `bftkit cluster replace`.", status.id)
+        elif status.frozen is not None or status.different_states:
+            yield Observation("FAIL", status.different_states or "frozen: its state differs", way_out, status.id)
+    compared = False
+    for height, names in _grouped((status.id, status.applied) for status in answering).items():
+        roots = _grouped((each.id, (each.state_root, each.sessions_root)) for each in answering if each.id in names)
+        compared |= len(names) > 1
+        if len(roots) > 1:
+            held = "; ".join(f"{listed(owners)}: {root[:8]}" for (root, _), owners in roots.items())
+            yield Observation("FAIL", f"different states at height {height:,} ({held})", way_out)
+    if compared:
+        yield Observation("PASS", "members at one height have one state")
+    else:
+        # Under load no two answers are of one height. Members compare their states themselves, at each checkpoint.
+        yield Observation(
+            "PASS", f"none differs up to the checkpoint at position {min(each.stable for each in answering):,}"
+        )
+
+
+def versions(site: Site) -> Iterator[Observation]:
+    """All members, and this tool, are of one release."""
+    found = [*((status.id, status.versions) for status in site.running().answering), ("this tool", own_versions())]
+    groups = _grouped(found)
+    if len(groups) == 1:
+        yield Observation("PASS", str(own_versions()))
+        return
+    have_one = max(each.oldest_protocol for each in groups) <= min(each.protocol for each in groups)
+    for each, names in groups.items():
+        way_out = "Finish the upgrade, one member at a time."
+        yield Observation("WARN" if have_one else "FAIL", str(each), way_out, ", ".join(names))
+
+
+def settings(site: Site) -> Iterator[Observation]:
+    """The members' files, as far as they are here, and the running members have equal settings."""
+    limits: dict[str, int | None] = {}
+    for node in (*site.folders, *site.nodes):
+        with suppress(CannotCheck):  # the check `config` reports it
+            limits[node.name] = node.config.storage.log_limit()
+    folders = list(dict.fromkeys(node.folder.resolve() for node in (*site.folders, *site.nodes)))
+    # What a folder has by itself is the matter of other checks.
+    own = [problem for folder in folders for problem in check_cluster_files([folder], LazyEngines())]
+    for problem in check_cluster_files(folders, LazyEngines()):
+        if problem not in own and problem.severity == "error":
+            yield Observation("FAIL", problem.message, f"Correct {problem.file}: such members refuse each other.")
+    if site.cluster is not None:
+        limits |= {name: machine.max_log_bytes for name, machine in site.answers.machines.items()}
+        for line in refused_connections(site.answers.statuses):
+            if "settings" in line:
+                yield Observation("FAIL", line, "Give all members the same genesis file.")
+    groups = _grouped(limits.items())
+    if len(groups) > 1:
+        held = "; ".join(f"{listed(names)}: {size(limit) if limit else 'auto'}" for limit, names in groups.items())
+        yield Observation(
+            "WARN", f"max_log_bytes differs ({held})", "Give all members one value: only the highest holds."
+        )
+    if len(limits) < 2:
+        raise CannotCheck("it needs two members' folders or answers")
+    yield Observation("PASS", f"equal on {len(limits)} members")
+
+
+def clock_skew(site: Site) -> Iterator[Observation]:
+    """The clocks of the members agree with each other, and with this machine's."""
+    machines, (before, after) = _machines(site), site.answers.asked_ms
+    times = {name: float(machine.time_ms) for name, machine in machines.items()} | {"this machine": after}
+    usual = median_low(times.values())
+    for name, time_ms in times.items():
+        # Each clock was read at some moment during the request, so only a greater difference is certain.
+        skew_s = (abs(time_ms - usual) - (after - before)) / 1000
+        if skew_s > SKEW_S:
+            evidence = f"its clock is {skew_s:,.0f} s {'ahead of' if time_ms > usual else 'behind'} the others"
+            status: Verdict = "FAIL" if skew_s > WRONG_CLOCK_S else "WARN"
+            yield Observation(status, evidence, "Run a time service such as chrony on that machine.", name)
+    yield Observation("PASS", f"all clocks are within {SKEW_S + (after - before) / 1000:.1f} s")
+
+
+def failure_domains(site: Site) -> Iterator[Observation]:
+    """No machine, and no failure domain, has so many members that the others are no quorum."""
+    machines, survey = _machines(site), Survey(site.answers.statuses)
+    hosts = _grouped((name, machine.host) for name, machine in machines.items())
+    domains = _grouped((name, machine.failure_domain) for name, machine in machines.items() if machine.failure_domain)
+    places = [("on one machine", names) for names in hosts.values()]
+    places += [(f"in {domain}", names) for domain, names in domains.items()]
+    for place, names in places:
+        if len(names) > 1 and len(survey.names) - len(names) < survey.quorum:
+            way_out = "Move members to other machines, racks or zones. A testnet may ignore this."
+            yield Observation("WARN", f"{listed(names)} are {place}, and the others are no quorum", way_out)
+    yield Observation("PASS", f"{len(machines)} members, {len(hosts)} machines, {len(domains)} named failure domains")
+
+
+def member_disks(site: Site) -> Iterator[Observation]:
+    """The disk of every running member has enough space."""
+    for name, machine in _machines(site).items():
+        if machine.disk is not None:
+            yield judge_space(machine.disk, machine.max_log_bytes)._replace(subject=name)
+    for status in site.answers.answering:
+        if status.disk_full:
+            yield Observation("FAIL", "its disk is full", "Free some space: the node continues by itself.", status.id)
+        if status.damage:
+            yield Observation("WARN", status.damage, "Examine that disk.", status.id)
+
+
+def member_tls(site: Site) -> Iterator[Observation]:
+    """Every running member has a certificate with days left."""
+    for name, machine in _machines(site).items():
+        if machine.certificate_days is None:
+            yield Observation("WARN", "it runs without TLS", "Set insecure = false in [runtime].", name)
+        else:
+            yield judge_expiry(machine.certificate_days, RENEW)._replace(subject=name)
+
+
+def _machines(site: Site) -> dict[str, MachineReport]:
+    if not site.running().machines:
+        raise CannotCheck("no member has described its machine")
+    return site.answers.machines
+
+
+def _grouped(values: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
+    """Return the names that have each value."""
+    groups: dict[K, list[str]] = {}
+    for name, value in values:
+        groups.setdefault(value, []).append(name)
+    return groups

@@ -1,0 +1,188 @@
+"""What the checks examine: the folders on this machine, and the answers of running members."""
+
+import ipaddress
+import time
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+import anyio
+
+from bftkit.admin.doctor.findings import CannotCheck
+from bftkit.client.admin import read_answer
+from bftkit.client.client import Client
+from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, find_client_file, read_client_file
+from bftkit.config.addresses import OwnAddresses, own_addresses
+from bftkit.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
+from bftkit.errors import BftkitError, ConfigurationError
+from bftkit.node.from_files import LazyEngines
+from bftkit.node.safety.first_start import FirstStart
+from bftkit.observability.machine_report import MachineReport
+from bftkit.observability.node_status import NodeStatus, SilentNode
+
+SECOND_LOOK_S = 1.0
+"""Pause before the second request for statuses, which shows whether members that wait or lag make progress."""
+
+
+@dataclass
+class LocalNode:
+    """The folder of one node. `config`, and all that follows from it, raises CannotCheck if its files have errors."""
+
+    folder: Path
+    is_named: bool
+    """Whether the operator has named this folder, and not only the cluster's folder around it."""
+
+    def load(self) -> NodeConfig:
+        """Return the settings, without examining the key files; raises ConfigurationError."""
+        return load_node_config(self.folder, LazyEngines(), check_keys=False)
+
+    @cached_property
+    def config(self) -> NodeConfig:
+        """The settings."""
+        try:
+            return self.load()
+        except ConfigurationError as error:
+            raise CannotCheck("its configuration has errors, see config") from error
+
+    @property
+    def name(self) -> str:
+        """The name of the member, or else of the folder."""
+        try:
+            return self.config.node.name
+        except CannotCheck:
+            return self.folder.resolve().name
+
+    @property
+    def addresses(self) -> OwnAddresses:
+        """Where the node listens and is reached."""
+        return own_addresses(self.config.node, self.config.genesis)
+
+    @property
+    def is_for_tests(self) -> bool:
+        """Whether only this machine can reach the node, as in a testnet."""
+        return bool(self.addresses.address) and is_loopback(split_address(self.addresses.address)[0])
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the node has ever run in its data folder."""
+        return not FirstStart(Path(self.config.node.data)).is_allowed()
+
+    def require_here(self) -> None:
+        """Raise CannotCheck if this is a copy in the operator's folder, for a node on another machine."""
+        if not (self.is_named or self.is_for_tests or self.has_started):
+            raise CannotCheck("it runs on another machine: run `bftkit doctor FOLDER` there")
+
+    @property
+    def data(self) -> Path:
+        """The data folder, which may not exist yet."""
+        self.require_here()
+        return Path(self.config.node.data).absolute()
+
+    @property
+    def disk(self) -> Path:
+        """The data folder, or else the existing path in which the node would create it."""
+        return next(path for path in (self.data, *self.data.parents) if path.exists())
+
+
+@dataclass
+class Answers:
+    """What the members have answered."""
+
+    statuses: list[NodeStatus | SilentNode] = field(default_factory=list)
+    later: dict[str, NodeStatus] = field(default_factory=dict)
+    """A second status of each member, if one has waited or lagged."""
+    machines: dict[str, MachineReport] = field(default_factory=dict)
+    asked_ms: tuple[float, float] = (0, 0)
+    """This machine's wall clock before and after the request for `machines`."""
+    problem: str = ""
+    """Why no member could be asked."""
+
+    @property
+    def answering(self) -> list[NodeStatus]:
+        """The statuses of the members that have answered."""
+        return [status for status in self.statuses if isinstance(status, NodeStatus)]
+
+
+class Site:
+    """A node's folder, a cluster's folder, or both."""
+
+    def __init__(self, folder: Path | None, cluster: Path | None, timeout: float) -> None:
+        """`folder` is of either kind. Raises ConfigurationError for a path that is neither."""
+        self._timeout = timeout
+        self.nodes: list[LocalNode] = []
+        if folder is not None and folder.name == NODE_FILE:
+            folder = folder.parent
+        if folder is not None and (folder / NODE_FILE).is_file():
+            self.nodes = [LocalNode(folder, is_named=True)]
+            around = folder.resolve().parent
+            cluster = cluster or (around if _is_cluster(around) else None)
+        elif folder is not None:
+            cluster = folder
+        if cluster is not None and not _is_cluster(cluster):
+            raise ConfigurationError(
+                f"{cluster} has no {NODE_FILE} and no {CLIENT_FILE}: name the folder of a node, or of a cluster"
+            )
+        self.cluster = cluster
+        self.folders = (
+            [LocalNode(file.parent, False) for file in sorted(cluster.glob(f"*/{NODE_FILE}"))] if cluster else []
+        )
+        """The nodes in the cluster's folder."""
+        self.nodes = self.nodes or self.folders
+        """The nodes to examine."""
+
+    def require_cluster(self) -> Path:
+        """Return the cluster's folder; raises CannotCheck if there is none."""
+        if self.cluster is None:
+            raise CannotCheck("it needs a client's folder: pass --cluster")
+        return self.cluster
+
+    def client(self) -> tuple[Path, ClientFile]:
+        """Return the client's folder and its settings; raises CannotCheck or ConfigurationError."""
+        file = find_client_file(self.require_cluster())
+        return file.parent, read_client_file(file)
+
+    @cached_property
+    def answers(self) -> Answers:
+        """Ask the members, once; raises CannotCheck without a cluster's folder."""
+        return anyio.run(self._ask, self.require_cluster())
+
+    def running(self) -> Answers:
+        """Return the answers; raises CannotCheck if no member has given one."""
+        if not self.answers.answering:
+            raise CannotCheck("no member answers")
+        return self.answers
+
+    async def _ask(self, cluster: Path) -> Answers:
+        answers, timeout = Answers(), self._timeout
+        try:
+            async with Client.open(cluster, sessions=0, open_timeout_s=timeout) as client:
+                answers.statuses = await client.admin.status(timeout=timeout)
+                before = time.time()
+                replies = await client.admin.ask("machine", timeout=timeout)
+                answers.asked_ms = 1000 * before, 1000 * time.time()
+                for name, reply in sorted(replies.items()):
+                    if (report := read_answer(reply, MachineReport)[0]) is not None:
+                        answers.machines[name] = report
+                first = answers.answering
+                if any(status.waiting_for or status.applied != first[0].height for status in first):
+                    await anyio.sleep(SECOND_LOOK_S)
+                    later = await client.admin.status(timeout=timeout)
+                    answers.later = {status.id: status for status in later if isinstance(status, NodeStatus)}
+        except BftkitError as error:
+            answers.problem = str(error)
+        return answers
+
+
+def _is_cluster(folder: Path) -> bool:
+    try:
+        return (folder / CLIENT_FILE).is_file() or (folder / CLIENT_FOLDER / CLIENT_FILE).is_file()
+    except PermissionError:
+        return False
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host stands for the machine that uses it."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -1,0 +1,74 @@
+"""`bftkit doctor`: check a machine, a node's folder and a cluster."""
+
+import textwrap
+from collections import Counter
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+import rich_click as click
+
+from bftkit.cli.main import CHECK_FAILED, FINE
+from bftkit.cli.options import DEFAULT_CLUSTER, PLAIN_WIDTH, emit, json_option
+
+if TYPE_CHECKING:
+    from bftkit.admin.doctor.examination import CheckOutcome
+
+_COLOURS = {"PASS": "green", "WARN": "yellow", "FAIL": "red", "SKIP": None}
+_MARGIN = 23
+"""Columns for the status and the longest code."""
+
+
+@click.command("doctor")
+@click.argument("folder", required=False, type=click.Path(path_type=Path))
+@click.option(
+    "--cluster",
+    "cluster_path",
+    envvar="BFTKIT_CLUSTER",
+    type=click.Path(path_type=Path),
+    help="Folder of the cluster or of a client, for the checks of running members. Default: $BFTKIT_CLUSTER.",
+)
+@click.option(
+    "--timeout",
+    default=5.0,
+    show_default=True,
+    type=click.FloatRange(0, 3600, min_open=True),
+    help="Seconds to wait for a reply.",
+)
+@json_option
+def doctor(folder: Path | None, cluster_path: Path | None, timeout: float, as_json: bool) -> int:
+    """Check this machine and FOLDER, a node's or a cluster's, and change nothing. Exit code 1 if a check fails.
+
+    Without FOLDER and --cluster, it checks the node in the current folder, else ./net, else the current folder.
+    """
+    from bftkit.admin.doctor.examination import CHECKS, PATIENCE_S, examine
+    from bftkit.admin.doctor.site import Site
+    from bftkit.config.loader import NODE_FILE
+
+    if folder is None and Path(NODE_FILE).is_file():
+        folder = Path()
+    elif folder is None and cluster_path is None:
+        folder = Path(DEFAULT_CLUSTER) if Path(DEFAULT_CLUSTER).is_dir() else Path()
+    site, outcomes = Site(folder, cluster_path, timeout), []
+    for check in CHECKS:
+        outcomes.append(examine(site, check, PATIENCE_S + 4 * timeout))
+        if not as_json:
+            click.echo(_lines(outcomes[-1]))
+    counted = Counter(outcome.status for outcome in outcomes)
+    counts = {status: counted[status] for status in ("PASS", "WARN", "FAIL", "SKIP")}
+    document = {"ok": not counts["FAIL"], "counts": counts, "checks": msgspec.to_builtins(outcomes)}
+    emit(document, "\n" + ", ".join(f"{count} {status}" for status, count in counts.items()), as_json=as_json)
+    return CHECK_FAILED if counts["FAIL"] else FINE
+
+
+def _lines(outcome: "CheckOutcome") -> str:
+    """Return a result within `PLAIN_WIDTH` columns: status and code, and beside them the evidence and the way out."""
+    texts = [*outcome.evidence.splitlines(), *(f"-> {line}" for line in (outcome.way_out or "").splitlines())]
+    # Members supply some of this text, and must not control the terminal.
+    texts = ["".join(character if character.isprintable() else "?" for character in text) for text in texts]
+    width = PLAIN_WIDTH - _MARGIN
+    lines = [
+        line for text in texts for line in textwrap.wrap(text, width, subsequent_indent="  ", break_on_hyphens=False)
+    ]
+    head = f"{click.style(outcome.status, fg=_COLOURS[outcome.status])}  {outcome.code:<{_MARGIN - 6}}"
+    return head + ("\n" + " " * _MARGIN).join(lines)

@@ -1,0 +1,36 @@
+"""Describe the machine of a running node."""
+
+import socket
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
+
+from bftkit.node.components import NodeComponents
+from bftkit.observability.machine_report import DiskUse, MachineReport
+from bftkit.replica.replica import Replica
+
+
+@cache
+def host_digest() -> str:
+    """Return a digest of this boot of the kernel, which containers share; without Linux, of the host name."""
+    try:
+        identity = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    except OSError:
+        identity = socket.gethostname().encode()
+    return sha256(b"bftkit/host\x00" + identity).hexdigest()[:12]
+
+
+def machine_report(parts: NodeComponents, replica: Replica) -> MachineReport:
+    """Return the report from what the node has measured already: a hanging disk does not delay it."""
+    disk, measured = None, replica.log_budget.disk
+    if measured is not None:
+        used = measured.log_bytes + measured.snapshot_bytes
+        disk = DiskUse(free_bytes=measured.free_bytes, used_bytes=used, state_bytes=replica.commits.state_bytes)
+    return MachineReport(
+        time_ms=int(1000 * parts.clock.wall_time().timestamp()),
+        host=host_digest(),
+        failure_domain=parts.failure_domain,
+        certificate_days=None if parts.certificate is None else parts.certificate.days_left(),
+        max_log_bytes=replica.settings.tuning.max_log_bytes,
+        disk=disk,
+    )
