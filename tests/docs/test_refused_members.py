@@ -11,6 +11,9 @@ from bftkit.bench.load import joining
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 from tests.test_howto import BLOCK, ROOT
 
+# `up --detach` leaves its children running on purpose.
+pytestmark = pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")
+
 
 @pytest.fixture
 def net(tmp_path, monkeypatch):
@@ -75,3 +78,20 @@ def test_up_retires_a_member_that_was_replaced_from_another_copy_of_the_folder(n
         run(["down", "copy"])
     assert run(["up", "net/n2"]) == run(["node", "run", "net/n2"]) == USAGE
     assert capsys.readouterr().err.count("is retired: its member has left the cluster") == 2
+
+
+@pytest.mark.slow
+def test_up_after_a_replacement_that_was_signed_offline(net, capsys):
+    for command in (
+        "up net --detach",
+        "cluster replace n2 n5 --out learner.json",
+        "engine submit learner.json",
+        "cluster replace n2 n5 --out member.json",
+        "up net/n5 --detach",
+        "engine submit member.json",
+        "down net",
+        "up net --detach",
+    ):
+        capsys.readouterr()
+        assert run(command.split()) == FINE, command
+    assert capsys.readouterr().out == "4 of 4 nodes are ready\nn2 is retired: it has left the cluster\n"

@@ -17,6 +17,7 @@ from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, OutcomeUnknown, Rejected
 from bftkit.node.events import NodeEvent, StateCertified, StatesDiffer
 from bftkit.node.node import Node
+from bftkit.observability.causes import diagnose
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.typed.procedures import command, query
 from bftkit.typed.replicated import Replicated
@@ -94,6 +95,9 @@ async def test_members_with_different_states_say_so_until_the_program_is_correct
             assert (await node.status()).waiting_for.startswith("an operator: the members have different states")
             with pytest.raises(NotReady, match=ADVICE):
                 await node.call(Clock.now)
+        diagnosis = diagnose([await node.status() for node in cluster.nodes])
+        assert not diagnosis.can_decide
+        assert diagnosis.summary.partition(" (")[0].endswith("state machine is not deterministic: see check-app")
         with pytest.raises(Rejected, match=ADVICE):
             await swap_engine(cluster.nodes[0], "hotstuff" if engine == "pbft" else "pbft")
 

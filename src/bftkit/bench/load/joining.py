@@ -59,7 +59,7 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
             await anyio.sleep(POLL_S)
     for node in nodes:
         if not node.is_running and node.name not in outcome.removed:
-            outcome.not_joined[node.name] = node.how_it_ended().removeprefix(f"{node.name} ")
+            outcome.not_joined[node.name] = node.how_it_ended().removeprefix(f"{node.name} ").partition("\n")[0]
     if newest is not None and newest.links:
         folder = ClusterFolder(cluster)
         folder.update_if_possible(newest)
