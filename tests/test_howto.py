@@ -354,8 +354,8 @@ def test_the_page_about_restored_disks(tmp_path: Path) -> None:
         run_console("$ bftkit down net/n3", tmp_path)
         data.rename(tmp_path / "newest")
         copy.rename(data)
-        run_console("$ bftkit up net/n3 --detach", tmp_path)
-        anyio.run(until, 3, lambda status: bool(status.frozen))
+        up = [*COMMANDS["bftkit"], "up", "net/n3", "--detach"]
+        assert b"n3: it is frozen" in subprocess.run(up, cwd=tmp_path, capture_output=True, check=False).stdout
         run_console(look, tmp_path)
         run_console("$ bftkit down net/n3", tmp_path)
         again = subprocess.run(

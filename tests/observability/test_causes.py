@@ -99,3 +99,19 @@ def test_members_that_have_not_joined():
     assert not_joined(four(n2=FROZEN)) == {"n2": "it is frozen, and waits for an operator"}
     alone = [replica("n0", peers=()), silent("n1"), silent("n2"), silent("n3")]
     assert list(not_joined(alone)) == ["n1", "n2", "n3"], "n0 misses no member that runs"
+
+
+def test_new_members_that_wait_for_a_refused_one_cannot_decide():
+    waits = {"quorum": 2, "awaits_confirmation": True, "waiting_for": "confirmations", "waiting_on": ("n2",)}
+    refusal = {"n2": MissingLink(SETTING, refused=True)}
+    two = [replica(name, peers=(peer,), unconnected=refusal, **waits) for name, peer in (("n0", "n1"), ("n1", "n0"))]
+    statuses = [*two, replica("n2", peers=(), quorum=2, awaits_confirmation=True)]
+    diagnosis = diagnose(statuses)
+    assert not diagnosis.can_decide
+    first_words = [cause.text.partition(" (")[0] for cause in diagnosis.causes]
+    assert first_words == [
+        "n2 is refused",
+        "n0 and n1 do not vote yet",
+    ]
+    assert list(not_joined(statuses)) == ["n2"]
+    assert list(not_joined([*two, replica("n2", quorum=2)])) == ["n0", "n1"], "they will have confirmations soon"

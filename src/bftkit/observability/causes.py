@@ -56,6 +56,7 @@ def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
     found = [cause for find in FINDERS for cause in find(survey)]
     # The sort is stable, so the order of `FINDERS` holds within both groups.
     causes = tuple(sorted(found, key=lambda cause: len(statuses) - len(cause.members) >= survey.quorum))
+    causes += tuple(_unconfirmed(survey, causes))
     unable = {name for cause in causes for name in cause.members}
     able = {name: status for name, status in survey.running.items() if name not in unable}
     can_decide = any(survey.reaches_quorum(status, able) for status in able.values())
@@ -71,11 +72,17 @@ def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
 
 
 def not_joined(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:
-    """Return, by name, why members do not answer, are frozen, or are cut off from others that run."""
+    """Return, by name, why members do not answer, are frozen, or are cut off from or still wait for others that run."""
     survey = Survey(statuses)
     reasons = {status.id: status.error for status in survey.silent}
     reasons |= {status.id: f"it is frozen, and waits for {status.waiting_for}" for status in _frozen_ones(survey)}
-    return reasons | {name: reason for name, (_, reason) in _cut_off_ones(survey).items()}
+    reasons |= {name: reason for name, (_, reason) in _cut_off_ones(survey).items()}
+    present = survey.running.keys() - reasons.keys()
+    return reasons | {
+        name: f"it waits for {status.waiting_for}"
+        for name, status in survey.running.items()
+        if name in present and status.awaits_confirmation and present.intersection(status.waiting_on)
+    }
 
 
 def refused_connections(statuses: Sequence[NodeStatus | SilentNode]) -> list[str]:
@@ -168,6 +175,16 @@ def _silent(survey: Survey) -> Iterator[Cause]:
     ]
     lead = "no quorum is reachable: " if len(survey.answering) < survey.quorum else ""
     yield Cause(lead + "; ".join(clauses), tuple(errors))
+
+
+def _unconfirmed(survey: Survey, causes: Sequence[Cause]) -> Iterator[Cause]:
+    """Members that have started and do not vote yet. It follows from other causes, or ends soon, so it stands last."""
+    named = {name for cause in causes for name in cause.members}
+    waiting = [status for name, status in survey.running.items() if status.awaits_confirmation and name not in named]
+    if waiting:
+        names, one = tuple(status.id for status in waiting), waiting[0]
+        verb = "does" if len(names) == 1 else "do"
+        yield Cause(f"{listed(names)} {verb} not vote yet ({one.id} waits for {one.waiting_for})", names)
 
 
 FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (

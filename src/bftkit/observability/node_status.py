@@ -148,6 +148,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Connected members."""
     unconnected: dict[str, MissingLink]
     """The other members by name, as far as this node knows why they are not connected."""
+    awaits_confirmation: bool
+    """Whether the node casts no vote until members in `waiting_on` confirm that its log lacks none of its votes."""
     disk_full: bool
     different_states: str | None
     """Why the node takes no commands, if so many members have different states that none gets a quorum."""

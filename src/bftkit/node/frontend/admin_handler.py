@@ -183,6 +183,7 @@ async def status_of(node: NodeView) -> NodeStatus:
             for name, link in node.transport.statistics().items()
             if link.last_reason and not link.connected
         },
+        awaits_confirmation=replica.incarnations.awaits_marks,
         disk_full=node.replica_loop.disk_is_full,
         different_states=divergence or None,
         address=(node.addresses and node.addresses.address) or None,
