@@ -4,7 +4,7 @@ import socket
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from bftkit.admin.node_folder import consensus_key, has_run, keys_folder, write_identity, write_node
+from bftkit.admin.node_folder import consensus_key, has_run, keys_folder, listen_for, write_identity, write_node
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders, retire
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, choose_ports
@@ -142,6 +142,7 @@ class ClusterFolder:
             chain=CHAIN_FILE,
             insecure=self._client.insecure,
             address=address,
+            listen=listen_for(address),
             client_address=client_address,
         )
         return folder
