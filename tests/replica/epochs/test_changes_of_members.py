@@ -10,8 +10,6 @@ from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import settle
 
 PROFILE = Profile(clients=3, envelopes=30, think_ms=30, checkpoint_interval=2, snapshot_positions=4)
-SEED = 2
-"""One whose first leader is the last member."""
 LATEST_US = 5_000_000
 
 
@@ -27,12 +25,20 @@ def change_members(world: World, count: int) -> None:
     )
 
 
+def led_by_the_last_member() -> World:
+    """Return a running group of five whose first leader is its last member."""
+    for seed in range(100):
+        world = World(seed, PROFILE, engine="raft", replicas=5)
+        world.start()
+        world.events.run(200_000)
+        if world.nodes[4].replica.status().mode == "leader":
+            return world
+    raise AssertionError("the last member never leads")
+
+
 def test_a_leader_is_removed_under_load_and_added_again_without_the_state():
-    world = World(SEED, PROFILE, engine="raft", replicas=5)
-    world.start()
-    world.events.run(200_000)
+    world = led_by_the_last_member()
     leader = world.nodes[4]
-    assert leader.replica.status().mode == "leader"
     decided = world.checkers.commits
     change_members(world, 4)
     assert world.events.run(LATEST_US, lambda: leader.left and world.checkers.commits > decided + 20)
