@@ -52,6 +52,11 @@ def test_names_choose_and_out_changes_no_file_in_use(net, capsys):
     assert changed(net, before) == ["n2"]
 
 
+def test_a_read_only_key_folder_is_left_alone(net, capsys, monkeypatch):
+    monkeypatch.setattr("os.access", lambda path, mode, **options: "n1" not in Path(path).parts)  # for root as well
+    assert renew(capsys, "n0", "n1") == [("node", "n0", True), ("node", "n1", False)]
+
+
 def test_the_authority_alone_is_enough(net, capsys):
     (net / "authority").rename("ca")
     shutil.rmtree(net)

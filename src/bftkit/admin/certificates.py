@@ -1,5 +1,6 @@
 """Renew the TLS certificates of nodes and clients: in their folders, or in new folders to copy to their machines."""
 
+import os
 from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
@@ -32,7 +33,7 @@ from bftkit.storage.plain_file import replace_file
 from bftkit.wire.handshake import CertificateRole
 
 RENEWED_FOLDER = "renewed"
-"""In a cluster's folder: a folder for each node whose own one is on another machine."""
+"""In a cluster's folder: a folder for each node whose own one is read-only, or on another machine."""
 
 
 class Renewed(msgspec.Struct, frozen=True):
@@ -85,12 +86,17 @@ def renew(
             raise ConfigurationError(f"{owner.name} trusts the authority in {trusted}, which is not that in {folder}")
     renewed = []
     for owner, credentials in issued:
-        own = None if out else owner.files
+        own = None if out or _is_read_only(owner) else owner.files
         files = own or _files_in((out or cluster / RENEWED_FOLDER) / owner.name)
         _write(credentials, files, is_in_use=own is not None)
         expires_at = x509.load_pem_x509_certificate(credentials.certificate_pem).not_valid_after_utc
         renewed.append(Renewed(owner.name, owner.role, str(files[1].parent), own is not None, expires_at))
     return renewed
+
+
+def _is_read_only(owner: _Owner) -> bool:
+    """Return whether the keys of a node or client are here, in a folder that this user cannot write to."""
+    return owner.files is not None and owner.files[0].parent.is_dir() and not os.access(owner.files[0].parent, os.W_OK)
 
 
 def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | None, cluster: Path) -> list[_Owner]:
