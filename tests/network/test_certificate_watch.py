@@ -81,7 +81,7 @@ async def test_unusable_files_are_reported_and_usable_ones_are_taken_afterwards(
             tasks.start_soon(watch.follow, send.send_nowait, send.send_nowait)
             for reason, credentials in UNUSABLE.items():
                 overwrite(tmp_path, credentials)
-                assert reason in await said.receive()
+                assert reason in str(await said.receive())
             assert (used, watch.days_left()) == ([], 99)
             overwrite(tmp_path, NEW)
             assert await said.receive() == watch.files.expires_at

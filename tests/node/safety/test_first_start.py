@@ -81,7 +81,7 @@ async def test_a_folder_that_is_copied_again_from_its_template_freezes_and_the_o
     template = shutil.copytree(net / "n2", tmp_path / "template")
     with anyio.fail_after(60):
         async with node_of(net / "n0") as first, node_of(net / "n1"):
-            assert "first log" in (await first.status()).waiting_for
+            assert "first log" in str((await first.status()).waiting_for)
             async with node_of(net / "n2") as last:
                 await last.ready()
             with pytest.raises(DiskRolledBack, match=r"has run before with another log.*bftkit cluster replace"):
