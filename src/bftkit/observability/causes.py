@@ -121,7 +121,8 @@ def _different_states(survey: Survey) -> Iterator[Cause]:
 def _frozen(survey: Survey) -> Iterator[Cause]:
     for status in _frozen_ones(survey):
         if status.frozen is not None and status.frozen.forgot:
-            yield Cause(f"{status.id}'s disk was rolled back (it is frozen, with votes forgotten)", (status.id,))
+            detail = "it is frozen, with votes forgotten: see cluster replace"
+            yield Cause(f"{status.id}'s disk was rolled back or emptied ({detail})", (status.id,))
         else:
             detail = "it is frozen, with another state than the others"
             yield Cause(f"{status.id}'s {NOT_DETERMINISTIC} ({detail})", (status.id,))
