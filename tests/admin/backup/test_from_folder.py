@@ -20,7 +20,7 @@ def anyio_backend():
     return "asyncio"
 
 
-@pytest.mark.parametrize("storage", ["files", "lmdb"])
+@pytest.mark.parametrize("storage", ["files", pytest.param("lmdb", marks=pytest.mark.slow)])
 async def test_snapshots_and_log_of_a_stopped_node_are_saved_and_stay_as_they_are(tmp_path, storage):
     net, heights = new_net(tmp_path / "net"), []
     node = net.folder / "n0"

@@ -17,9 +17,10 @@ from bftkit.admin.backup.restore import restore_backup
 from bftkit.admin.cluster_folder import ClusterFolder
 from bftkit.admin.operator import Operator, next_engine
 from bftkit.admin.proof_file import judge_proof
-from bftkit.client.config import client_parts
+from bftkit.admin.request_file import read_operator_keys
+from bftkit.client.config import client_parts, cluster_of
 from bftkit.client.receipt import Receipt
-from bftkit.client.reconfigure import SwapRequest
+from bftkit.client.reconfigure import SwapRequest, cancel
 from bftkit.config.chain_file import ChainFile, verify_chain_file
 from bftkit.core.merkle import MerkleTree
 from bftkit.errors import ConfigurationError, OutcomeUnknown, Rejected, UnsupportedFormat
@@ -27,7 +28,6 @@ from bftkit.execution.command_proof import CommandProof
 from bftkit.execution.requests import client_domain
 from bftkit.node.backup.file import MAGIC, VERSION, BackupFile
 from bftkit.node.backup.start_state import START_FILE
-from bftkit.reconfig.commands import ProposeChange
 from bftkit.storage.file_header import PREAMBLE_BYTES, encode_preamble
 from tests.admin.backup.clusters import PATIENT, contents, count, counted, new_net, restored_net, running
 from tests.machines import DurableNumbers, KeyValue, add, result
@@ -51,7 +51,6 @@ class Origin(NamedTuple):
     together: list[Receipt]
     alone: Receipt
     proof: CommandProof
-    request: ProposeChange
 
 
 @pytest.fixture(scope="module")
@@ -65,11 +64,10 @@ async def origin(tmp_path_factory, anyio_backend) -> Origin:
         async with Client.open(net.folder, open_timeout_s=60) as client:
             alone = await client.submit(add(b"n", 1), timeout=60)
             later = SwapRequest(engine="raft", options={"election_timeout_ms": "777"}, at=10_000)
-            request = (await operator.draft(next_engine(later), later)).command()
             await operator.request_change(next_engine(later), later)
             saved = await save_backup(net.folder, folder / "backup", PATIENT)
             proof = await client.admin.prove(alone, timeout=60)
-    return Origin(net.folder, folder / "unused", folder / "backup", saved.height, together, alone, proof, request)
+    return Origin(net.folder, folder / "unused", folder / "backup", saved.height, together, alone, proof)
 
 
 @pytest.mark.parametrize(
@@ -113,13 +111,14 @@ async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_pat
         assert await counted(net) == 4
 
 
-async def test_no_signature_of_the_origin_is_valid_even_with_the_same_name_and_keys(tmp_path, origin):
+async def test_no_signature_of_the_origin_is_valid_even_with_the_same_name_and_operator(tmp_path, origin):
     net = new_net(tmp_path / "new")
-    shutil.rmtree(net.folder)
-    shutil.copytree(origin.unused, net.folder)
+    keys = [cluster_of(folder).operators.keys[0] for folder in (net.folder, origin.folder)]
+    for file in net.folder.rglob("genesis.toml"):
+        file.write_text(file.read_text().replace(*keys))
     assert restore_backup(origin.file, net.folder).has_dropped_change
     old, new = (client_parts(folder)["settings"].genesis for folder in (origin.folder, net.folder))
-    assert old.config == new.config
+    assert (old.config.cluster, old.config.operators) == (new.config.cluster, new.config.operators)
     assert old.domain() != new.domain()
     assert client_domain(old) != client_domain(new)
     assert judge_proof(origin.proof, origin.folder / "genesis.toml").ok
@@ -127,7 +126,8 @@ async def test_no_signature_of_the_origin_is_valid_even_with_the_same_name_and_k
     assert not judge_proof(replace(origin.proof, genesis=new), net.folder / "genesis.toml").ok
     async with running(net), Operator.open(net.folder) as operator:
         with pytest.raises(Rejected, match="a signature is not valid"):
-            await operator.carry_out(origin.request)
+            await operator.take_back(cancel(old, bytes(32), read_operator_keys(origin.folder)))
+        await operator.take_back(cancel(new, bytes(32), read_operator_keys(origin.folder)))
 
 
 async def test_a_damaged_or_truncated_file_changes_nothing(tmp_path, origin):
@@ -173,6 +173,8 @@ async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(t
 async def test_only_an_unused_cluster_of_the_same_application_takes_a_backup(tmp_path, origin):
     with pytest.raises(ConfigurationError, match="has run before"):
         restore_backup(origin.file, origin.folder)
+    with pytest.raises(ConfigurationError, match="needs new keys"):
+        restore_backup(origin.file, origin.unused)
     with pytest.raises(ConfigurationError, match="holds no cluster"):
         restore_backup(origin.file, tmp_path / "nothing")
     with pytest.raises(ConfigurationError, match=r"a state of KeyValue, and .* runs Dict"):

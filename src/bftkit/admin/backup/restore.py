@@ -44,7 +44,7 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
     """Make a backup the start of the cluster that `testnet new` or `cluster new` has written into a folder.
 
     A call that was interrupted can be repeated. Raises ConfigurationError, and changes nothing, if the file is no
-    intact backup, the cluster has run or has another application, or the disk has no room for the copies.
+    intact backup, the cluster has run, has a key of the old one or another application, or the disk has no room.
     """
     if not (directory / GENESIS_FILE).is_file():
         raise ConfigurationError(f"{directory} holds no cluster: write one with `bftkit cluster new` or `testnet new`")
@@ -56,6 +56,7 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
             f"{path} was made with --replay, so no quorum has certified it: pass --allow-uncertified if you trust it"
         )
     start = _start_of(backup)
+    _require_new_keys(backup, genesis, directory)
     _require_application(backup, genesis, directory)
     # Clients and operators have copies, too. The one of the whole cluster comes last.
     copies = dict.fromkeys(file.resolve() for file in (*genesis_files, *directory.glob(f"*/{GENESIS_FILE}")))
@@ -101,6 +102,18 @@ def _start_of(backup: BackupFile) -> StartSection:
         application_version=version,
         origin=backup.manifest.genesis.digest().hex(),
     )
+
+
+def _require_new_keys(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
+    """Refuse a member with a key of the origin: its progress marks from there would look like those of a lost log."""
+    configs = (backup.manifest.first.config, *(link.config for link in backup.manifest.links))
+    old = {member.public_key for config in configs for member in config.members + config.learners}
+    for member in genesis.members:
+        if member.member().public_key in old:
+            raise ConfigurationError(
+                f"{member.name} in {directory} has a key of the cluster that was backed up. A restored cluster needs "
+                "new keys: write one with `bftkit cluster new` or `testnet new`"
+            )
 
 
 def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
