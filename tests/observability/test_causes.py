@@ -115,3 +115,13 @@ def test_new_members_that_wait_for_a_refused_one_cannot_decide():
     ]
     assert list(not_joined(statuses)) == ["n2"]
     assert list(not_joined([*two, replica("n2", quorum=2)])) == ["n0", "n1"], "they will have confirmations soon"
+
+
+def test_members_that_only_the_client_cannot_dial_still_count():
+    hidden = {name: SilentNode(name, "no connection within 3000 ms") for name in ("n2", "n3")}
+    diagnosis = diagnose(four(**hidden))
+    assert diagnosis.can_decide
+    assert diagnosis.summary.startswith("n2 is connected to members, but not reachable for this client")
+    assert not_joined(four(**hidden)) == {}
+    unheard = {name: replica(name, silent_peers=("n2", "n3")) for name in ("n0", "n1")}
+    assert diagnose(four(**hidden, **unheard)).summary.startswith("no quorum is reachable")

@@ -250,5 +250,6 @@ def _write_client(directory: Path, authority: Authority, genesis: str, *, insecu
         'keys = "keys"',
         "# Connect without TLS; for tests on one machine only.",
         f"insecure = {'true' if insecure else 'false'}",
+        '# After machines have moved, add [peers] here with name = "host:port": a client address of a member.',
     ]
     (directory / "client.toml").write_text("\n".join(lines) + "\n", encoding="utf-8")

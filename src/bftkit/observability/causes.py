@@ -8,6 +8,8 @@ from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.observability.stall_reasons import is_stall, stalled_command
 
 NOT_DETERMINISTIC = "state machine is not deterministic: see check-app"
+_NOT_DIALLED = ("cannot connect", "no connection within")
+"""How the error of a member begins whose client port could not be reached at all."""
 
 
 class Cause(NamedTuple):
@@ -42,6 +44,12 @@ class Survey:
         self.stalls = {name: status.stall for name, status in self.running.items() if status.stall}
         """Why members are stalled. A member whose event loop is blocked sends that in place of its status."""
         self.stalls |= {status.id: status.error for status in self.silent if is_stall(status.error)}
+        heard = {peer for status in self.running.values() for peer in set(status.peers) - set(status.silent_peers)}
+        self.heard = {each.id for each in self.silent if each.id in heard and each.id not in self.stalls}
+        """Members that do not answer the client, although other members hear them."""
+        undialled = {each.id for each in self.silent if each.error.startswith(_NOT_DIALLED)}
+        self.hidden = self.heard & undialled
+        """Those of them that the client cannot dial, as behind NAT. They vote; the others may have just hung."""
         # The most frequent value: a single faulty member must not set it.
         self.quorum = mode(status.quorum for status in self.answering) if self.answering else len(statuses)
 
@@ -59,22 +67,22 @@ def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
     causes += tuple(_unconfirmed(survey, causes))
     unable = {name for cause in causes for name in cause.members}
     able = {name: status for name, status in survey.running.items() if name not in unable}
-    can_decide = any(survey.reaches_quorum(status, able) for status in able.values())
+    can_decide = any(survey.reaches_quorum(status, {*able, *survey.hidden}) for status in able.values())
     if can_decide:
         end = _pending(list(able.values()))
     elif not survey.answering:
         end = "nothing can be decided" if survey.stalls else "no replica is left to ask"
-    elif len(able) >= survey.quorum:
+    elif (left := len(able) + len(survey.hidden)) >= survey.quorum:
         end = f"no quorum is connected: no replica reaches {survey.quorum} that can vote"
     else:
-        end = f"{len(able)} of {len(statuses)} replicas are left, and {survey.quorum} are needed to decide anything"
+        end = f"{left} of {len(statuses)} replicas are left, and {survey.quorum} are needed to decide anything"
     return Diagnosis(can_decide, causes, "; ".join([*(cause.text for cause in causes), end]) + ".")
 
 
 def not_joined(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:
     """Return, by name, why members do not answer, are frozen, or are cut off from or still wait for others that run."""
     survey = Survey(statuses)
-    reasons = {status.id: status.error for status in survey.silent}
+    reasons = {status.id: status.error for status in survey.silent if status.id not in survey.hidden}
     reasons |= {status.id: f"it is frozen, and waits for {status.waiting_for}" for status in _frozen_ones(survey)}
     reasons |= {name: reason for name, (_, reason) in _cut_off_ones(survey).items()}
     present = survey.running.keys() - reasons.keys()
@@ -166,15 +174,22 @@ def _cut_off(survey: Survey) -> Iterator[Cause]:
         yield Cause(f"{listed(names)} {'is' if len(names) == 1 else 'are'} {words} ({reasons[names[0]][1]})", unable)
 
 
+def _hidden(survey: Survey) -> Iterator[Cause]:
+    for status in survey.silent:
+        if status.id in survey.hidden:
+            detail = f"{status.error}; see its client_address and client_listen"
+            yield Cause(f"{status.id} is connected to members, but not reachable for this client ({detail})", ())
+
+
 def _silent(survey: Survey) -> Iterator[Cause]:
-    errors = {status.id: status.error for status in survey.silent if status.id not in survey.stalls}
+    errors = {status.id: status.error for status in survey.silent if status.id not in {*survey.stalls, *survey.hidden}}
     if not errors:
         return
     clauses = [
         f"{listed(names)} {'does' if len(names) == 1 else 'do'} not answer ({error})"
         for error, names in _grouped(errors).items()
     ]
-    lead = "no quorum is reachable: " if len(survey.answering) < survey.quorum else ""
+    lead = "no quorum is reachable: " if len(survey.answering) + len(survey.hidden) < survey.quorum else ""
     yield Cause(lead + "; ".join(clauses), tuple(errors))
 
 
@@ -196,6 +211,7 @@ FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (
     _cut_off,
     _unheard,
     _silent,
+    _hidden,
 )
 """One function for each kind of cause. A kind that can lead to others stands before them."""
 

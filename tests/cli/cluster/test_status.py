@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bftkit.cli.cluster.status import COLUMNS, SHOWN, _table
+from bftkit.cli.cluster.status import COLUMNS, SHOWN, _table, whole_replicas
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 from bftkit.client.client import Client
 from bftkit.errors import OutcomeUnknown
@@ -104,3 +104,8 @@ def test_a_missing_cluster_folder_is_a_configuration_error(tmp_path, capsys, mon
     monkeypatch.setenv("BFTKIT_CLUSTER", str(tmp_path))
     assert run(["cluster", "status"]) == USAGE
     assert "client.toml" in capsys.readouterr().err
+
+
+def test_the_address_of_a_silent_replica_comes_from_the_others():
+    statuses = [replica("n0", address="a:1", peer_addresses={"n1": "b:1"}), silent("n1"), silent("n2")]
+    assert [each["address"] for each in whole_replicas(statuses)] == ["a:1", "b:1", None]

@@ -11,13 +11,15 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders
 from bftkit.bench.load.cluster import NodeProcess
 from bftkit.errors import NotReady
-from bftkit.observability.causes import not_joined
+from bftkit.observability.causes import Survey, not_joined
 from bftkit.observability.node_status import NodeStatus
 
 START_TIMEOUT_S = 20.0
 """How long the nodes have in all."""
 JOIN_TIMEOUT_S = 5.0
 """How long they have once each of them answers, or has logged a refusal."""
+HEARD_S = 5.0
+"""How long the members must hear a node that the client does not reach, as behind NAT, until it counts as joined."""
 POLL_S = 0.1
 
 
@@ -42,13 +44,18 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
     """
     outcome = Joining(not_joined={node.name: "it does not answer" for node in nodes})
     newest: Operator | None = None
+    heard_since: dict[str, float] = {}
     with anyio.move_on_after(START_TIMEOUT_S) as scope:
         while any(node.is_running for node in nodes):
             answering: set[str] = set()
             try:
                 async with Operator.open(cluster, timeout=2.0) as operator:
                     await operator.refresh()
-                    newest, (outcome, answering) = operator, await _ask(cluster, operator, nodes)
+                    newest, (outcome, answering, heard) = operator, await _ask(cluster, operator, nodes)
+                now = anyio.current_time()
+                heard_since = {name: heard_since.get(name, now) for name in heard}
+                for name in [name for name, since in heard_since.items() if now - since >= HEARD_S]:
+                    outcome.not_joined.pop(name, None)
             except NotReady as error:
                 outcome.not_joined = dict.fromkeys(outcome.not_joined, str(error))
             waited_for = [node for node in nodes if node.is_running and node.name in outcome.not_joined]
@@ -67,8 +74,8 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
     return outcome
 
 
-async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) -> tuple[Joining, set[str]]:
-    """Return what the members report about the nodes, and the names of those that answer."""
+async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) -> tuple[Joining, set[str], set[str]]:
+    """Return what the members report about the nodes, those that answer, and those that only members hear."""
     statuses, names = await operator.status(), [node.name for node in nodes]
     removed = [folder.name for folder in removed_folders(cluster, operator.configs) if folder.name in names]
     answering = {status.id for status in statuses if isinstance(status, NodeStatus)}.intersection(names)
@@ -86,4 +93,4 @@ async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) 
         elif any(status.change for status in running):
             reasons[name] = "it is still a learner"
     apart = {name: reasons[name] for name in names if name in reasons and name not in removed}
-    return Joining(answering=len(answering), not_joined=apart, removed=removed), answering
+    return Joining(answering=len(answering), not_joined=apart, removed=removed), answering, Survey(statuses).heard

@@ -15,7 +15,7 @@ from bftkit.observability.node_status import NodeStatus, SilentNode
 
 SHOWN = ("id", "engine", "epoch", "view", "leader", "height", "applied", "state_root")
 """The columns of the status table."""
-COLUMNS = (*SHOWN, "waiting_for", "change", "versions")
+COLUMNS = (*SHOWN, "waiting_for", "change", "versions", "address", "client_address")
 """The JSON keys of every replica; `change` is the phase of a pending reconfiguration."""
 ROOT_DIGITS = 12
 """Digits of a state root in the table."""
@@ -73,7 +73,13 @@ def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:
 
 def whole_replicas(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[str, Any]]:
     """Return the replicas' statuses for JSON, all with the keys of the table, so that scripts can rely on them."""
-    return [{**dict.fromkeys(COLUMNS), **msgspec.to_builtins(replica)} for replica in replicas]
+    # Of a replica that does not answer, the others have the address.
+    known = [replica.peer_addresses for replica in replicas if isinstance(replica, NodeStatus)]
+    addresses = {name: address for each in known for name, address in each.items()}
+    return [
+        {**dict.fromkeys(COLUMNS), "address": addresses.get(replica.id), **msgspec.to_builtins(replica)}
+        for replica in replicas
+    ]
 
 
 def _table(replicas: Sequence[dict[str, Any]]) -> str:
