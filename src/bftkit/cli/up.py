@@ -78,7 +78,7 @@ def _require_client(directory: Path, folders: list[Path]) -> None:
         find_client_file(cluster)
     except ConfigurationError:
         raise ConfigurationError(
-            f"`up` asks the nodes whether they have joined, and there is no client folder in {cluster}. Start a node "
+            f"`up` asks the nodes whether they have joined, and there is no client.toml in {cluster}. Start a node "
             f"that stands alone with `bftkit node run {folders[0]}`, by hand or as a service; its log names each "
             "member that connects or refuses"
         ) from None

@@ -94,13 +94,13 @@ def not_joined(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:
 
 
 def refused_connections(statuses: Sequence[NodeStatus | SilentNode]) -> list[str]:
-    """Return a line for each connection between two members that was refused at the last attempt."""
-    return [
-        f"{status.id} to {name}: {link.reason}"
-        for status in Survey(statuses).answering
-        for name, link in status.unconnected.items()
-        if link.refused
-    ]
+    """Return a line for each pair of members whose last attempt to connect was refused."""
+    lines: dict[frozenset[str], str] = {}
+    for status in Survey(statuses).answering:
+        for name, link in status.unconnected.items():
+            if link.refused:
+                lines.setdefault(frozenset((status.id, name)), f"{status.id} to {name}: {link.reason}")
+    return list(lines.values())
 
 
 def listed(names: Iterable[str]) -> str:
@@ -235,7 +235,7 @@ def _cut_off_ones(survey: Survey) -> dict[str, tuple[str, str]]:
         ]
         if not missed or survey.reaches_quorum(status, survey.names):
             continue
-        # Only the end that dials learns of every failed attempt, so both ends are consulted.
+        # An end knows only of the attempts that it has made, so both ends are consulted.
         failures = [
             (link.refused, f"{one.id} to {another.id}: {link.reason}")
             for other in missed
