@@ -40,6 +40,8 @@ def test_a_process_is_recognized_for_as_long_as_it_runs():
     assert not record.is_alive
 
 
-def test_a_benchmark_describes_the_machine(tmp_path):
+def test_a_benchmark_describes_the_machine(tmp_path, monkeypatch):
+    monkeypatch.setattr("bftkit.storage.file_system.MOUNT_TABLE", Path("/no such file"))
+    monkeypatch.setenv("PATH", str(tmp_path))  # nor the program `mount`
     found = environment.environment(tmp_path)
     assert (found["file_system"], found["cores_usable"]) == ("unknown", os.cpu_count())

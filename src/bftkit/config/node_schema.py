@@ -220,8 +220,8 @@ class StorageSection(msgspec.Struct, frozen=True, kw_only=True):
     max_log_bytes: Annotated[
         int | Literal["auto"],
         key(
-            "Limit of the log's size, in bytes, or auto: 512 MiB, or four times the state if that is more. A scarce "
-            "disk lowers it. Give all members the same value.",
+            "Limit of the log's size, in bytes, or auto: 512 MiB to 2 GiB by free space, or four times the state if "
+            "that is more. A scarce disk lowers it. Give all members the same value.",
             RESTART,
             log_limit_rule,
         ),

@@ -51,7 +51,7 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     snapshot_spread: float = 0.5
     """By up to which part members lower their thresholds for a snapshot, each by another one. Below 1."""
     max_log_bytes: int | None = None
-    """Limit of the log's size. None: 512 MiB, or four times the state if that is more. A scarce disk lowers it."""
+    """Limit of the log's size. None: 512 MiB to 2 GiB by free space, or four times the state if that is more."""
     snapshot_chunk_bytes: int = 262_144
     """Length of snapshot chunks, equal on all members. Decision 0018 says how slow a connection may be for it."""
     snapshot_bytes_per_s: int = 33_554_432

@@ -1,7 +1,6 @@
 """Each check of a machine or a folder passes on a sound one, and finds what it is for."""
 
 import json
-import os
 import resource
 import shutil
 import socket
@@ -197,13 +196,13 @@ def test_disk_sync(node, monkeypatch):
     now = [0.0]
     monkeypatch.setattr(time, "perf_counter", lambda: now[0])
     for seconds, status in ((0.001, "PASS"), (0.03, "WARN"), (0.5, "FAIL")):
-        monkeypatch.setattr(os, "fsync", lambda _, seconds=seconds: now.__setitem__(0, now[0] + seconds))
+        monkeypatch.setattr(disk, "sync_file", lambda _, seconds=seconds: now.__setitem__(0, now[0] + seconds))
         expect("disk-sync", node, status, f"median {1000 * seconds:.1f} ms")
 
 
 def test_a_disk_that_hangs_fails_its_check_in_time(node, monkeypatch):
     released = threading.Event()
-    monkeypatch.setattr(os, "fsync", lambda _: released.wait())
+    monkeypatch.setattr(disk, "sync_file", lambda _: released.wait())
     found = examine(Site(node, None, 1), BY_CODE["disk-sync"], 0.1)
     released.set()
     assert (found.status, found.evidence) == ("FAIL", "n0: a sync does not return")

@@ -50,6 +50,13 @@ def test_the_default_grows_with_the_state_and_a_setting_does_not():
     assert member(state=1_000 * MIB, max_log_bytes=20 * MIB).log_budget.limit == 20 * MIB
 
 
+def test_only_the_default_rises_on_a_roomy_disk():
+    for tuning, free, limit in (({}, 4_003, 1_000), ({}, 99_000, 2_048), ({"max_log_bytes": 20 * MIB}, 99_000, 20)):
+        replica = member(**tuning)
+        measure(replica, free * MIB)
+        assert replica.log_budget.limit == limit * MIB
+
+
 def test_a_scarce_disk_lowers_the_limit_and_is_reported_once():
     replica = member(state=10 * MIB)
     assert measure(replica, 2_000 * MIB) == []
@@ -63,7 +70,7 @@ def test_a_scarce_disk_lowers_the_limit_and_is_reported_once():
 def test_a_scarce_disk_brings_the_snapshot_of_a_large_state_forward():
     roomy, scarce, over = (member(state=200 * MIB) for _ in range(3))
     measure(scarce, 900 * MIB)
-    measure(over, 10_000 * MIB, log=801 * MIB)
+    measure(over, 10_000 * MIB, log=2_049 * MIB)
     assert [snapshots(replica, 4_000, 50_000)[0] for replica in (roomy, scarce, over)] == [3200, 512, 128]
 
 

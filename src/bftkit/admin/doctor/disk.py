@@ -18,6 +18,7 @@ from bftkit.observability.machine_report import DiskUse
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.storage.backends import open_existing
 from bftkit.storage.file_system import IN_MEMORY, UNKNOWN, file_system
+from bftkit.storage.files import sync_file
 from bftkit.storage.interface import Storage
 from bftkit.storage.snapshots.file import read_snapshot
 from bftkit.storage.snapshots.store import SUFFIX
@@ -64,7 +65,7 @@ def disk_sync(node: LocalNode) -> Iterator[Observation]:
         while len(times) < _SYNCS and sum(times) < 1000:
             began = time.perf_counter()
             probe.write(os.urandom(4096))
-            os.fsync(probe.fileno())
+            sync_file(probe.fileno())
             times.append(1000 * (time.perf_counter() - began))
     median = statistics.median(times)
     status: Verdict = "FAIL" if median > UNUSABLE_SYNC_MS else "WARN" if median > SLOW_SYNC_MS else "PASS"

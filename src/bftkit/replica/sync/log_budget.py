@@ -16,6 +16,9 @@ from bftkit.replica.sync.commit_log import CommitLog, SnapshotSchedule, logged_b
 DEFAULT_LOG_BYTES = 512 << 20
 """Limit of the log beside a small state, if the operator has set none."""
 
+ROOMY_LOG_BYTES = 2 << 30
+"""The same on a disk with space to spare: with the lower one, long commands at full load cost more CPU."""
+
 SEGMENTS = 32
 """Segments in a log at its limit. Only whole segments are deleted, so one of them is waste."""
 
@@ -30,7 +33,7 @@ _EARLIEST_SNAPSHOT_BYTES = 16 << 20
 
 
 def wanted_log_bytes(max_log_bytes: int | None, state_bytes: int) -> int:
-    """Return the limit of the log on a disk with enough space; `max_log_bytes` is the operator's setting, if any."""
+    """Return the limit of the log that a disk should have space for, given the setting, if there is one."""
     return max_log_bytes or max(DEFAULT_LOG_BYTES, 4 * state_bytes)
 
 
@@ -59,9 +62,12 @@ class LogBudget:
     def limit(self) -> int:
         """Return the most bytes that the log should have now."""
         wanted, affordable = self._wanted(), self._affordable()
-        if affordable is None or affordable >= wanted:
+        if affordable is None:
             return wanted
-        return min(wanted, max(LEAST_LOG_BYTES, int(affordable * self._share())))
+        own = int(affordable * self._share())
+        if affordable < wanted:
+            return min(wanted, max(LEAST_LOG_BYTES, own))
+        return wanted if self._context.settings.tuning.max_log_bytes else max(wanted, min(ROOMY_LOG_BYTES, own // 2))
 
     def _wanted(self) -> int:
         return wanted_log_bytes(self._context.settings.tuning.max_log_bytes, self._commits.state_bytes)
