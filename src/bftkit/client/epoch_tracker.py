@@ -14,6 +14,7 @@ import anyio
 import msgspec
 
 from bftkit.client.admin_messages import EPOCH_HISTORIES, NOTIFICATION, AdminRequest, AdminResponse
+from bftkit.client.admin_queries import LAST_REPLIES_S
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
@@ -179,10 +180,13 @@ class EpochTracker:
     async def wait_until_known(self) -> None:
         """Wait up to `SETTLE_S` until every member has confirmed the epoch or is known to be unreachable.
 
-        Members for which this or a read has waited in vain are not waited for again.
+        Once a quorum has confirmed it, the others get `LAST_REPLIES_S`. Members for which this or a read has waited in
+        vain are not waited for again.
         """
         with anyio.move_on_after(SETTLE_S) as scope:
             while self._newest is not None and self._unconfirmed() - self._unresponsive:
+                if len(self._confirmed) >= self.quorum.quorum:
+                    scope.deadline = min(scope.deadline, anyio.current_time() + LAST_REPLIES_S)
                 await self._changed.wait()
         if scope.cancelled_caught:
             self._unresponsive = self._unconfirmed()
