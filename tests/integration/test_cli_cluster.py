@@ -196,6 +196,7 @@ def test_the_demo_ends_in_a_verdict(tmp_path, engine, following):
     leader = figures["leader_kill"]["leader"]
     assert leader in {"n0", "n1", "n2", "n3"}
     assert figures["leader_kill"]["commit_gap_ms"] > 0
+    assert (figures["member_return"] is not None) == figures["leader_kill"]["caught_up_under_load"]
     assert figures["leader_kill"]["longest_pause_ms"] > 0
     assert figures["leader_kill"]["committed_after"] > 6400
     assert figures["leader_kill"]["caught_up_batches"] >= 0

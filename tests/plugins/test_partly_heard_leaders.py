@@ -1,5 +1,6 @@
 """A leader that hears only a part of its group does not hold the group back, with any engine."""
 
+from functools import partial
 from itertools import count
 
 import pytest
@@ -19,7 +20,7 @@ def test_the_group_decides_promptly_again_within_seconds(engine, members, hears,
     group = EngineGroup(load_engine(engine), members, settings=GroupSettings(interval=32)).start()
     names = map(str, count())
     first = group.submit(next(names))
-    group.run_until(lambda: all(first in entry_refs(one) for one in group.instances), WITHIN_MS)
+    group.run_until(lambda: all(has_decided(one, first) for one in group.instances), WITHIN_MS)
     leader = group.instances[0].engine.status().leader
     others = [member for member in range(members) if member != leader]
     unheard = others[hears:]
@@ -36,10 +37,9 @@ def test_the_group_decides_promptly_again_within_seconds(engine, members, hears,
         group.run(100)
     witness = group.instances[others[-1]]
     for _ in range(20):
-        ref = submit()
-        group.run_until(lambda ref=ref: ref in entry_refs(witness), PROMPT_MS)
+        group.run_until(partial(has_decided, witness, submit()), PROMPT_MS)
     assert engine == "hotstuff" or witness.engine.status().leader not in (leader, None)
 
 
-def entry_refs(instance):
-    return [ref for entry in instance.log for ref in entry.refs]
+def has_decided(instance, ref):
+    return any(ref in entry.refs for entry in instance.log)
