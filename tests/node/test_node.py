@@ -40,6 +40,8 @@ STATUS_KEYS = {
     "state_root", "sessions_root", "waiting_for", "waiting_on", "peers", "clients", "counters", "stages",
     "last_rejection", "last_refusal", "audit", "change", "damage", "frozen", "insecure", "quorum", "refusals", "tls",
     "application", "application_version",
+    "versions", "unconnected", "awaits_confirmation", "disk_full", "different_states", "address", "client_address",
+    "peer_addresses", "stall", "silent_peers",
 }  # fmt: skip
 
 
