@@ -190,6 +190,7 @@ def on_commit(state: State, event: Received) -> list[EngineOutput]:
     """Count a COMMIT. A quorum of equal ones decides the position (PBFT §4.2)."""
     out: list[EngineOutput] = []
     message: CommitVote = event.message
+    state.last_commit_votes[event.sender] = message.position
     slot = admit(state, event.sender, message, out)
     if slot is None:
         return out

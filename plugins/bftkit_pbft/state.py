@@ -144,8 +144,10 @@ class State:
     """When this view began here."""
     progress_at: int = 0
     """When the last commit was, or when the first proposal after it arrived."""
-    unheard_since: int | None = None
-    """Since when this primary has learnt its decisions only from the commits of peers, and none from their votes."""
+    unheard_since: tuple[int, int] | None = None
+    """Time and position since which this primary has learnt its decisions only from the commits of peers."""
+    last_commit_votes: dict[ReplicaIndex, int] = field(default_factory=dict)
+    """Position of the last COMMIT that has arrived from each member, also if it came too late to count."""
     committed_in_view: bool = False
     view_change_rounds: int = 0
     """Retransmissions of this replica's VIEW-CHANGE since another member last moved."""

@@ -79,15 +79,22 @@ def on_caught_up(state: State, event: CaughtUp) -> list[EngineOutput]:
     Such a primary reaches a quorum but does not hear one. It proposes only as fast as it fetches commits, and that is
     often enough to keep the backups from suspecting it. The paper has no such rule; leaving a view is always safe.
     """
-    slot = state.slots.get(state.committed + 1)
+    missed = state.committed + 1
+    slot = state.slots.get(missed)
     has_missed_votes = slot is not None and slot.voted and slot.decision is None and event.position > state.committed
     out = on_synced(state, event)
     if has_missed_votes and state.active and state.primary == state.own:
-        if state.unheard_since is None:
-            state.unheard_since = state.now
-        elif state.now - state.unheard_since >= state.options.view_timeout_ms:
+        if state.unheard_since is None or _hears_quorum(state, state.unheard_since[1]):
+            state.unheard_since = state.now, missed
+        elif state.now - state.unheard_since[0] >= state.options.view_timeout_ms:
             leave_view(state, state.view + 1, out)
     return out
+
+
+def _hears_quorum(state: State, position: int) -> bool:
+    """Count late COMMITs too: a Byzantine backup can send each decision before the slowest correct vote arrives."""
+    voters = {member for member, voted in state.last_commit_votes.items() if voted >= position}
+    return len(voters | {state.own}) >= state.quorum.quorum
 
 
 def on_view_change_timeout(state: State, event: TimerFired) -> list[EngineOutput]:

@@ -1,5 +1,7 @@
 """Leaving a view (PBFT §4.4), and bringing all replicas into the next one (§4.5.2)."""
 
+import pytest
+
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.outputs import Broadcast, ForwardBatches, Persist, ReportEquivocation, Send, SetTimer
 from bftkit_pbft.messages import (
@@ -259,3 +261,18 @@ def test_a_view_whose_new_view_cannot_be_judged_is_left_too():
     assert timers(backup.hear(1, PrePrepare(1, 1, (A,))), "view-change") == [1_000]
     assert backup.engine.status().waiting_for == "the new view 1"
     assert [one.view for one in sent(backup.fire("view-change", after=1_000), ViewChange)] == [2]
+
+
+# --- A primary that learns its decisions from peers -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("late_voters", "view"), [((1, 2), 0), ((1,), 1), ((), 1)])
+def test_a_backup_that_sends_decisions_before_the_votes_arrive_does_not_depose_the_primary(late_voters, view):
+    primary = Lone(own=0)
+    for position, ref in enumerate((A, B), 1):
+        assert sent(primary.have(ref), PrePrepare)
+        primary.step(CaughtUp(primary.now, position, (ref,), None))
+        for voter in late_voters:
+            primary.hear(voter, CommitVote(0, position, proposal_digest((ref,))))
+        primary.now += primary.state.options.view_timeout_ms
+    assert primary.engine.status().view == view
