@@ -207,3 +207,8 @@ def test_an_undecodable_answer_is_reported_for_its_replica(body):
     unreadable = "its answer cannot be read"
     assert status_reports(answers) == [status, SilentNode("n1", unreadable)]
     assert explanations(answers)["n1"] == [f"It does not answer: {unreadable}."]
+
+
+def test_a_member_cannot_report_in_the_name_of_another():
+    answers = {name: AdminResponse(0, True, msgspec.json.encode(replica("n0"))) for name in ("n0", "n1")}
+    assert status_reports(answers) == [replica("n0"), SilentNode("n1", "its status has the name of another member")]

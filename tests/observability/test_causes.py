@@ -49,6 +49,8 @@ FROZEN = replica("n2", peers=(), waiting_for="an operator", frozen=Freeze(height
         (four(n1=replica("n1", stall=disk_stall(4))), "n1 is stalled (its disk hangs: a sync"),
         (four(n1=SilentNode("n1", disk_stall(4))), f"n1 is stalled ({disk_stall(4)}); nothing is pending"),
         (four(n1=SilentNode("n1", command_stall(4, 0, 9)), n0=replica("n0", applied=5)), "n1 is stalled (command 4/0"),
+        (four(n1=SilentNode("n1", command_stall(99, 0, 9))), "n1 is stalled (command 99/0"),
+        (four(n1=SilentNode("n1", f"command {'9' * 5000}/0 has not returned")), "n1 does not answer"),
         (four(n0=replica("n0", silent_peers=("n2", "n3"))), "n0 does not hear n2 and n3"),
         (n3_is_refused(), f"n3 is refused (n0 to n3: {SETTING}); nothing is pending"),
         (four(n0=replica("n0", quorum=4)), "nothing is pending"),

@@ -10,6 +10,7 @@ import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import DEFAULT_CLUSTER, PLAIN_WIDTH, emit, json_option
+from bftkit.wire.sanitize import printable
 
 if TYPE_CHECKING:
     from bftkit.admin.doctor.examination import CheckOutcome
@@ -65,7 +66,7 @@ def _lines(outcome: "CheckOutcome") -> str:
     """Return a result within `PLAIN_WIDTH` columns: status and code, and beside them the evidence and the way out."""
     texts = [*outcome.evidence.splitlines(), *(f"-> {line}" for line in (outcome.way_out or "").splitlines())]
     # Members supply some of this text, and must not control the terminal.
-    texts = ["".join(character if character.isprintable() else "?" for character in text) for text in texts]
+    texts = [printable(text) for text in texts]
     width = PLAIN_WIDTH - _MARGIN
     lines = [
         line for text in texts for line in textwrap.wrap(text, width, subsequent_indent="  ", break_on_hyphens=False)

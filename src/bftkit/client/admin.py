@@ -114,6 +114,9 @@ def status_reports(answers: Mapping[str, AdminResponse]) -> list[NodeStatus | Si
     reports: list[NodeStatus | SilentNode] = []
     for name, answer in sorted(answers.items()):
         report, problem = read_answer(answer, NodeStatus)
+        if report is not None and report.id != name:
+            # The handshake has proved the name; a faulty member must not report in the place of another.
+            report, problem = None, "its status has the name of another member"
         reports.append(SilentNode(name, problem) if report is None else report)
     return reports
 

@@ -148,7 +148,7 @@ class SessionPool:
 
     def on_availability(self, now: int) -> list[Transmit]:
         """Send the requests that only unavailable replicas have to an available one too."""
-        return [send for session in self._sessions for send in session.on_availability(now)]
+        return [send for session in self._all() for send in session.on_availability(now)]
 
     def discard_replies(self, replica: int) -> None:
         """Discard all replies of a replica: another member has its index now."""

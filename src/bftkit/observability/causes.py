@@ -1,11 +1,13 @@
 """Find out from the members' statuses whether a cluster can decide, and what keeps members from taking part."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import mode
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.observability.stall_reasons import is_stall, stalled_command
+
+K = TypeVar("K")
 
 NOT_DETERMINISTIC = "state machine is not deterministic: see check-app"
 _NOT_DIALLED = ("cannot connect", "no connection within")
@@ -109,6 +111,14 @@ def listed(names: Iterable[str]) -> str:
     return f"{', '.join(most)} and {last}" if most else last
 
 
+def grouped(values: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
+    """Return the names that have each value."""
+    groups: dict[K, list[str]] = {}
+    for name, value in values:
+        groups.setdefault(value, []).append(name)
+    return groups
+
+
 # -- causes -------------------------------------------------------------------------------------------
 
 
@@ -117,7 +127,7 @@ def _different_states(survey: Survey) -> Iterator[Cause]:
     stopped = {name: status for name, status in survey.running.items() if status.different_states}
     if not stopped:
         return
-    states = _grouped({name: f"{status.applied} {status.state_root}" for name, status in survey.running.items()})
+    states = grouped((name, (status.applied, status.state_root)) for name, status in survey.running.items())
     usual, *others = sorted(states.values(), key=len, reverse=True)
     # States can be compared only at one height.
     is_clear = others and len(usual) > len(others[0]) and len({each.applied for each in survey.running.values()}) == 1
@@ -145,11 +155,13 @@ def _full_disks(survey: Survey) -> Iterator[Cause]:
 def _stalled(survey: Survey) -> Iterator[Cause]:
     """A disk hangs, an event loop is blocked, or a command does not return: then no leader could help."""
     places = {name: stalled_command(reason) or "" for name, reason in sorted(survey.stalls.items())}
-    for place, names in _grouped(places).items():
+    for place, names in grouped(places.items()).items():
         height = int(place.partition("/")[0] or 0)
         is_passed = any(status.applied >= height for status in survey.answering)
+        # Skipping loses a command, so the advice needs more members than may be faulty.
+        is_vouched_for = len(names) > len(survey.names) - survey.quorum
         # Members that still execute earlier commands will stop there too, unless the command hangs on some only.
-        if place and not is_passed and len(set(places.values()) - {""}) == 1:
+        if place and is_vouched_for and not is_passed and len(set(places.values()) - {""}) == 1:
             way_out = f'set skip = "{place}" in the section [node] of every member, then kill and start them all'
             detail = f"it has not returned on {listed(names)}; if it never does, {way_out}"
             yield Cause(f"no member gets past command {place} ({detail})", tuple(survey.names))
@@ -168,7 +180,7 @@ def _unheard(survey: Survey) -> Iterator[Cause]:
 def _cut_off(survey: Survey) -> Iterator[Cause]:
     reasons = _cut_off_ones(survey)
     hubs = {name for name, status in survey.running.items() if survey.reaches_quorum(status, survey.running)}
-    for words, names in _grouped({name: words for name, (words, _) in reasons.items()}).items():
+    for words, names in grouped((name, words) for name, (words, _) in reasons.items()).items():
         # A member still votes if it is connected to one that reaches a quorum, and that one leads.
         unable = tuple(name for name in names if hubs.isdisjoint(survey.running[name].peers))
         yield Cause(f"{listed(names)} {'is' if len(names) == 1 else 'are'} {words} ({reasons[names[0]][1]})", unable)
@@ -187,7 +199,7 @@ def _silent(survey: Survey) -> Iterator[Cause]:
         return
     clauses = [
         f"{listed(names)} {'does' if len(names) == 1 else 'do'} not answer ({error})"
-        for error, names in _grouped(errors).items()
+        for error, names in grouped(errors.items()).items()
     ]
     lead = "no quorum is reachable: " if len(survey.answering) + len(survey.hidden) < survey.quorum else ""
     yield Cause(lead + "; ".join(clauses), tuple(errors))
@@ -246,14 +258,6 @@ def _cut_off_ones(survey: Survey) -> dict[str, tuple[str, str]]:
         refused, reason = max(failures, key=lambda failure: failure[0], default=unknown)
         found[name] = "refused" if refused else "cut off", reason
     return found
-
-
-def _grouped(values: Mapping[str, str]) -> dict[str, list[str]]:
-    """Return the names that have each value."""
-    groups: dict[str, list[str]] = {}
-    for name, value in values.items():
-        groups.setdefault(value, []).append(name)
-    return groups
 
 
 def _pending(able: Sequence[NodeStatus]) -> str:

@@ -2,7 +2,7 @@
 
 import re
 
-_STALL = re.compile(r"(its disk hangs|its event loop is blocked|command (?P<place>\d+/\d+) has not returned)")
+_STALL = re.compile(r"(its disk hangs|its event loop is blocked|command (?P<place>\d{1,20}/\d{1,20}) has not returned)")
 
 
 def disk_stall(seconds: float) -> str:

@@ -7,7 +7,8 @@ from bftkit.admin.doctor.site import Answers, Site
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.observability.machine_report import DiskUse, MachineReport
-from bftkit.observability.node_status import Freeze, MissingLink
+from bftkit.observability.node_status import Freeze, MissingLink, SilentNode
+from bftkit.observability.stall_reasons import disk_stall
 from tests.admin.doctor.patients import edit, expect
 from tests.cli.node_statuses import replica, silent
 
@@ -52,6 +53,8 @@ def site_of(net, changes: dict[str, dict | None]) -> Site:
         ("links", {"n0": {"peers": ("n1", "n2")}}, "WARN", "n0: no connection to n3"),
         ("links", {"n0": {"unconnected": REFUSAL}}, "FAIL", "n0 to n3"),
         ("progress", {"n1": {"waiting_for": "votes"}}, "WARN", "waiting for votes"),
+        ("progress", {"n1": {"stall": disk_stall(3)}}, "FAIL", "n1: stalled: its disk hangs"),
+        ("links", {"n0": {"silent_peers": ("n2",)}}, "WARN", "n0: it is connected to n2, but messages are lost"),
         ("lag", {"n1": {"applied": 3}}, "WARN", "n1: it is at height 3, the others at 5"),
         ("states", {"n1": {"state_root": "cd" * 32}}, "FAIL", "n1: cdcdcdcd"),
         ("states", {"n1": {"frozen": Freeze(forgot=True)}}, "FAIL", "rolled back"),
@@ -89,3 +92,13 @@ def test_a_silent_cluster_fails_unless_it_is_a_testnet_before_its_start(tmp_path
     expect("quorum", site_of(tmp_path / "net", unanswered), "SKIP", "no member answers")
     edit(tmp_path / "net/n3/genesis.toml", "checkpoint_interval = 128", "checkpoint_interval = 64")
     expect("settings", site_of(tmp_path / "net", unanswered), "FAIL", "checkpoint_interval: n3 has 64")
+
+
+def test_a_stalled_member_without_roots_has_no_different_state(net):
+    expect("states", site_of(net, {"n1": {"stall": disk_stall(3), "state_root": ""}}), "PASS")
+
+
+def test_members_that_only_the_client_cannot_dial_can_vote(net):
+    site = site_of(net, {})
+    site.answers.statuses[2:] = [SilentNode(name, "no connection within 3000 ms") for name in NAMES[2:]]
+    expect("quorum", site, "PASS", "4 of 4 can vote")

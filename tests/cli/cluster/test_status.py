@@ -17,7 +17,7 @@ from tests.cli.node_statuses import replica, silent
 
 def test_the_table_shows_replicas_that_do_not_answer():
     whole = dict.fromkeys(COLUMNS) | {"id": "n0", "engine": "pbft", "state_root": "cd" * 32, "view": 2}
-    lines = _table([whole, {"id": "n1", "error": "no answer in time"}]).splitlines()
+    lines = _table([whole, {"id": "n1", "error": "no answer in time"}])
     assert lines[0].split() == list(SHOWN)
     assert lines[1].split()[:4] == ["n0", "pbft", "-", "2"]
     assert lines[2] == "n1: no answer in time"
@@ -27,7 +27,7 @@ def test_the_table_shows_replicas_that_do_not_answer():
 def test_the_table_shows_how_far_each_replica_is_with_a_change():
     whole = dict.fromkeys(COLUMNS) | {"id": "n0", "state_root": "cd" * 32}
     phases = ("ends with height 1012", "not ready: hotstuff is not installed")
-    lines = _table([whole | {"change": phase} for phase in phases]).splitlines()
+    lines = _table([whole | {"change": phase} for phase in phases])
     assert [line.endswith(f"reconfiguration: {phase}") for line, phase in zip(lines[3:], phases, strict=True)] == [
         True
     ] * 2
@@ -54,6 +54,16 @@ def test_the_status_shows_the_versions_of_each_member(monkeypatch, capsys):
         f"n0, n2, n3: {own_versions()}",
         "n1: bftkit 9.0, protocol 2 to 3, log 4, snapshot 5, configuration 6",
     ]
+
+
+@pytest.mark.parametrize("verb", ["status", "explain"])
+def test_a_member_cannot_control_the_terminal_or_add_lines(monkeypatch, capsys, verb):
+    forged = "\x1b]0;\nn0: forged"
+    answer_with(monkeypatch, [*map(replica, ("n0", "n1", "n2")), replica("n3", waiting_for=forged, engine=forged)])
+    assert run(["cluster", verb]) == FINE
+    out = capsys.readouterr().out
+    assert "?]0;?n0: forged" in out
+    assert "\x1b" not in out
 
 
 def answer_with(monkeypatch, statuses):

@@ -1,9 +1,8 @@
 """Checks of a running cluster, from the answers of its members."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from statistics import median_high, median_low
-from typing import TypeVar
 
 from bftkit.admin.config_check import check_cluster_files
 from bftkit.admin.doctor.files import RENEW
@@ -11,11 +10,9 @@ from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judg
 from bftkit.admin.doctor.site import Site
 from bftkit.node.from_files import LazyEngines
 from bftkit.node.monitoring.versions import own_versions
-from bftkit.observability.causes import Survey, diagnose, listed, refused_connections
+from bftkit.observability.causes import Survey, diagnose, grouped, listed, refused_connections
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import SilentNode
-
-K = TypeVar("K")
 
 SKEW_S = 1
 WRONG_CLOCK_S = 60
@@ -48,12 +45,11 @@ def quorum(site: Site) -> Iterator[Observation]:
     if not diagnosis.can_decide:
         yield Observation("FAIL", diagnosis.summary, EXPLAIN)
         return
-    able = len(survey.running.keys() - {name for cause in diagnosis.causes for name in cause.members})
+    able = len({*survey.running, *survey.hidden} - {name for cause in diagnosis.causes for name in cause.members})
     spare = able - survey.quorum
     evidence = f"{able} of {len(statuses)} can vote, {survey.quorum} must: {spare} more may fail"
-    yield Observation(
-        "PASS" if spare else "WARN", evidence, "Bring the other members back, or add some: `bftkit cluster add`."
-    )
+    way_out = "Bring the other members back, or add some: `bftkit cluster add`."
+    yield Observation("PASS" if spare > 0 else "WARN", evidence, way_out)
 
 
 def links(site: Site) -> Iterator[Observation]:
@@ -67,11 +63,16 @@ def links(site: Site) -> Iterator[Observation]:
         if missed:
             way_out = "Open the firewall between them, and compare address in [node] and [peers]."
             yield Observation("WARN", f"no connection to {listed(missed)}", way_out, name)
+        if unheard := [other for other in status.silent_peers if other in running and not running[other].stall]:
+            way_out = "Check the network between them, in both directions."
+            yield Observation("WARN", f"it is connected to {listed(unheard)}, but messages are lost", way_out, name)
     yield Observation("PASS", f"{len(running)} members are connected to each other")
 
 
 def progress(site: Site) -> Iterator[Observation]:
-    """A cluster that has work decides something."""
+    """No member is stalled, and a cluster that has work decides something."""
+    for name, reason in Survey(site.answers.statuses).stalls.items():
+        yield Observation("FAIL", f"stalled: {reason}", EXPLAIN, name)
     answers = site.running()
     waiting = [
         status
@@ -108,8 +109,9 @@ def states(site: Site) -> Iterator[Observation]:
         elif status.frozen is not None or status.different_states:
             yield Observation("FAIL", status.different_states or "frozen: its state differs", way_out, status.id)
     compared = False
-    for height, names in _grouped((status.id, status.applied) for status in answering).items():
-        roots = _grouped((each.id, (each.state_root, each.sessions_root)) for each in answering if each.id in names)
+    # A stalled member may have no roots to show.
+    for height, names in grouped((status.id, status.applied) for status in answering if status.state_root).items():
+        roots = grouped((each.id, (each.state_root, each.sessions_root)) for each in answering if each.id in names)
         compared |= len(names) > 1
         if len(roots) > 1:
             held = "; ".join(f"{listed(owners)}: {root[:8]}" for (root, _), owners in roots.items())
@@ -126,7 +128,7 @@ def states(site: Site) -> Iterator[Observation]:
 def versions(site: Site) -> Iterator[Observation]:
     """All members, and this tool, are of one release."""
     found = [*((status.id, status.versions) for status in site.running().answering), ("this tool", own_versions())]
-    groups = _grouped(found)
+    groups = grouped(found)
     if len(groups) == 1:
         yield Observation("PASS", str(own_versions()))
         return
@@ -153,7 +155,7 @@ def settings(site: Site) -> Iterator[Observation]:
         for line in refused_connections(site.answers.statuses):
             if "settings" in line:
                 yield Observation("FAIL", line, "Give all members the same genesis file.")
-    groups = _grouped(limits.items())
+    groups = grouped(limits.items())
     if len(groups) > 1:
         held = "; ".join(f"{listed(names)}: {size(limit) if limit else 'auto'}" for limit, names in groups.items())
         yield Observation(
@@ -182,8 +184,8 @@ def clock_skew(site: Site) -> Iterator[Observation]:
 def failure_domains(site: Site) -> Iterator[Observation]:
     """No machine, and no failure domain, has so many members that the others are no quorum."""
     machines, survey = _machines(site), Survey(site.answers.statuses)
-    hosts = _grouped((name, machine.host) for name, machine in machines.items())
-    domains = _grouped((name, machine.failure_domain) for name, machine in machines.items() if machine.failure_domain)
+    hosts = grouped((name, machine.host) for name, machine in machines.items())
+    domains = grouped((name, machine.failure_domain) for name, machine in machines.items() if machine.failure_domain)
     places = [("on one machine", names) for names in hosts.values()]
     places += [(f"in {domain}", names) for domain, names in domains.items()]
     for place, names in places:
@@ -218,11 +220,3 @@ def _machines(site: Site) -> dict[str, MachineReport]:
     if not site.running().machines:
         raise CannotCheck("no member has described its machine")
     return site.answers.machines
-
-
-def _grouped(values: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
-    """Return the names that have each value."""
-    groups: dict[K, list[str]] = {}
-    for name, value in values:
-        groups.setdefault(value, []).append(name)
-    return groups

@@ -10,8 +10,9 @@ import rich_click as click
 
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import cluster_option, emit, json_option, table, timeout_option
-from bftkit.observability.causes import Diagnosis, diagnose, refused_connections
+from bftkit.observability.causes import Diagnosis, diagnose, grouped, refused_connections
 from bftkit.observability.node_status import NodeStatus, SilentNode
+from bftkit.wire.sanitize import printable
 
 SHOWN = ("id", "engine", "epoch", "view", "leader", "height", "applied", "state_root")
 """The columns of the status table."""
@@ -35,27 +36,25 @@ def status(cluster_path: Path, timeout: float, stages: bool, as_json: bool) -> i
     """
     replicas = anyio.run(_status, cluster_path, timeout)
     whole, diagnosis = whole_replicas(replicas), diagnose(replicas)
-    lines = [_table(whole), *_version_lines(replicas), *refused_connections(replicas)]
+    lines = [*_table(whole), *_version_lines(replicas), *refused_connections(replicas)]
     if diagnosis.causes or not diagnosis.can_decide:
         lines.insert(0, diagnosis.summary)
     if stages:
-        lines += ["", _stages_table(whole)]
+        lines += ["", *_stages_table(whole).splitlines()]
     return _report(diagnosis, whole, lines, as_json=as_json)
 
 
 def _report(diagnosis: Diagnosis, replicas: Sequence[dict[str, Any]], lines: Sequence[str], *, as_json: bool) -> int:
     """Print the outcome of either verb, and return its exit code."""
     document = {"summary": diagnosis.summary, "can_decide": diagnosis.can_decide, "replicas": replicas}
-    emit(document, "\n".join(lines), as_json=as_json)
+    # Members supply much of this text, and must neither control the terminal nor add lines.
+    emit(document, "\n".join(map(printable, lines)), as_json=as_json)
     return FINE if diagnosis.can_decide else UNREACHABLE
 
 
 def _version_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
     """Return a line for each set of versions, with the replicas that have it."""
-    names: dict[str, list[str]] = {}
-    for replica in replicas:
-        if isinstance(replica, NodeStatus):
-            names.setdefault(str(replica.versions), []).append(replica.id)
+    names = grouped((replica.id, replica.versions) for replica in replicas if isinstance(replica, NodeStatus))
     return [f"{', '.join(same)}: {versions}" for versions, same in names.items()]
 
 
@@ -82,7 +81,7 @@ def whole_replicas(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[str
     ]
 
 
-def _table(replicas: Sequence[dict[str, Any]]) -> str:
+def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
     """Return a row for each replica that answers, and below it a line for each problem and each pending step."""
     rows, notes = [], []
     for replica in replicas:
@@ -90,12 +89,12 @@ def _table(replicas: Sequence[dict[str, Any]]) -> str:
             notes.append(f"{replica['id']}: {replica['error']}")
             continue
         cells = {**replica, "state_root": replica["state_root"][:ROOT_DIGITS]}
-        rows.append(["-" if cells[column] is None else str(cells[column]) for column in SHOWN])
+        rows.append(["-" if cells[column] is None else printable(str(cells[column])) for column in SHOWN])
         if replica["waiting_for"]:
             notes.append(f"{replica['id']} waits for {replica['waiting_for']}")
         if replica["change"]:
             notes.append(f"{replica['id']}, pending reconfiguration: {replica['change']}")
-    return "\n".join([table(SHOWN, rows), *notes])
+    return [*table(SHOWN, rows).splitlines(), *notes]
 
 
 @click.command("explain")

@@ -155,13 +155,13 @@ class ClientListener:
 
     def broadcast(self, news: AdminResponse) -> None:
         """Send a response to all connections that did not request it, such as a new epoch."""
-        frame = _admin_frame(news)
+        frame = reply_frame(FrameType.ADMIN_REPLY, news)
         for connection in self.connections:
             connection.send([frame])
 
     def announce(self, news: AdminResponse) -> None:
         """Send a response to all connections, and to each new one until the next call."""
-        self._announcement = _admin_frame(news)
+        self._announcement = reply_frame(FrameType.ADMIN_REPLY, news)
         self.broadcast(news)
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
@@ -220,6 +220,7 @@ class ClientListener:
             handler.disconnect(client)
 
 
-def _admin_frame(response: AdminResponse) -> bytes:
-    payload = msgspec.msgpack.encode(response)
-    return frame_header(FrameType.ADMIN_REPLY, len(payload)) + payload
+def reply_frame(kind: FrameType, message: msgspec.Struct) -> bytes:
+    """Return the frame of a message to a client."""
+    payload = msgspec.msgpack.encode(message)
+    return frame_header(kind, len(payload)) + payload

@@ -20,9 +20,10 @@ from bftkit.errors import WireError
 from bftkit.execution.requests import decode_request
 from bftkit.network.connection import FramedConnection
 from bftkit.network.listener import Listener
+from bftkit.node.frontend.client_listener import reply_frame
 from bftkit.node.frontend.request_handler import CLOSED_RETRY_MS, request_id
 from bftkit.node.health.stalls import StallSampler
-from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit.wire.framing import Frame, FrameType
 
 CHECK_S = 0.25
 """Pause between two checks whether the event loop has turned."""
@@ -87,7 +88,7 @@ class StandIn:
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(connection.run)
-                connection.send([_frame(FrameType.ADMIN_REPLY, self._refusal(AVAILABILITY))])
+                connection.send([reply_frame(FrameType.ADMIN_REPLY, self._refusal(AVAILABILITY))])
                 try:
                     while True:
                         connection.send([self._answer(frame) for frame in await connection.receive()])
@@ -98,14 +99,9 @@ class StandIn:
 
     def _answer(self, frame: Frame) -> bytes:
         if frame.type is FrameType.ADMIN:
-            return _frame(FrameType.ADMIN_REPLY, self._refusal(_decode_question(frame.payload).id))
+            return reply_frame(FrameType.ADMIN_REPLY, self._refusal(_decode_question(frame.payload).id))
         request = request_id(decode_request(frame.payload))
-        return _frame(FrameType.REPLY, request.busy(self._stalls.reason, CLOSED_RETRY_MS))
+        return reply_frame(FrameType.REPLY, request.busy(self._stalls.reason, CLOSED_RETRY_MS))
 
     def _refusal(self, number: int) -> AdminResponse:
         return AdminResponse(number, False, self._stalls.reason.encode(), retry=True)
-
-
-def _frame(kind: FrameType, message: msgspec.Struct) -> bytes:
-    payload = msgspec.msgpack.encode(message)
-    return frame_header(kind, len(payload)) + payload
