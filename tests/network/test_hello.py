@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
+import anyio
 import msgspec
+import pytest
 
 from bftkit import Replicated, command
 from bftkit.execution.state_machine import describe_commands
@@ -13,6 +15,7 @@ from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
 from tests.client.epoch_chain import chain_of
+from tests.network.tcp_members import Cluster, running
 
 FIRST = LocalIdentity(
     cluster="c",
@@ -52,24 +55,32 @@ def test_members_accept_each_other_only_with_equal_settings():
     assert {name for name, _ in differing} == {"cluster.application"}
 
 
-def test_an_unused_newer_key_does_not_prevent_the_use_of_others():
+def test_a_hello_has_the_current_key_and_names_the_newer_ones():
     _, links = chain_of("pbft", "hotstuff")
     keys = [SigningKey.generate() for _ in range(3)]
     presence = HelloFactory(FIRST, {}, lambda: keys)
-    shown = [presence().key for _ in range(6)]
-    assert shown == [FIRST.key, keys[2], FIRST.key, keys[1], FIRST.key, keys[0]]
+    assert {presence().key for _ in range(4)} == {FIRST.key}
+    assert presence().newer_keys == (keys[2], keys[1], keys[0])
     presence.enter(links[0].config, keys[1])
-    assert {presence().key for _ in range(6)} == {keys[1], keys[2]}, "an older key is no longer used"
+    assert (presence().key, presence().newer_keys) == (keys[1], (keys[2],)), "an older key is no longer used"
 
 
-def test_hellos_alternate_between_keys_until_the_new_key_is_in_use():
-    _, links = chain_of("pbft", "hotstuff")
-    keys = [SigningKey.generate()]
-    presence = HelloFactory(FIRST, {}, lambda: keys)
-    assert {presence().key for _ in range(4)} == {FIRST.key, keys[0]}
-    presence.enter(links[0].config, keys[0])
-    assert {presence().key for _ in range(4)} == {keys[0]}
-    assert presence().epoch == 1
+@pytest.mark.anyio
+@pytest.mark.parametrize("secure", [True, False])
+@pytest.mark.parametrize("name", ["n0", "n1"], ids=["dials", "accepts"])
+@pytest.mark.parametrize("known", range(3), ids=["current", "newest", "older"])
+async def test_a_newer_key_is_shown_only_after_a_refusal(tmp_path, secure, name, known):
+    cluster = Cluster(tmp_path, ("n0", "n1"), secure=secure)
+    keys = (cluster.keys[name], SigningKey.generate(), SigningKey.generate())
+    cluster.members[name] = keys[known].public_key
+    other = "n1" if name == "n0" else "n0"
+    async with running(cluster.transport(name, newer_keys=keys[1:]), cluster.transport(other)) as (_, member):
+        for connects in (1, 2, 3):
+            with anyio.fail_after(60):
+                while member.transport.statistics()[name].connects < connects:
+                    await anyio.sleep(0.005)
+            member.transport._links[name].connection.close("a test")
+        assert sum(each.count for each in member.transport.refusals.latest() if "registered" in each.reason) == known
 
 
 def test_members_compare_their_programs_in_the_version_that_is_in_force():

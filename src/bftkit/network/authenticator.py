@@ -7,6 +7,7 @@ import secrets
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import pairwise
 from typing import Final
 
 import anyio
@@ -27,6 +28,7 @@ from bftkit.network.credentials import (
 )
 from bftkit.network.socket_stream import DirectStream
 from bftkit.network.tls_stream import CONNECTION_ERRORS, RECEIVE_BYTES, ByteStream, TlsStream, linger
+from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import (
     ADMIN_FRAMES,
     CLIENT_FRAMES,
@@ -79,6 +81,8 @@ class Authenticator:
         self.clock = clock or SystemClock()
         """The clock for the deadlines of connections."""
         self._accepted_roles = accepted_roles
+        self._refused_keys: dict[str, bytes] = {}
+        """The own public key that each member has refused last; under "" for members whose name was not known yet."""
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
         self._digest = b""
@@ -144,8 +148,10 @@ class Authenticator:
         channel: ChannelIdentity | None = None
         if self.is_secure:
             stream, channel = await self._secure(stream, local.cluster, initiator=initiator)
+        peer = channel.name if channel is not None else expected_name or ""
+        key = self._key_for(peer, local)
         handshake = Handshake(
-            msgspec.structs.replace(local, nonce=secrets.token_bytes(NONCE_BYTES), certificate_digest=digest),
+            msgspec.structs.replace(local, key=key, nonce=secrets.token_bytes(NONCE_BYTES), certificate_digest=digest),
             initiator=initiator,
             members=self.members,
             channel=channel,
@@ -154,12 +160,25 @@ class Authenticator:
         )
         # Until the other side is authenticated, this side decodes only the frames of the handshake.
         decoder = FrameDecoder(HANDSHAKE_FRAMES)
-        await _shake_hands(stream, handshake, decoder)
+        try:
+            await _shake_hands(stream, handshake, decoder)
+        finally:
+            # Clients always get the current key: they do without a node that lags.
+            if handshake.is_key_refused and "peer" in self._accepted_roles and (not peer or peer in self.members):
+                self._refused_keys[peer] = key.public_key
         connection = FramedConnection(stream, decoder, handshake, address, self.tuning, self.clock)
         accepted = _FRAMES_OF_ROLE[handshake.result.role] if local.role in _REPLICAS else REPLY_FRAMES
         # The other side may send its first messages right behind its proof, so they may be in the decoder already.
         connection.push_back(decoder.accept(accepted))
         return connection
+
+    def _key_for(self, peer: str, local: LocalIdentity) -> SigningKey:
+        """Return the current key, or the one that follows the key that a member has refused last.
+
+        All newer keys get their turn, as the newest may belong to a reconfiguration that was cancelled.
+        """
+        keys, refused = (local.key, *local.newer_keys), self._refused_keys.get(peer)
+        return next((following for key, following in pairwise(keys) if key.public_key == refused), local.key)
 
     async def _secure(self, stream: ByteStream, cluster: str, *, initiator: bool) -> tuple[TlsStream, ChannelIdentity]:
         context = self._client if initiator else self._server

@@ -21,8 +21,8 @@ class HelloFactory:
     reconfiguration changes.
 
     After a key rotation the other members may already be in an epoch that knows this node by its new key, and refuse
-    the old one. So while the node has newer keys than the current one, every second hello uses one of them in turn.
-    All of them are tried, as the newest may belong to a reconfiguration that was cancelled.
+    the old one. So the identity also has the keys that are newer than the current one, which `Authenticator` shows to
+    a member that has refused it.
     """
 
     def __init__(
@@ -32,7 +32,6 @@ class HelloFactory:
         self._lasting = dict(lasting)
         self.rotated_keys = later_keys
         """Returns the keys that the node has besides its first, the newest last."""
-        self._hellos = 0
         self._describe: Callable[[int], bytes] = lambda version: b""
         self._without_program, self._version = first.config, 1
 
@@ -48,11 +47,7 @@ class HelloFactory:
 
     def __call__(self) -> LocalIdentity:
         """Return the identity for the next handshake."""
-        self._hellos += 1
-        newer = self._newer_keys()
-        if self._hellos % 2 or not newer:
-            return self._identity
-        return msgspec.structs.replace(self._identity, key=newer[(self._hellos // 2 - 1) % len(newer)])
+        return msgspec.structs.replace(self._identity, newer_keys=tuple(self._newer_keys()))
 
     def _newer_keys(self) -> Sequence[SigningKey]:
         """Return the keys that are newer than the current one, the newest first."""

@@ -156,6 +156,8 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     """SHA-256 of its own certificate (DER); empty on an insecure channel."""
     protocols: tuple[int, int] = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION)
     """The oldest and the newest protocol version that it speaks."""
+    newer_keys: tuple[SigningKey, ...] = ()
+    """Keys by which members in a later epoch may know it, the newest first; a handshake uses only `key`."""
 
 
 # The codecs accept canonical encodings only, so a signature over the bytes of a hello is one over its content.
@@ -164,6 +166,7 @@ _PROOF: Codec[ProofMessage] = Codec(ProofMessage)
 _REFUSE: Codec[RefuseMessage] = Codec(RefuseMessage)
 _DOMAIN: Final = b"bftkit/handshake"
 _VERSION_BYTES: Final = 2
+_OTHER_KEY: Final = "the key of {!r} is not the registered one"
 
 
 def refuse_frame(reason: str, key: str = "") -> bytes:
@@ -223,6 +226,11 @@ class Handshake:
         if self._result is None:
             raise WireError("the handshake has not finished")
         return self._result
+
+    @property
+    def is_key_refused(self) -> bool:
+        """Return whether the other side has refused this one because it knows it by another key."""
+        return _OTHER_KEY.format(self._local.name) in str(self.failure or "")
 
     def start(self) -> list[bytes]:
         """Return the frames to send first; only the initiator has one."""
@@ -347,7 +355,7 @@ class Handshake:
             raise HandshakeRefused(f"{remote.name!r} is not a member of epoch {self._local.epoch}")
         if registered != remote.public_key:
             shown = f"it has {remote.public_key.hex()[:16]}, {self._local.name} expects {registered.hex()[:16]}"
-            raise HandshakeRefused(f"the key of {remote.name!r} is not the registered one: {shown}")
+            raise HandshakeRefused(f"{_OTHER_KEY.format(remote.name)}: {shown}")
 
     def _check_config(self, remote: HelloMessage) -> None:
         """Compare the settings if both sides are in the same epoch; a side that is behind gets them from the log."""
