@@ -12,12 +12,14 @@ from bftkit.network.addresses import exchange, record
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.exchange import ADDRESSES_FILE
 from bftkit.network.addresses.record import LAST_COUNTER, RECORDS, AddressRecord, addresses_frame
+from bftkit.network.addresses.search import MemberSearch
+from bftkit.network.authenticator import Authenticator, NoHandshake
 from bftkit.network.priority_channel import CONTROL
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.memory import MemoryStorage
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import CAPS, HEADER_BYTES, FrameType, encode_frame
-from tests.network.tcp_members import GENESIS, QUICK_REDIAL, Cluster, free_address, running
+from tests.network.tcp_members import GENESIS, QUICK, QUICK_REDIAL, Cluster, free_address, running
 from tests.network.test_tcp import all_up
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -139,6 +141,26 @@ async def test_a_silent_address_does_not_hold_back_the_next(cluster, monkeypatch
     with anyio.fail_after(50):  # less than the time limit of a dial
         async with running(cluster.transport("n0", addresses=addresses), cluster.transport("n1")) as members:
             await all_up(members)
+
+
+async def test_an_address_that_accepts_and_stays_silent_only_delays_the_next(cluster):
+    """The member waits less long for a hello than its peer waits at the silent address."""
+    with socket.create_server(("127.0.0.1", 0)) as silent, anyio.fail_after(60):
+        addresses = cluster.addresses("n0", {"n1": f"127.0.0.1:{silent.getsockname()[1]}"})
+        addresses.book.worked["n1"] = cluster.peers["n1"]
+        first = cluster.transport("n0", addresses=addresses, tuning=replace(QUICK, handshake_timeout_ms=600))
+        second = cluster.transport("n1", tuning=replace(QUICK, handshake_timeout_ms=300))
+        async with running(second, first) as members:
+            await all_up(members)
+
+
+async def test_a_search_makes_no_handshake_once_the_member_has_connected_by_itself(cluster):
+    endpoint = Authenticator(cluster.identity("n0"), cluster.members, credentials=None, tuning=QUICK)
+    answers = [[cluster.peers["n1"]]]
+    with anyio.fail_after(60):
+        async with running(cluster.transport("n1")):
+            with pytest.raises(NoHandshake, match="connected already"):
+                await MemberSearch(endpoint, "n1", lambda: answers.pop() if answers else []).run()
 
 
 async def test_records_are_kept_and_a_member_with_a_restored_disk_still_moves(cluster):

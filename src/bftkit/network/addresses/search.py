@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 import anyio
+from anyio.abc import SocketStream
 
 from bftkit.errors import BftkitError
 from bftkit.network.authenticator import Authenticator, NoHandshake
@@ -20,7 +21,10 @@ class MemberSearch:
     """One attempt to connect to a member: its addresses are tried in their order, and the first that answers wins."""
 
     def __init__(self, endpoint: Authenticator, name: str, candidates: Callable[[], Sequence[str]]) -> None:
-        """Prepare; `candidates` is called again during the search, so that a new address is tried at once."""
+        """Prepare; `candidates` is called again during the search, so that a new address is tried at once.
+
+        It returns no address once the member has connected by itself.
+        """
         self.failures: dict[str, BftkitError] = {}
         """Why each address has failed."""
         self._endpoint = endpoint
@@ -59,20 +63,28 @@ class MemberSearch:
     async def _try(self, address: str) -> None:
         try:
             stream = await open_stream(address, self._endpoint.tuning)
-            is_handed_over = False
-            try:
+            if self._handshake.locked():
+                # The member would give this stream up while it waits behind an address that accepts and stays silent.
+                await close_stream(stream)
                 async with self._handshake:
                     if self._found is None:
-                        is_handed_over = True
-                        self._found = await self._endpoint.authenticate(
-                            stream, address, initiator=True, expected_name=self._name
-                        )
-            finally:
-                if not is_handed_over:
-                    await close_stream(stream)
+                        await self._authenticate(await open_stream(address, self._endpoint.tuning), address)
+            else:
+                self._handshake.acquire_nowait()
+                try:
+                    await self._authenticate(stream, address)
+                finally:
+                    self._handshake.release()
         except BftkitError as error:
             self.failures[address] = error
         self._ended.set()
+
+    async def _authenticate(self, stream: SocketStream, address: str) -> None:
+        # A second connection would end the one that works.
+        if self._found is not None or not self._candidates():
+            await close_stream(stream)
+            raise NoHandshake(f"{self._name} is connected already")
+        self._found = await self._endpoint.authenticate(stream, address, initiator=True, expected_name=self._name)
 
     def _failure(self) -> BftkitError:
         if not self._tried:
