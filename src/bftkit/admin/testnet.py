@@ -57,7 +57,7 @@ _NEVER_OUTGOING = range(16_384, 32_768)
 """Ports below those that Linux, macOS and Windows choose from for outgoing connections."""
 _BLOCK = 16
 """Ports that are reserved together; `_NEVER_OUTGOING` starts at a multiple of it."""
-_RESERVED = re.compile(r"client|authority|container|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
+_RESERVED = re.compile(r"client|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
 """Names in the folder of a cluster that no member's folder can have."""
 HOST = "127.0.0.1"
 CLIENT_NAME = "client"

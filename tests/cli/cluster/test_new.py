@@ -72,6 +72,7 @@ def test_the_page_names_each_folder_with_its_machine_and_ports(prod):
         ("../db4=host", "a name has"),
         ("client=host", "another folder"),
         ("operator-2=host", "another folder"),
+        ("renewed=host", "another folder"),
         ("db4=db1.example.org:27101", "db1.example.org:27101"),
     ],
 )
