@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import tracemalloc
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any
 
+import anyio
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -17,7 +19,7 @@ from bftkit.admin.backup.from_members import BackupOptions, save_backup, save_fr
 from bftkit.admin.request_file import read_operator_keys
 from bftkit.client.config import client_parts
 from bftkit.core.merkle import MerkleTree
-from bftkit.errors import ConfigurationError, NotReady, Rejected
+from bftkit.errors import ConfigurationError, NotReady, Rejected, StorageError
 from bftkit.network.credentials import write_signing_key
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.backup.server import BACKUP_REQUESTS, BackupRequest, SnapshotList
@@ -59,8 +61,11 @@ def forge_state(node: Node) -> None:
         return data, MerkleTree(len(data), 1 << 18, [sha256(data).digest()])
 
     def listed(height: int) -> SnapshotList:
-        held = honest(height)
-        return replace(held, snapshots=tuple((one, forged(one.checkpoint.height)[1].head) for one, _ in held.snapshots))
+        held, offers = honest(height), []
+        for certificate, _ in held.snapshots:
+            with suppress(StorageError):  # another thread has just removed the older one
+                offers.append((certificate, forged(certificate.checkpoint.height)[1].head))
+        return replace(held, snapshots=tuple(offers))
 
     async def chunk(height: int, number: int) -> ServedChunk:
         return ServedChunk(forged(height)[0], ())
@@ -109,6 +114,32 @@ async def test_one_byzantine_member_cannot_spoil_a_backup(tmp_path, monkeypatch,
         assert await counted(new) == 1
 
 
+async def test_a_member_that_offers_first_and_delivers_without_end_is_given_up(tmp_path, monkeypatch):
+    monkeypatch.setattr(from_members, "AGREEMENT_S", 0.05)
+    download, offers, is_lured = from_members._Members._download, from_members._Members._offers, False
+
+    async def only_of_n0_at_first(self: Any, lists: dict[str, SnapshotList], height: int) -> Any:
+        return await offers(self, {name: held for name, held in lists.items() if is_lured or name == "n0"}, height)
+
+    async def endless_from_n0(self: Any, offer: Any, writer: Any) -> Any:
+        nonlocal is_lured
+        if offer.members == ("n0",):
+            is_lured = True
+            await anyio.sleep_forever()
+        return await download(self, offer, writer)
+
+    monkeypatch.setattr(from_members._Members, "_offers", only_of_n0_at_first)
+    monkeypatch.setattr(from_members._Members, "_download", endless_from_n0)
+    async with running(new_net(tmp_path / "net", "pbft", 4)) as net:
+        await count(net)
+        forge_state(net.nodes["n0"])
+        with anyio.fail_after(60):
+            saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
+    assert is_lured
+    assert "n0" not in saved.source
+    assert list(tmp_path.glob("*backup*")) == [tmp_path / "backup"]
+
+
 class OwnEncoding(KeyValue):
     """Each instance encodes equal states in other bytes."""
 
@@ -151,6 +182,10 @@ async def test_only_operators_get_the_state(tmp_path):
         of_another_client = replace(BackupRequest.signed(first, bytes(32), operator), height=saved.height, chunk=0)
         async with Client.open(net.folder, open_timeout_s=60) as client:
             answers = await client.admin.ask("backup", BACKUP_REQUESTS.encode(of_another_client), timeout=60)
+            own = BackupRequest.signed(first, client.public_key, operator)
+            for chunk in (1, 2):  # a download that leaves out the first chunk is recorded too, once
+                body = BACKUP_REQUESTS.encode(replace(own, height=saved.height + 1, chunk=chunk))
+                await client.admin.ask("backup", body, timeout=60)
         assert answers["n0"].body == b"the operator's signature is not valid"
         (net.folder / "operator" / "signing.key").unlink()
         write_signing_key(net.folder / "operator" / "signing.key", SigningKey.generate())
@@ -158,7 +193,8 @@ async def test_only_operators_get_the_state(tmp_path):
             await save_backup(net.folder, tmp_path / "other", PATIENT)
     lines = [line for path in (net.folder / "n0").rglob("audit/*") for line in path.read_bytes().splitlines()]
     outcomes = [msgspec.json.decode(line)["outcome"] for line in lines if b"snapshot.read" in line]
-    assert outcomes[:2] == ["accepted", "refused"]
+    assert outcomes[:3] == ["accepted", "refused", "accepted"]
+    assert outcomes.count("accepted") == 2
 
 
 async def test_without_a_quorum_a_survivor_gives_its_newest_snapshot(tmp_path):

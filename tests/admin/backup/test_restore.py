@@ -147,6 +147,17 @@ async def test_a_damaged_or_truncated_file_changes_nothing(tmp_path, origin):
     assert contents(net.folder) == before
 
 
+async def test_a_file_with_tiny_chunks_is_refused_before_they_fill_the_memory(tmp_path, origin):
+    backup, file = BackupFile(origin.file), tmp_path / "hostile"
+    state = b"".join(backup.chunks())
+    head = MerkleTree(len(state), 1, [sha256(bytes((byte,))).digest() for byte in state]).head
+    manifest = replace(backup.manifest, head=head)
+    assert manifest.snapshot_problem() == "its size is impossible"
+    file.write_bytes(manifest.encode() + state)
+    with pytest.raises(ConfigurationError, match="it is damaged"):
+        BackupFile(file)
+
+
 async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(tmp_path, origin):
     backup, file = BackupFile(origin.file), tmp_path / "altered"
     manifest, state = backup.manifest, b"".join(backup.chunks())

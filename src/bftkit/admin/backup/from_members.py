@@ -5,8 +5,8 @@ that height, which they take at their next checkpoint; further barriers move an 
 the roots of a state but not its bytes, so the bytes are those that f + 1 members offer, verified chunk by chunk.
 """
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Container, Sequence
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from shutil import disk_usage
 from typing import NamedTuple
@@ -30,7 +30,7 @@ from bftkit.client.config import client_parts, cluster_of
 from bftkit.clock import SystemClock
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
-from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
+from bftkit.errors import BftkitError, ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.server import BACKUP_CHUNKS, BACKUP_REQUESTS, SNAPSHOT_LISTS, BackupRequest, SnapshotList
 from bftkit.wire.sanitize import printable
@@ -62,11 +62,19 @@ class BackupOptions(msgspec.Struct, frozen=True, kw_only=True):
     """How long they may take to reach a checkpoint and to write its snapshot."""
 
 
+_OfferKey = tuple[MerkleRoot, tuple[str, ...]]
+
+
 class _Offer(NamedTuple):
     """A certified snapshot, and the members that claim to have it."""
 
     manifest: BackupManifest
     members: tuple[str, ...]
+
+    @property
+    def key(self) -> _OfferKey:
+        """Return what tells this offer from one that was tried before."""
+        return self.manifest.head, self.members
 
 
 async def save_backup(where: Path, path: Path, options: BackupOptions | None = None) -> SavedBackup:
@@ -138,7 +146,7 @@ class _Members:
     async def _save_from_height(self, height: int) -> SavedBackup | None:
         """Save a snapshot of at least this height; return None if even a correct member could not deliver its own."""
         deadline, unconfirmed_from = anyio.current_time() + self._options.wait_s, float("inf")
-        tried, failed = set[tuple[MerkleRoot, tuple[str, ...]]](), set[str]()
+        tried, failed = set[_OfferKey](), set[str]()
         while anyio.current_time() < deadline:
             lists, needed = await self._lists(height), self._admin.equal_answers_needed
             offers = await self._offers(lists, height)
@@ -147,11 +155,15 @@ class _Members:
             # A Byzantine member may invent ever new offers, so it has one turn by itself. The smallest offer comes
             # first: an invented one then costs no more than a true one.
             for offer in sorted(offers, key=lambda offer: (len(offer.members) < needed, offer.manifest.head.size)):
-                is_confirmed, key = len(offer.members) >= needed, (offer.manifest.head, offer.members)
+                is_confirmed, key = len(offer.members) >= needed, offer.key
                 is_due = anyio.current_time() >= unconfirmed_from and not failed.issuperset(offer.members)
                 if key not in tried and (is_confirmed or is_due):
                     tried.add(key)
-                    if saved := await self._try(offer, is_confirmed=is_confirmed, must_be_checked=True):
+                    if is_confirmed:
+                        saved = await self._try(offer, is_confirmed=True, must_be_checked=True)
+                    else:
+                        saved = await self._try_until_confirmed(offer, height, tried)
+                    if saved is not None:
                         return saved
                     failed.update(offer.members)
             if len(failed) >= needed:
@@ -161,6 +173,34 @@ class _Members:
             f"no member has written a snapshot of height {height} or later within {self._options.wait_s:g} s: see "
             f"`bftkit cluster explain`. {self._described_problems()}"
         )
+
+    async def _try_until_confirmed(self, offer: _Offer, height: int, tried: Container[_OfferKey]) -> SavedBackup | None:
+        """Try an offer that too few members confirm, and give it up for another one that enough of them do.
+
+        A Byzantine member can be the first to offer, invent a state as large as the disk, and deliver it slowly.
+        """
+        saved, failure = None, None
+
+        async def fetch() -> None:
+            nonlocal saved, failure
+            try:
+                saved = await self._try(offer, is_confirmed=False, must_be_checked=True)
+            except BftkitError as error:  # raised below: the task group would wrap it in an exception group
+                failure = error
+            tasks.cancel_scope.cancel()
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(fetch)
+            while not tasks.cancel_scope.cancel_called:
+                await anyio.sleep(AGREEMENT_S)
+                with suppress(NotReady, Rejected):  # the download goes on, and reports its own problems
+                    for other in await self._offers(await self._lists(height), height):
+                        is_other = other.manifest.head != offer.manifest.head and other.key not in tried
+                        if is_other and len(other.members) >= self._admin.equal_answers_needed:
+                            tasks.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+        return saved
 
     async def _advance_log(self, lists: dict[str, SnapshotList]) -> None:
         """Order barriers while a correct member waits for its next checkpoint; else give the members time to write."""

@@ -34,6 +34,8 @@ MAGIC = b"bftback\0"
 VERSION = 1
 LONGEST_CHUNK_BYTES = 512 * 1024
 """A chunk and its Merkle path must fit into one frame."""
+SHORTEST_CHUNK_BYTES = 64 * 1024
+"""A reader keeps a digest of each chunk, so tiny ones would take more memory than the whole state."""
 _LENGTH_BYTES = 8
 _LONGEST_MANIFEST_BYTES = 1 << 28
 
@@ -73,7 +75,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def snapshot_problem(self) -> str | None:
         """Return why the checkpoint is not certified in a valid chain, or the state's size is impossible; or None."""
-        if self.head.size < 1 or not 0 < self.head.chunk_bytes <= LONGEST_CHUNK_BYTES:
+        if self.head.size < 1 or not SHORTEST_CHUNK_BYTES <= self.head.chunk_bytes <= LONGEST_CHUNK_BYTES:
             return "its size is impossible"
         return certification_problem(self.genesis, self.certificate, verify) if self.is_certified else None
 
@@ -141,7 +143,7 @@ class BackupFile:
         except (msgspec.DecodeError, RecursionError) as error:
             raise self._unusable(f"its manifest is damaged: {error}") from error
         expected = state_at + manifest.head.size
-        if size != expected or manifest.head.chunk_bytes < 1:
+        if size != expected or manifest.head.chunk_bytes < SHORTEST_CHUNK_BYTES:
             fault = "cut short" if size < expected else "damaged"
             raise self._unusable(f"it is {fault}: it has {size:,} bytes, and was written with {expected:,}")
         return manifest, state_at

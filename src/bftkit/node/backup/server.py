@@ -4,6 +4,7 @@ A snapshot holds the whole state, with the results that clients have not fetched
 The signature covers the key of the connection: another client that sees the request cannot reuse it.
 """
 
+from collections import deque
 from typing import Self
 
 import anyio.to_thread
@@ -26,6 +27,7 @@ from bftkit.wire.codec import Codec
 
 BACKUP_KIND = "backup"
 """Statement kind that an operator signs."""
+_DOWNLOADS_KEPT = 16
 
 
 def _permission_bytes(first: Genesis, asker: bytes) -> bytes:
@@ -74,6 +76,8 @@ class BackupServer:
         self._loop = loop
         self._snapshots = snapshots
         self._audit = audit
+        self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
+        """Client, operator and height of the latest downloads that the audit log has."""
 
     async def answer(self, body: bytes, asker: ClientConnection | None) -> bytes:
         """Return the encoded answer to a request; `asker` is None for the node's own program, which needs no signature.
@@ -85,10 +89,14 @@ class BackupServer:
         request = BACKUP_REQUESTS.decode(body)
         if asker is not None:
             problem = self._authority_problem(request, asker.public_key)
-            if problem or request.chunk == 0:
-                self._audit.snapshot_read(request.height, request.operator, problem, asker)
             if problem:
+                self._audit.snapshot_read(request.height, request.operator, problem, asker)
                 raise Rejected(problem)
+            # A download need not begin with the first chunk.
+            download = (asker.public_key, request.operator, request.height)
+            if request.chunk is not None and (request.chunk == 0 or download not in self._downloads):
+                self._downloads.append(download)
+                self._audit.snapshot_read(request.height, request.operator, "", asker)
         if request.chunk is None:
             return SNAPSHOT_LISTS.encode(self._list(request.height))
         return BACKUP_CHUNKS.encode(await self._chunk(request.height, request.chunk))
