@@ -119,4 +119,4 @@ async def test_a_node_on_a_small_disk_says_so_and_keeps_within_it(tmp_path):
         with anyio.fail_after(60):
             scarce = await anext(event async for event in events if isinstance(event, DiskScarce))
         assert scarce.missing_bytes >> 20 == 1024 - 36
-        assert (await load([node], [folder], 40))[1] < 24 * MIB
+        assert (await load([node], [folder], 40))[1] < disk[0]
