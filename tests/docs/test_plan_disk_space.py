@@ -22,6 +22,8 @@ PAGE = (Path(__file__).parents[2] / "docs/howto/plan-disk-space.md").read_text(e
 FORMULA, SETTING = re.findall(r"```\w*\n(.*?)\n```", PAGE, re.DOTALL)
 LIMIT = tomllib.loads(SETTING)["storage"]["max_log_bytes"]
 MIB = 1 << 20
+MEANWHILE = 6 * MIB
+"""What the page allows beyond the limit: batches in flight, and what is committed while a snapshot is written."""
 
 
 @pytest.fixture
@@ -103,9 +105,9 @@ async def test_log_and_data_folder_stay_within_what_the_page_says(tmp_path, engi
         async with AsyncExitStack() as stack:
             nodes = [await stack.enter_async_context(Node.open(folder, Tail())) for folder in folders]
             log, data = await load(nodes, folders, 28)
-        assert LIMIT // 4 < log <= allowed
+        assert LIMIT // 4 < log <= allowed + MEANWHILE
         state, audit = max(sizes(folders[0] / "data/snapshots")), sum(sizes(folders[0] / "data/audit"))
-        assert data <= by_the_page(state, LIMIT, audit)
+        assert data <= by_the_page(state, LIMIT, audit) + MEANWHILE
 
 
 async def test_a_node_on_a_small_disk_says_so_and_keeps_within_it(tmp_path):

@@ -79,8 +79,8 @@ async def test_a_full_disk_drops_bodies_but_not_votes(monkeypatch):
         assert any(event.message == Note("a vote") for event in rig.engine.told(Received))
         storage.mood = None
         await wait_for(lambda: rig.log.buffered_bytes == 0)
-        deferred = rig.shard.counters.deferred
+        deferred, index = rig.shard.counters.deferred, rig.log.next_index
         rig.shard.handle(Received(0, 1, bodies[-1]))
         assert rig.shard.counters.deferred == deferred
-        assert rig.log.buffered_bytes > 0
+        assert rig.log.next_index > index
         tasks.cancel_scope.cancel()
