@@ -44,7 +44,7 @@ def _asked_for(world: World, genesis: Genesis, change: Change) -> ChangeRequest:
 
 def _look_at_another_configuration() -> str | None:
     """What members have signed for one configuration proves nothing of another that the operators asked for, too."""
-    world = seeded_world(0, profile=ONCE)
+    world = seeded_world(1, profile=ONCE)
     violations, links = finish(world).violations, world.nodes[0].replica.transitions
     if violations or not links:
         return violations[0] if violations else "nothing has changed"

@@ -149,7 +149,7 @@ def test_a_group_that_falls_back_survives_crashes_in_every_phase(engine, phase):
     ("broken", "phase", "victim"),
     [
         ("epochs: the new epoch is not recorded", "the next epoch has begun", 2),
-        ("recovery: handoffs are forgotten", "the next epoch has begun", 0),
+        ("recovery: handoffs are forgotten", "the next epoch has begun", 1),
     ],
 )
 def test_a_member_that_forgets_its_epoch_is_found(broken, phase, victim):
