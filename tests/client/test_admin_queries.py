@@ -2,15 +2,17 @@
 
 import math
 from functools import partial
+from types import SimpleNamespace
 
 import anyio
 import msgspec
 import pytest
 
 from bftkit.client import admin_queries
-from bftkit.client.admin import explanations, status_reports
+from bftkit.client.admin import STILL_HEARD, ClientAdmin, explanations, status_reports
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.admin_queries import AdminQueries
+from bftkit.client.connector import NO_ANSWER
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ClientError, NotReady, Rejected
 from bftkit.observability.node_status import SilentNode
@@ -212,3 +214,39 @@ def test_an_undecodable_answer_is_reported_for_its_replica(body):
 def test_a_member_cannot_report_in_the_name_of_another():
     answers = {name: AdminResponse(0, True, msgspec.json.encode(replica("n0"))) for name in ("n0", "n1")}
     assert status_reports(answers) == [replica("n0"), SilentNode("n1", "its status has the name of another member")]
+
+
+@pytest.mark.parametrize(
+    ("n3", "is_heard", "timeout", "error"),
+    [
+        ("busy", True, 60, None),
+        ("connecting", True, 60, None),
+        ("hung", True, 0.5, STILL_HEARD),
+        ("hung", False, math.inf, NO_ANSWER),
+    ],
+)
+async def test_the_status_waits_for_a_replica_that_the_others_hear(monkeypatch, n3, is_heard, timeout, error):
+    monkeypatch.setattr(admin_queries, "LAST_REPLIES_S", 0.01)
+    names = ("n0", "n1", "n2", "n3")
+    queries, ready_at = AdminQueries(Quorum.of(FaultModel.BYZANTINE, 4), names), anyio.current_time() + 0.1
+
+    async def answer(index, request):
+        if index == 3:
+            await anyio.sleep(math.inf if n3 == "hung" else 0.1)
+        status = replica(names[index], silent_peers=() if is_heard else ("n3",))
+        queries.on_answer(index, AdminResponse(request.id, True, msgspec.json.encode(status)))
+
+    def send(index, request):
+        if index == 3 and n3 == "connecting" and anyio.current_time() < ready_at:
+            return False
+        tasks.start_soon(answer, index, request)
+        return True
+
+    reachability = SimpleNamespace(names=names, problem_of=lambda _: NO_ANSWER)
+    epochs = SimpleNamespace(wait_until_known=partial(anyio.sleep, 0))
+    async with anyio.create_task_group() as tasks:
+        statuses = await ClientAdmin(queries, send, reachability, epochs, None, None, lambda: None).status(
+            timeout=timeout
+        )
+        tasks.cancel_scope.cancel()
+    assert statuses[3] == (replica("n3") if error is None else SilentNode("n3", error))

@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 import anyio
+import anyio.to_thread
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
@@ -59,7 +60,8 @@ async def test_a_node_follows_its_mounted_secret_and_clients_connect_with_renewe
     with anyio.fail_after(60):
         async with Node.open(net / "n0", KeyValue()) as node:
             client, events = Client.open(net, sessions=0), node.events()
-            assert run(["certs", "renew", "n0", "--out", "out"]) == run(["certs", "renew", "client"]) == FINE
+            for words in (["n0", "--out", "out"], ["client"]):
+                assert await anyio.to_thread.run_sync(run, ["certs", "renew", *words]) == FINE
             mount(keys, "..2", secret, Path("out/n0"))
             shutil.rmtree(keys / "..1")
             async for event in events:

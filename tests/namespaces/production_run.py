@@ -151,7 +151,7 @@ def hang_a_disk(site: Site) -> None:
 def replace_a_member(site: Site) -> None:
     say("\n# db5 replaces db1")
     site.kill("db1")
-    site.run("bftkit cluster replace db1 db5 --cluster prod --peer-address 10.1.0.5:27100")
+    site.run("bftkit cluster replace db1 db5 --cluster prod --peer-address 10.1.0.5")
     site.deploy("prod", "db5")
     site.start("db5")
     site.wait_for_members("prod", "db2", "db3", "db4", "db5")

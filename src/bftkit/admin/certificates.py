@@ -5,16 +5,20 @@ from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 
+import anyio
 import msgspec
 from cryptography import x509
 
 from bftkit.admin.node_folder import read_node_file
+from bftkit.admin.operator import Operator
+from bftkit.admin.retirement import removed_folders
 from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME
 from bftkit.client.config import CLIENT_FILE, read_client_file
 from bftkit.clock import SystemClock
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis
-from bftkit.errors import ConfigurationError
+from bftkit.core.epoch import EpochConfig
+from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.network.certificate_watch import is_issued_by
 from bftkit.network.credentials import (
     AUTHORITY_FILE,
@@ -34,6 +38,9 @@ from bftkit.wire.handshake import CertificateRole
 
 RENEWED_FOLDER = "renewed"
 """In a cluster's folder: a folder for each node whose own one is read-only, or on another machine."""
+
+ASK_S = 3.0
+"""How long a renewal tries to reach the cluster, to learn its present members."""
 
 
 class Renewed(msgspec.Struct, frozen=True):
@@ -65,12 +72,14 @@ def renew(
     out: Path | None = None,
     role: CertificateRole | None = None,
     days: int = CERTIFICATE_DAYS,
+    epochs: Sequence[EpochConfig] = (),
 ) -> list[Renewed]:
     """Issue certificates with new TLS keys, valid for `days`, to the named nodes and clients, or to all that are known.
 
     `cluster` is the folder of a cluster, a node or a client; `authority` is by default its sub-folder of that name.
     With `out`, each certificate goes to `out/NAME` and no file in use changes. `role` is for names that `cluster` does
-    not know. Raises ConfigurationError; a wrong name or authority is found before anything is written.
+    not know. `epochs` are those of `running_epochs`; without them, the folder's chain says which members there are.
+    Raises ConfigurationError; a wrong name or authority is found before anything is written.
     """
     folder = authority or cluster / AUTHORITY_FOLDER
     if not (folder / AUTHORITY_KEY_FILE).is_file():
@@ -78,7 +87,7 @@ def renew(
     issuer = read_authority(folder)
     if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
         raise ConfigurationError(f"the authority in {folder} expired on {end:%Y-%m-%d}")
-    owners = _chosen(_owners(cluster), names, role, cluster)
+    owners = _chosen(_owners(cluster, epochs), names, role, cluster)
     issued = [(owner, issue(issuer, owner.role, owner.name, valid_days=days)) for owner in owners]
     for owner, credentials in issued:
         trusted = owner.files[-1] if owner.files else None
@@ -92,6 +101,23 @@ def renew(
         expires_at = x509.load_pem_x509_certificate(credentials.certificate_pem).not_valid_after_utc
         renewed.append(Renewed(owner.name, owner.role, str(files[1].parent), own is not None, expires_at))
     return renewed
+
+
+def running_epochs(cluster: Path) -> list[EpochConfig]:
+    """Return all epochs of a running cluster; none if it cannot be asked, as with expired certificates.
+
+    The folder's chain may be behind: a replacement takes effect after `cluster replace` has returned.
+    """
+
+    async def ask() -> list[EpochConfig]:
+        async with Operator.open(cluster, timeout=ASK_S) as operator:
+            await operator.refresh()
+            return operator.configs
+
+    try:
+        return anyio.run(ask) if (cluster / CLIENT_NAME / CLIENT_FILE).is_file() else []
+    except BftkitError:
+        return []
 
 
 def _is_read_only(owner: _Owner) -> bool:
@@ -113,13 +139,14 @@ def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | N
     return chosen
 
 
-def _owners(cluster: Path) -> list[_Owner]:
+def _owners(cluster: Path, epochs: Sequence[EpochConfig]) -> list[_Owner]:
     """Return the nodes and clients whose folders are here, and then the other members."""
     folders = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
-    here = [owner for folder in folders if (owner := _owner_of(folder)) is not None]
+    removed = removed_folders(cluster, epochs)
+    here = [owner for folder in folders if folder not in removed and (owner := _owner_of(folder)) is not None]
     nodes = {owner.name for owner in here if owner.role == "node"}
     # In the folder of one node or client, the genesis file does not ask for certificates of all members.
-    members = () if _owner_of(cluster) is not None else _members(cluster)
+    members = () if _owner_of(cluster) is not None else _members(cluster, epochs)
     return here + [_Owner(name, "node") for name in members if name not in nodes]
 
 
@@ -138,12 +165,12 @@ def _owner_of(folder: Path) -> _Owner | None:
     return _Owner(name, "admin" if role == "admin" else "client", files)
 
 
-def _members(cluster: Path) -> list[str]:
-    """Return the members and learners of the newest epoch that a cluster's folder knows."""
+def _members(cluster: Path, epochs: Sequence[EpochConfig]) -> list[str]:
+    """Return the members and learners of the newest epoch among these and those that a cluster's folder knows."""
     for folder in (cluster / CLIENT_NAME, cluster):
         if (genesis := folder / GENESIS_FILE).is_file():
-            if links := read_proved_links(folder / CHAIN_FILE, genesis):
-                return [member.name for member in links[-1].config.membership().replicas]
+            if known := [*epochs, *(link.config for link in read_proved_links(folder / CHAIN_FILE, genesis))]:
+                return [member.name for member in max(known, key=lambda each: each.epoch).membership().replicas]
             return [member.name for member in load_genesis(genesis, load_engines()).members]
     return []
 

@@ -138,6 +138,11 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     return checked
 
 
+def with_port(address: str, port: int = DEFAULT_BASE_PORT) -> str:
+    """Return HOST[:PORT] as "host:port"; an empty text stays empty."""
+    return f"{address}:{port}" if address and (address.endswith("]") or ":" not in address) else address
+
+
 def parse_members(texts: Iterable[str]) -> dict[str, str]:
     """Return `NewCluster.machines` for texts of the form NAME=HOST[:PORT]; raises ConfigurationError."""
     machines: dict[str, str] = {}
@@ -145,8 +150,7 @@ def parse_members(texts: Iterable[str]) -> dict[str, str]:
         name, _, address = text.partition("=")
         if not address:
             raise ConfigurationError(f"{text}: a member is written as NAME=HOST[:PORT]")
-        if address.endswith("]") or ":" not in address:
-            address = f"{address}:{DEFAULT_BASE_PORT}"
+        address = with_port(address)
         problem = name_problem(name) or reachable_address_rule(address)
         if name in machines:
             problem = f"{name} is named twice"

@@ -48,7 +48,8 @@ def renew(  # the options
     from bftkit.network.credentials import CERTIFICATE_DAYS
 
     days = days or CERTIFICATE_DAYS
-    renewed = certificates.renew(cluster_path, names, authority=authority, out=out, role=role, days=days)
+    epochs = certificates.running_epochs(cluster_path)
+    renewed = certificates.renew(cluster_path, names, authority=authority, out=out, role=role, days=days, epochs=epochs)
     lines = [
         f"{one.role} {one.name}: valid until {one.expires_at:%Y-%m-%d}, in {one.folder}"
         + ("" if one.in_place else f"; copy these files into the key folder of {one.name}")

@@ -1,22 +1,25 @@
 """What tools ask the replicas of a cluster, outside its log: their status, explanations and proofs."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TypeVar
 
+import anyio
 import msgspec
 
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
-from bftkit.client.admin_queries import AdminQueries, SendQuery
-from bftkit.client.connector import Reachability
+from bftkit.client.admin_queries import LAST_REPLIES_S, RETRY_S, AdminQueries, SendQuery
+from bftkit.client.connector import NO_ANSWER, Reachability
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.ordered_reads import ClientReads
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt
 from bftkit.execution.command_proof import CommandProof
+from bftkit.observability.causes import Survey
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
 UNREADABLE = "its answer cannot be read"
 """The problem of a replica whose response has the wrong form."""
+STILL_HEARD = f"{NO_ANSWER}, but members hear it: it is busy, or has just hung"
 
 T = TypeVar("T")
 
@@ -60,14 +63,29 @@ class ClientAdmin:
         return {self.names[replica] for replica in self._reachability.connected}
 
     async def status(self, *, timeout: float = 2.0) -> list[NodeStatus | SilentNode]:
-        """Return the status of every replica; a `SilentNode` for each that does not answer in time."""
+        """Return the status of every replica; a `SilentNode` for each that does not answer in time.
+
+        A replica that the others hear gets all of `timeout` seconds; one that they miss too delays the result little.
+        """
         self._require_open()
         await self._epochs.wait_until_known()
-        return status_reports(await self.ask("status", timeout=timeout))
+        deadline = anyio.current_time() + timeout
+        answers = await self.ask("status", timeout=timeout)
+        first = Survey(status_reports(answers))
+        if late := [each.id for each in first.silent if each.id in first.heard and each.error == NO_ANSWER]:
+            answers |= await self._ask_patiently(late, "status", b"", deadline)
+            # What the others have said about those replicas is old by now.
+            answers |= await self._ask_some([each.id for each in first.answering], "status", b"", LAST_REPLIES_S)
+        reports = status_reports(answers)
+        heard = Survey(reports).heard
+        return [
+            SilentNode(each.id, STILL_HEARD) if each.id in heard and each == SilentNode(each.id, NO_ANSWER) else each
+            for each in reports
+        ]
 
-    async def explain(self, *, timeout: float = 2.0) -> dict[str, list[str]]:
-        """Return, by name, what each replica waits for, in sentences."""
-        return explanations(await self.ask("explain", timeout=timeout))
+    async def explain(self, *, timeout: float = 2.0, expected: Collection[str] = ()) -> dict[str, list[str]]:
+        """Return, by name, what each replica waits for, in sentences; `expected` is as for `ask`."""
+        return explanations(await self.ask("explain", timeout=timeout, expected=expected))
 
     async def prove(self, command: Receipt | tuple[int, bytes], *, timeout: float = 10.0) -> CommandProof:
         """Return a proof that a command of this client is in the log; it can be verified without any member.
@@ -91,22 +109,57 @@ class ClientAdmin:
 
     async def ask_one(self, name: str, verb: str, body: bytes, *, timeout: float) -> AdminResponse | None:
         """Send an `AdminRequest` to one replica; return None if it does not respond within `timeout` seconds."""
+        return (await self._ask_some((name,), verb, body, timeout)).get(name)
+
+    async def ask(
+        self, verb: str, body: bytes = b"", *, timeout: float = 2.0, expected: Collection[str] = ()
+    ) -> dict[str, AdminResponse]:
+        """Send an `AdminRequest` to every replica; return the responses by name, also a failed one for each timeout.
+
+        Once a quorum has responded, the others get little more time. The replicas named in `expected` get all of
+        `timeout` seconds, and may get the request twice.
+        """
         self._require_open()
+        deadline = anyio.current_time() + timeout
+        responses = await self._queries.ask_all(verb, self._send, timeout, body)
+        answers = {name: each or self._failed(name) for name, each in zip(self.names, responses, strict=True)}
+        late = [name for name, each in zip(self.names, responses, strict=True) if each is None and name in expected]
+        return answers | await self._ask_patiently(late, verb, body, deadline)
+
+    async def _ask_patiently(
+        self, names: Collection[str], verb: str, body: bytes, deadline: float
+    ) -> dict[str, AdminResponse]:
+        """Ask these replicas until each has responded or proved unreachable; their handshakes may be under way."""
+        answers: dict[str, AdminResponse] = {}
+        while (left_s := deadline - anyio.current_time()) > 0:
+            missing = [name for name in names if name not in answers and self._problem_of(name) == NO_ANSWER]
+            if not missing:
+                break
+            arrived = await self._ask_some(missing, verb, body, left_s)
+            answers |= arrived
+            if not arrived:
+                await anyio.sleep(RETRY_S)
+        return {name: answers.get(name) or self._failed(name) for name in names}
+
+    async def _ask_some(
+        self, names: Collection[str], verb: str, body: bytes, timeout: float
+    ) -> dict[str, AdminResponse]:
+        """Ask these replicas once, and return the responses that arrive."""
+        self._require_open()
+        asked: dict[int, str] = {}
 
         def send(replica: int, request: AdminRequest) -> bool:
-            return self.names[replica] == name and self._send(replica, request)
+            asked[replica] = self.names[replica]
+            return asked[replica] in names and self._send(replica, request)
 
-        answers = await self._queries.ask_all(verb, send, timeout, body)
-        return next((answer for answer in answers if answer is not None), None)
+        responses = await self._queries.ask_all(verb, send, timeout, body)
+        return {asked[replica]: each for replica, each in enumerate(responses) if each is not None}
 
-    async def ask(self, verb: str, body: bytes = b"", *, timeout: float = 2.0) -> dict[str, AdminResponse]:
-        """Send an `AdminRequest` to every replica; return the responses by name, also a failed one for each timeout."""
-        self._require_open()
-        answers = await self._queries.ask_all(verb, self._send, timeout, body)
-        return {
-            name: answer or AdminResponse(0, False, self._reachability.problem_of(replica).encode(), retry=True)
-            for replica, (name, answer) in enumerate(zip(self.names, answers, strict=True))
-        }
+    def _problem_of(self, name: str) -> str:
+        return self._reachability.problem_of(self.names.index(name)) if name in self.names else "it has left the group"
+
+    def _failed(self, name: str) -> AdminResponse:
+        return AdminResponse(0, False, self._problem_of(name).encode(), retry=True)
 
 
 def status_reports(answers: Mapping[str, AdminResponse]) -> list[NodeStatus | SilentNode]:

@@ -36,6 +36,7 @@ from bftkit.network.credentials import CredentialFiles, read_credentials, read_s
 from bftkit.plugins import load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.sync.read_index import single_reply_suffices
+from bftkit.storage.plain_file import reading_files
 from bftkit.wire.handshake import LocalIdentity
 
 
@@ -126,6 +127,7 @@ class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
                 raise ValueError(f"peers.{name}: {problem}")
 
 
+@reading_files()
 def find_client_file(where: Path) -> Path:
     """Return the `client.toml` of a client's folder or a testnet's; raises `ConfigurationError` if there is none."""
     for path in (where, where / CLIENT_FILE, where / CLIENT_FOLDER / CLIENT_FILE):
@@ -157,6 +159,7 @@ def cluster_of(where: Path) -> GenesisConfig:
     return load_genesis(path.parent / read_client_file(path).genesis, load_engines())
 
 
+@reading_files()
 def client_parts(where: Path) -> dict[str, Any]:
     """Return the arguments of `Client` for a client's folder, or a testnet's; raises `ConfigurationError`."""
     path = find_client_file(where)

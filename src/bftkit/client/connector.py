@@ -25,6 +25,9 @@ _responses: Codec[AdminResponse] = Codec(AdminResponse)
 FIRST_RECORDS_S = 1.0
 """How long a member that is not at its known addresses stays unreported, while another may still send its new one."""
 
+NO_ANSWER = "no answer in time"
+"""The problem of a replica that is silent, although no attempt to reach it has failed."""
+
 
 class ClientSink(Protocol):
     """The client, as a connector sees it; every method returns at once."""
@@ -100,7 +103,7 @@ class Reachability:
 
     def problem_of(self, replica: int) -> str:
         """Return why a replica has sent no answer."""
-        return self._failures.get(replica, "no answer in time")
+        return self._failures.get(replica, NO_ANSWER)
 
     def problems(self) -> list[str]:
         """Return the reason for each replica that cannot be reached."""

@@ -11,6 +11,12 @@ from bftkit.config.toml_file import ConfigFile
 from bftkit.config.toml_positions import KeyPath
 from bftkit.wire.shared_settings import differing_keys
 
+KEPT_SETTINGS = (
+    "A member keeps the shared settings of its first start; only before that can its genesis file be corrected. "
+    "If it started with the wrong ones, replace it (`bftkit cluster replace`), or create a new cluster."
+)
+"""The way out for a member whose genesis file differs from that of the others."""
+
 
 def differing_settings(files: Mapping[str, tuple[str, GenesisConfig]]) -> list[Problem]:
     """Return a problem for each setting of a member that differs from what most members have.

@@ -48,7 +48,7 @@ from bftkit.core.ids import canonical
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.errors import ConfigurationError
-from bftkit.storage.plain_file import private_file_problem
+from bftkit.storage.plain_file import private_file_problem, reading_files
 from bftkit.wire.framing import CAPS, FrameType
 
 __all__ = [
@@ -104,6 +104,7 @@ class NodeConfig(NodeFile, frozen=True, kw_only=True):
     """Problems that do not keep the node from starting."""
 
 
+@reading_files()
 def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = True) -> NodeConfig:
     """Return the settings of a node from its file and the genesis file that it names; `path` may be the node's folder.
 

@@ -289,12 +289,8 @@ def read_private_file(path: Path) -> bytes:
 
 
 def check_private_file(path: Path) -> None:
-    """Raise `ConfigurationError` if a private file is missing, or other users may read it."""
-    try:
-        status = path.stat()
-    except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-    _check_private(path, status)
+    """Raise `ConfigurationError` if a private file is missing or unreadable, or other users may read it."""
+    read_private_file(path)
 
 
 # --- TLS -----------------------------------------------------------------------------------------------------------

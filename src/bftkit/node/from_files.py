@@ -13,6 +13,7 @@ import msgspec
 from bftkit.clock import Clock, SystemClock
 from bftkit.config.addresses import address_hints, own_addresses
 from bftkit.config.chain_file import ChainFile, read_proved_chain
+from bftkit.config.comparison import KEPT_SETTINGS
 from bftkit.config.loader import (
     GENESIS_FILE,
     NODE_FILE,
@@ -56,6 +57,7 @@ from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.files import FileStorage
+from bftkit.storage.plain_file import reading_files
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import SKIP_SETTING, differing_keys, shown_settings
@@ -66,6 +68,12 @@ FIRST_GENESIS_FILE = "first-genesis.toml"
 """Name in the node's data folder of a copy of the genesis file, made at the first start."""
 _LASTING = ("cluster.application", "cluster.min_faults")
 """Settings of the genesis file that no reconfiguration changes."""
+
+
+class EditedGenesis(ConfigurationError):
+    """A shared setting was changed after the node's first start."""
+
+    WAY_OUT = f"If the other members have the earlier value, undo the edit. {KEPT_SETTINGS}"
 
 
 class LazyEngines(Mapping[str, EngineSpec]):
@@ -86,6 +94,7 @@ class LazyEngines(Mapping[str, EngineSpec]):
         return len(self._names)
 
 
+@reading_files()
 def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
     """Return the components of the node that a configuration file, or its folder, describes.
 
@@ -287,10 +296,9 @@ def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
     changed = [key for key in differing_keys(before, now) if key not in _LASTING]
     if changed:
         key = changed[0]
-        raise ConfigurationError(
+        raise EditedGenesis(
             f"{key} is {now.get(key, 'missing')} in {config.node.genesis}, and was {before.get(key, 'missing')} when "
-            f"{config.node.name} first started. What it has signed since is for that group, so it keeps the setting. "
-            "If the other members refuse it, replace it: `bftkit cluster replace`."
+            f"{config.node.name} first started. {EditedGenesis.WAY_OUT}"
         )
     return genesis
 

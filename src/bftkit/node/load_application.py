@@ -5,7 +5,7 @@ import importlib.util
 import sys
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from bftkit.errors import ConfigurationError
 from bftkit.execution.machine_check import require_machine
@@ -22,16 +22,26 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
     called with the data folder of the node.
     """
     name = name or DEFAULT_APPLICATION
+    make = import_application(name)
+    try:
+        if data is not None and hasattr(make, "in_folder"):
+            data.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make = partial(make.in_folder, data)
+        application = make()
+    except Exception as error:
+        raise ConfigurationError(f"the application {name} cannot be made: {error!r}") from error
+    require_machine(application)
+    return cast(StateMachine, application)
+
+
+def import_application(name: str) -> Any:
+    """Return the class "package.module:Class" without calling it; ConfigurationError if it cannot be imported."""
     module, _, attribute = name.partition(":")
     if "" not in sys.path:
         # As with `python -m`, the application may lie in the working directory.
         sys.path.insert(0, "")
     try:
-        make = getattr(importlib.import_module(module), attribute)
-        if data is not None and hasattr(make, "in_folder"):
-            data.mkdir(mode=0o700, parents=True, exist_ok=True)
-            make = partial(make.in_folder, data)
-        application = make()
+        return getattr(importlib.import_module(module), attribute)
     except ModuleNotFoundError as error:
         missing = error.name or module
         hint = "" if missing in module else f", which {module} imports"
@@ -41,5 +51,3 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
         ) from error
     except Exception as error:
         raise ConfigurationError(f"the application {name} cannot be made: {error!r}") from error
-    require_machine(application)
-    return cast(StateMachine, application)

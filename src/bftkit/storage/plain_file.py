@@ -108,6 +108,15 @@ def _is_mounted_read_only(path: Path) -> bool:
 
 
 @contextmanager
+def reading_files() -> Iterator[None]:
+    """Turn an `OSError` into a ConfigurationError: even `Path.is_file` raises one in the folder of another user."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigurationError(f"{error.filename or 'a file'} cannot be read: {error.strerror or error}") from error
+
+
+@contextmanager
 def _configuration_errors(path: Path) -> Iterator[None]:
     """Turn an `OSError` into a ConfigurationError with the path: the system names no file when a disk is full."""
     try:

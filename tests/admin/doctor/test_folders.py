@@ -12,13 +12,16 @@ from subprocess import CompletedProcess
 
 import pytest
 
+from bftkit import Client, Node
 from bftkit.admin.doctor import disk, machine
 from bftkit.admin.doctor.examination import DoctorCheck, examine
 from bftkit.admin.doctor.site import Site
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.config.comparison import KEPT_SETTINGS
 from bftkit.config.loader import split_address
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import create_authority, issue, read_authority
+from bftkit.node.from_files import FIRST_GENESIS_FILE, node_parts
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.replica.records import RecordKind
 from bftkit.storage import file_system
@@ -26,7 +29,8 @@ from bftkit.storage.backends import open_storage
 from bftkit.storage.files import FileStorage
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
-from tests.admin.doctor.patients import BY_CODE, edit, expect
+from bftkit.testing.sim.workload import Sum
+from tests.admin.doctor.patients import BY_CODE, edit, expect, outcome
 
 pytestmark = pytest.mark.network
 
@@ -259,8 +263,61 @@ def test_a_node_alone_skips_the_checks_of_the_cluster(node):
         expect(code, node, "SKIP", "--cluster")
 
 
-def test_a_check_that_raises_is_skipped_and_a_wrong_folder_is_an_error(node):
+def test_a_check_that_raises_warns_and_a_wrong_folder_is_an_error(node):
     found = examine(Site(node, None, 1), DoctorCheck("broken", lambda site: [1 // 0]))
-    assert (found.status, "ZeroDivisionError" in found.evidence) == ("SKIP", True)
+    assert (found.status, "ZeroDivisionError" in found.evidence) == ("WARN", True)
     with pytest.raises(ConfigurationError, match="name the folder of a node"):
         Site(node / "keys", None, 1)
+
+
+def test_application(node, tmp_path, monkeypatch):
+    expect("application", node, "PASS", "key-value store")
+    edit(node / "genesis.toml", 'application = ""', 'application = "shop:Shop"')
+    move(node)
+    monkeypatch.chdir(tmp_path)
+    expect("application", node, "FAIL", "there is no module shop")
+    (tmp_path / "shop.py").write_text("class Shop:\n    def __init__(self):\n        raise SystemExit(1)\n")
+    expect("application", node, "WARN", "where systemd starts it")
+    shutil.move(tmp_path / "shop.py", node)
+    expect("application", node, "PASS", f"started in {node.resolve()}")
+    assert not list(tmp_path.rglob("__pycache__"))
+
+
+def test_a_genesis_edited_after_the_first_start_gets_the_advice_of_the_node(node):
+    shutil.copy(node / "genesis.toml", node / "data" / FIRST_GENESIS_FILE)
+    FirstStart(node / "data").use_up()
+    edit(node / "genesis.toml", "checkpoint_interval = 128", "checkpoint_interval = 64")
+    found = outcome("keys", node)
+    with pytest.raises(ConfigurationError) as refusal:
+        node_parts(node)
+    assert str(refusal.value).endswith(found.way_out)
+    assert KEPT_SETTINGS in found.way_out
+
+
+def deny(monkeypatch, method: str, closed: Path) -> None:
+    """Let a method of paths fail at and below `closed`, also for root."""
+    allowed = getattr(Path, method)
+
+    def guarded(path, *arguments, **options):
+        if path.is_relative_to(closed):
+            raise PermissionError(13, "Permission denied", str(path))
+        return allowed(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, method, guarded)
+
+
+def test_an_unreadable_key_is_named_alone(node, monkeypatch):
+    deny(monkeypatch, "open", node / "keys/certificate.key")
+    found = outcome("certificate", node)
+    assert found.evidence == f"n0: {node}/keys/certificate.key cannot be read: Permission denied"
+    assert "user read that file" in found.way_out
+
+
+@pytest.mark.parametrize("closed", ["", "keys"])
+def test_the_folder_of_another_user_is_a_configuration_error(net, monkeypatch, closed):
+    for name, opening in (("client", Client.open), ("n0", lambda folder: Node.open(folder, Sum()))):
+        with monkeypatch.context() as patch:
+            for method in ("is_file", "open"):
+                deny(patch, method, net / name / closed)
+            with pytest.raises(ConfigurationError, match="cannot be read: Permission denied"):
+                opening(net / name)

@@ -5,11 +5,12 @@ from msgspec.structs import replace
 
 from bftkit.admin.doctor.site import Answers, Site
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.config.comparison import KEPT_SETTINGS
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.observability.machine_report import DiskUse, MachineReport
 from bftkit.observability.node_status import Freeze, MissingLink, SilentNode
 from bftkit.observability.stall_reasons import disk_stall
-from tests.admin.doctor.patients import edit, expect
+from tests.admin.doctor.patients import edit, expect, outcome
 from tests.cli.node_statuses import replica, silent
 
 NAMES = ("n0", "n1", "n2", "n3")
@@ -92,6 +93,7 @@ def test_a_silent_cluster_fails_unless_it_is_a_testnet_before_its_start(tmp_path
     expect("quorum", site_of(tmp_path / "net", unanswered), "SKIP", "no member answers")
     edit(tmp_path / "net/n3/genesis.toml", "checkpoint_interval = 128", "checkpoint_interval = 64")
     expect("settings", site_of(tmp_path / "net", unanswered), "FAIL", "checkpoint_interval: n3 has 64")
+    assert outcome("settings", site_of(tmp_path / "net", unanswered)).way_out == KEPT_SETTINGS
 
 
 def test_a_stalled_member_without_roots_has_no_different_state(net):
@@ -102,3 +104,14 @@ def test_members_that_only_the_client_cannot_dial_can_vote(net):
     site = site_of(net, {})
     site.answers.statuses[2:] = [SilentNode(name, "no connection within 3000 ms") for name in NAMES[2:]]
     expect("quorum", site, "PASS", "4 of 4 can vote")
+    expect("members", site, "PASS", "members hear n2 and n3")
+    site.answers.statuses[:2] = [replica(name, silent_peers=("n3",)) for name in NAMES[:2]]
+    expect("members", site, "FAIL", "n3: no answer")
+
+
+@pytest.mark.parametrize(("key", "is_kept"), [("limits.max_sessions", True), ("node.skip", False)])
+def test_a_restart_is_advised_only_for_settings_that_it_changes(net, key, is_kept):
+    link = MissingLink(f"the settings of epoch 0 differ ({key}: n3 has 1, n0 has 2)", refused=True)
+    site = site_of(net, {"n0": {"unconnected": {"n3": link}}})
+    for code in ("links", "settings"):
+        assert (outcome(code, site).way_out == KEPT_SETTINGS) is is_kept

@@ -6,12 +6,14 @@ The changes themselves are tried in tests/integration.
 from __future__ import annotations
 
 import json
+import shutil
 
 import anyio
 import anyio.to_thread
 import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.cli.cluster.members import _Joining
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 from bftkit.node.reconfig.rotated_keys import read_rotated_keys
 from tests.network.loopback_net import loopback_net
@@ -88,3 +90,33 @@ async def test_a_change_succeeds_although_the_folder_cannot_be_updated(tmp_path,
         chain.rmdir()
         assert await anyio.to_thread.run_sync(run, add) == FINE
         assert json.loads(capsys.readouterr().out)["folder"] == str(net.folder / "n5")
+
+
+@pytest.mark.parametrize(
+    ("given", "completed"),
+    [
+        (("db5.test", ""), ("db5.test:27100", "")),
+        (("[::1]", "front.test"), ("[::1]:27100", "front.test:27101")),
+        (("db5.test:7000", "front.test"), ("db5.test:7000", "front.test:7001")),
+        (("", ""), ("", "")),
+    ],
+)
+def test_a_new_member_gets_the_default_ports(given, completed):
+    assert _Joining("db5", "", *given, b"").place[:2] == completed
+
+
+@pytest.mark.anyio
+async def test_a_member_that_has_left_gets_no_certificate_although_the_folder_does_not_know(
+    tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setattr("bftkit.admin.certificates.ASK_S", 60)  # this machine may be slow
+    async with loopback_net(tmp_path, replicas=5) as net:
+        stale = shutil.copytree(net.folder, tmp_path / "stale", ignore=shutil.ignore_patterns("data"))
+        assert await anyio.to_thread.run_sync(run, ["cluster", "remove", "n4", "--cluster", str(net.folder)]) == FINE
+        del net.nodes["n4"]
+        for _ in ("with its folder", "without it"):
+            capsys.readouterr()
+            assert await anyio.to_thread.run_sync(run, ["certs", "renew", "--cluster", str(stale), "--json"]) == FINE
+            renewed = json.loads(capsys.readouterr().out)["renewed"]
+            assert [one["name"] for one in renewed] == ["client", "n0", "n1", "n2", "n3"]
+            shutil.rmtree(stale / "n4", ignore_errors=True)

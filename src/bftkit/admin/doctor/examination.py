@@ -7,13 +7,14 @@ from typing import NamedTuple, get_args
 
 import msgspec
 
-from bftkit.admin.doctor import disk, files, machine, members
+from bftkit.admin.doctor import application, disk, files, machine, members
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict
 from bftkit.admin.doctor.site import LocalNode, Site
 
 PATIENCE_S = 30.0
 """How long a check may take, beyond the time for which members may be waited for."""
 
+_UNCHECKED = "This is unchecked: remove the cause, and run `doctor` again."
 _ORDER: tuple[Verdict, ...] = get_args(Verdict)
 
 
@@ -23,7 +24,7 @@ class DoctorCheck(NamedTuple):
     code: str
     of_site: Callable[[Site], Iterable[Observation]] | None = None
     of_node: Callable[[LocalNode], Iterable[Observation]] | None = None
-    if_it_hangs: Observation = Observation("SKIP", "it has not finished in time")
+    if_it_hangs: Observation = Observation("WARN", "it has not finished in time", _UNCHECKED)
 
 
 class CheckOutcome(msgspec.Struct, frozen=True):
@@ -43,6 +44,7 @@ CHECKS = (
     DoctorCheck("clock-sync", machine.clock_sync),
     DoctorCheck("open-files", machine.open_files),
     DoctorCheck("config", of_node=files.config),
+    DoctorCheck("application", of_node=application.application),
     DoctorCheck("file-modes", files.file_modes),
     DoctorCheck("keys", of_node=files.keys),
     DoctorCheck("tls", of_node=files.tls),
@@ -75,7 +77,7 @@ CHECKS = (
 
 
 def examine(site: Site, check: DoctorCheck, patience_s: float = PATIENCE_S) -> CheckOutcome:
-    """Run one check. It never raises: what keeps the check from running is the evidence of a SKIP."""
+    """Run one check. It never raises: a check that lacks something is a SKIP, one that crashes a WARN."""
     findings: list[Observation] = []
     if check.of_site is not None:
         findings = _attempt(partial(check.of_site, site), patience_s, check.if_it_hangs)
@@ -104,7 +106,7 @@ def _attempt(
         except CannotCheck as reason:
             findings.append(Observation("SKIP", str(reason)))
         except Exception as error:  # a damaged installation can raise anything; the other checks must still run
-            findings.append(Observation("SKIP", f"it could not run: {type(error).__name__}: {error}"))
+            findings.append(Observation("WARN", f"it could not run: {type(error).__name__}: {error}", _UNCHECKED))
 
     thread = threading.Thread(target=collect, name="bftkit doctor", daemon=True)
     thread.start()

@@ -22,7 +22,7 @@ from bftkit.network.credentials import (
     credential_files,
     read_signing_key,
 )
-from bftkit.node.from_files import LazyEngines, checked_start
+from bftkit.node.from_files import EditedGenesis, LazyEngines, checked_start
 from bftkit.storage.plain_file import private_file_problem
 
 OLD_BACKUP = timedelta(hours=26)
@@ -84,10 +84,19 @@ def keys(node: LocalNode) -> Iterator[Observation]:
             _require_private(path)
             read_signing_key(path)
         checked_start(settings)
+    except EditedGenesis as error:
+        yield Observation("FAIL", str(error).removesuffix(f" {error.WAY_OUT}"), error.WAY_OUT)
     except ConfigurationError as error:
-        yield Observation("FAIL", str(error), "Restore the member's own keys and genesis file.")
+        yield _failure(error, "Restore the member's own keys and genesis file.")
     else:
         yield Observation("PASS", "key and genesis fit")
+
+
+def _failure(error: ConfigurationError, way_out: str) -> Observation:
+    """Return a FAIL with this way out, unless the file is only closed to this user."""
+    if isinstance(error.__cause__, PermissionError):
+        way_out = "Let the node's user read that file, and run this check as that user."
+    return Observation("FAIL", str(error), way_out)
 
 
 def _require_private(path: Path) -> None:
@@ -117,7 +126,7 @@ def certificate(node: LocalNode) -> Iterator[Observation]:
         files = credential_files(path, key, Path(settings.keys.authority))
         client_context(files)
     except ConfigurationError as error:
-        yield Observation("FAIL", str(error), RENEW)
+        yield _failure(error, RENEW)
         return
     if (files.cluster_id, files.role, files.name) != (settings.genesis.cluster.id, "node", node.name):
         yield Observation("FAIL", f"it is for {files.role} {files.name} of the cluster {files.cluster_id}", RENEW)

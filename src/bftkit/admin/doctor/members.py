@@ -1,28 +1,34 @@
 """Checks of a running cluster, from the answers of its members."""
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from statistics import median_high, median_low
 
 from bftkit.admin.config_check import check_cluster_files
 from bftkit.admin.doctor.files import RENEW
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry, judge_space, size
 from bftkit.admin.doctor.site import Site
+from bftkit.config.comparison import KEPT_SETTINGS
 from bftkit.node.from_files import LazyEngines
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.observability.causes import Survey, diagnose, grouped, listed, refused_connections
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import SilentNode
+from bftkit.wire.shared_settings import PROGRAM_SETTING, SKIP_SETTING
 
 SKEW_S = 1
 WRONG_CLOCK_S = 60
 LAG_HEIGHTS = 1_000
 
 EXPLAIN = "`bftkit cluster explain` says what each member waits for."
+_CORRECTABLE = {SKIP_SETTING, PROGRAM_SETTING, "cluster.application", "cluster.min_faults", "engine_version"}
+"""Shared settings that a member takes anew at each start."""
 
 
 def members(site: Site) -> Iterator[Observation]:
-    """Every member answers a client."""
+    """Every member answers a client; one that the client cannot dial is heard by other members."""
     answers = site.answers
     way_out = "Start the member and read its log; or replace it: `bftkit cluster replace`."
     if not answers.answering:
@@ -31,10 +37,15 @@ def members(site: Site) -> Iterator[Observation]:
         way_out = "Start the members; before their first start this is expected. Else see the addresses and firewalls."
         if answers.problem:
             yield Observation("FAIL", answers.problem, way_out)
-    silent = [status for status in answers.statuses if isinstance(status, SilentNode)]
+    hidden = Survey(answers.statuses).hidden
+    silent = [status for status in answers.statuses if isinstance(status, SilentNode) and status.id not in hidden]
     for status in silent:
         yield Observation("FAIL", f"no answer: {status.error}", way_out, status.id)
-    if answers.answering and not silent:
+    if hidden:
+        yield Observation(
+            "PASS", f"members hear {listed(sorted(hidden))}, which this client cannot dial; the rest answer"
+        )
+    elif answers.answering and not silent:
         yield Observation("PASS", f"all {len(answers.statuses)} answer")
 
 
@@ -57,7 +68,7 @@ def links(site: Site) -> Iterator[Observation]:
     statuses = site.running().statuses
     running = Survey(statuses).running
     for line in refused_connections(statuses):
-        yield Observation("FAIL", line, "Correct what the refusal names, and restart that member.")
+        yield Observation("FAIL", line, _after_refusal(line))
     for name, status in running.items():
         missed = [other for other in running if other > name and other not in status.peers]
         if missed:
@@ -67,6 +78,15 @@ def links(site: Site) -> Iterator[Observation]:
             way_out = "Check the network between them, in both directions."
             yield Observation("WARN", f"it is connected to {listed(unheard)}, but messages are lost", way_out, name)
     yield Observation("PASS", f"{len(running)} members are connected to each other")
+
+
+def _after_refusal(line: str) -> str:
+    """Return the way out of a refusal: a restart does not change what a member has from its first start."""
+    _, differ, detail = line.partition(" differ (")
+    named = set(re.findall(r"(?:^|; )([\w.]+): ", detail))
+    if "another genesis" in line or (differ and "settings" in line and not (named and named <= _CORRECTABLE)):
+        return KEPT_SETTINGS
+    return "Correct what the refusal names, and restart that member."
 
 
 def progress(site: Site) -> Iterator[Observation]:
@@ -141,20 +161,24 @@ def versions(site: Site) -> Iterator[Observation]:
 def settings(site: Site) -> Iterator[Observation]:
     """The members' files, as far as they are here, and the running members have equal settings."""
     limits: dict[str, int | None] = {}
+    genesis_files: set[Path] = set()
     for node in (*site.folders, *site.nodes):
         with suppress(CannotCheck):  # the check `config` reports it
+            genesis_files.add(Path(node.config.node.genesis).resolve())
             limits[node.name] = node.config.storage.log_limit()
     folders = list(dict.fromkeys(node.folder.resolve() for node in (*site.folders, *site.nodes)))
     # What a folder has by itself is the matter of other checks.
     own = [problem for folder in folders for problem in check_cluster_files([folder], LazyEngines())]
     for problem in check_cluster_files(folders, LazyEngines()):
         if problem not in own and problem.severity == "error":
-            yield Observation("FAIL", problem.message, f"Correct {problem.file}: such members refuse each other.")
+            is_kept = Path(problem.file).resolve() in genesis_files and problem.key not in _CORRECTABLE
+            way_out = KEPT_SETTINGS if is_kept else f"Correct {problem.file}: such members refuse each other."
+            yield Observation("FAIL", problem.message, way_out)
     if site.cluster is not None:
         limits |= {name: machine.max_log_bytes for name, machine in site.answers.machines.items()}
         for line in refused_connections(site.answers.statuses):
             if "settings" in line:
-                yield Observation("FAIL", line, "Give all members the same genesis file.")
+                yield Observation("FAIL", line, _after_refusal(line))
     groups = grouped(limits.items())
     if len(groups) > 1:
         held = "; ".join(f"{listed(names)}: {size(limit) if limit else 'auto'}" for limit, names in groups.items())

@@ -19,6 +19,7 @@ from bftkit.node.from_files import LazyEngines
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import NodeStatus, SilentNode
+from bftkit.storage.plain_file import reading_files
 
 SECOND_LOOK_S = 1.0
 """Pause before the second request for statuses, which shows whether members that wait or lag make progress."""
@@ -106,6 +107,7 @@ class Answers:
 class Site:
     """A node's folder, a cluster's folder, or both."""
 
+    @reading_files()
     def __init__(self, folder: Path | None, cluster: Path | None, timeout: float) -> None:
         """`folder` is of either kind. Raises ConfigurationError for a path that is neither."""
         self._timeout = timeout
@@ -158,7 +160,9 @@ class Site:
             async with Client.open(cluster, sessions=0, open_timeout_s=timeout) as client:
                 answers.statuses = await client.admin.status(timeout=timeout)
                 before = time.time()
-                replies = await client.admin.ask("machine", timeout=timeout)
+                replies = await client.admin.ask(
+                    "machine", timeout=timeout, expected=[each.id for each in answers.answering]
+                )
                 answers.asked_ms = 1000 * before, 1000 * time.time()
                 for name, reply in sorted(replies.items()):
                     if (report := read_answer(reply, MachineReport)[0]) is not None:

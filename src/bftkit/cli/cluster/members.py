@@ -31,11 +31,16 @@ def public_key_of(_: click.Context, __: click.Parameter, value: str) -> bytes:
 
 def _new_member_options(function: F) -> F:
     options = (
-        click.option("--peer-address", default="", metavar="HOST:PORT", help="Where other members reach it."),
+        click.option(
+            "--peer-address",
+            default="",
+            metavar="HOST[:PORT]",
+            help="Where other members reach it; the default port is 27100.",
+        ),
         click.option(
             "--client-address",
             default="",
-            metavar="HOST:PORT",
+            metavar="HOST[:PORT]",
             help="Where clients reach it; by default the next port.",
         ),
         click.option(
@@ -114,9 +119,14 @@ def operators(keys: tuple[bytes, ...], threshold: int) -> EpochChange:
 class _Joining(EpochChange):
     """A new member: a learner at first, which becomes a member once it has the state."""
 
-    def __init__(self, name: str, old: str, *place: Any) -> None:
+    def __init__(self, name: str, old: str, address: str, client_address: str, public_key: bytes) -> None:
+        from bftkit.admin.testnet import DEFAULT_BASE_PORT, with_port
+
         self.name, self.old = name, old
-        self.place = place
+        address = with_port(address)
+        port = address.rpartition(":")[2]
+        client_port = 1 + (int(port) if port.isdecimal() else DEFAULT_BASE_PORT)
+        self.place = address, with_port(client_address, client_port), public_key
         """Its addresses and its public key, as far as they are given."""
 
     async def _member(self, operator: "Operator") -> "Member":

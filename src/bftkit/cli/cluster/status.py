@@ -124,4 +124,6 @@ async def _explain(cluster_path: Path, timeout: float) -> tuple[list[NodeStatus 
     from bftkit.client.client import Client
 
     async with Client.open(cluster_path, sessions=0, open_timeout_s=timeout) as client:
-        return await client.admin.status(timeout=timeout), await client.admin.explain(timeout=timeout)
+        statuses = await client.admin.status(timeout=timeout)
+        answering = [status.id for status in statuses if isinstance(status, NodeStatus)]
+        return statuses, await client.admin.explain(timeout=timeout, expected=answering)
