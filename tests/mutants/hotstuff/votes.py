@@ -229,7 +229,7 @@ MUTANTS = (
         "A batch that was proposed once is never proposed again, though its block is orphaned.",
         "bftkit_hotstuff.proposing:accept",
         _ordered_when_proposed,
-        (DirectCheck(_what_was_proposed_waits_on),),
+        (rough(), DirectCheck(_what_was_proposed_waits_on)),
     ),
     Mutant(
         "hotstuff: the parent is not looked at",

@@ -16,12 +16,24 @@ from bftkit.execution.executor import Answer, Executor
 from bftkit.execution.ordered_queries import BatchReads
 from bftkit.execution.requests import ReadReply, ReadRequest, client_domain, open_batch
 from bftkit.replica.sync.read_index import ReadQueue
+from bftkit.testing.faults.profile import Profile
 from bftkit.wire.auth import SigningKey, verify
 from tests.mutants.library.schedules import BYZANTINE_REPLIES, READING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules
 
 KEY = SigningKey(bytes(range(32)))
 NONCE = bytes(16)
+LATE_ANSWERS = Profile(
+    duration_ms=1_000,
+    link_us=(200, 30_000),
+    spike=0.03,
+    in_order=False,
+    clients=8,
+    envelopes=20,
+    think_ms=10,
+    reads=1.0,
+)
+"""Many clients read while some answers of the leader take very long."""
 
 
 def _at_once(original: Any) -> Any:
@@ -132,7 +144,7 @@ MUTANTS = (
         "A position that was asked for before the call of a read serves it.",
         "bftkit.replica.sync.read_index:ReadQueue.add",
         _joins_late,
-        (DirectCheck(_look_at_late_readers),),
+        (Schedules("raft", 3, LATE_ANSWERS), DirectCheck(_look_at_late_readers)),
     ),
     Mutant(
         "reads: answered before the commands of their batch",

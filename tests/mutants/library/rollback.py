@@ -18,6 +18,10 @@ SET_BACK = Profile(
 """A member continues from an early backup of its disk."""
 WIPED = replace(SET_BACK, set_backs=0, wipes=1)
 """A member continues with an empty disk."""
+RESTARTING = replace(WIPED, crash_loops=2, crashes=6)
+"""Members also restart often, with an empty disk too."""
+SLOW_DISKS = Profile(duration_ms=300, power_cuts=2, down_ms=(1, 20), sync_us=(20_000, 50_000), clients=2, envelopes=8)
+"""The power fails while members store each other's first marks."""
 
 
 def _at_once(original: Any) -> Any:
@@ -74,14 +78,14 @@ MUTANTS = (
         "A replica that restarts before its first vote waits for a quorum only.",
         "bftkit.replica.rollback.tracker:IncarnationTracker.record",
         _witnessed_by_a_restart,
-        (DirectCheck(vote_after_a_restart),),
+        (Schedules(engine="raft", replicas=3, profile=RESTARTING), DirectCheck(vote_after_a_restart)),
     ),
     Mutant(
         "new log: a witness answers before its disk",
         "A member returns the first mark of a peer while a crash could still lose it.",
         "bftkit.replica.context:ReplicaContext.append_incarnations",
         _without_a_barrier,
-        (DirectCheck(answer_before_the_disk),),
+        (Schedules(engine="raft", replicas=3, profile=SLOW_DISKS), DirectCheck(answer_before_the_disk)),
     ),
     Mutant(
         "new log: a longer log replaces the first",

@@ -104,7 +104,7 @@ MUTANTS = (
         "Only the members of a crash-tolerant epoch trust each other (decision 0054).",
         "bftkit.replica.sync.commit_log:CommitLog.execute_next",
         _trusting,
-        (DirectCheck(_look_at_trust),),
+        (Schedules(profile=REPEATING, behaviour="inventing requests"), DirectCheck(_look_at_trust)),
     ),
 )
 """All of them."""
