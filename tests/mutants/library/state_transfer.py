@@ -142,8 +142,9 @@ def _look_at_work_behind_a_leap() -> str | None:
     settings = seeded_world(0, engine="raft", replicas=3, profile=Profile()).settings
     replica = recover(settings, None, (), 0).replica
     replica.start(0)
-    replica.commits.executing = 4
     replica.commits.skip_to_checkpoint(Checkpoint(4, 0, *[ZERO_DIGEST] * 3))
+    # Set after the skip, which lowers it to the position before the checkpoint.
+    replica.commits.executing = 4
     replica.decisions.decide(CommitEntry(5, (), CommitProof()))
     if any(isinstance(output, Execute) for output in replica.step(Executed(0, 3))):
         return "it executes what stands behind a state that is not here"
