@@ -109,7 +109,7 @@ def _first_reply(original: Any) -> Any:
 
 
 def _before_its_batch(original: Any) -> Any:
-    def execute(self: Any, ref: Any, blob: Any, height: int) -> list[Answer]:
+    def execute(self: Any, ref: Any, blob: Any, height: int, **options: Any) -> list[Answer]:
         early = BatchReads(self.runner, height, 1 << 16)
         replies = {
             request.nonce: early.answer(request)
@@ -118,7 +118,7 @@ def _before_its_batch(original: Any) -> Any:
         }
         return [
             Answer(each.public_key, replies[each.reply.nonce]) if isinstance(each.reply, ReadReply) else each
-            for each in original(self, ref, blob, height)
+            for each in original(self, ref, blob, height, **options)
         ]
 
     return execute
