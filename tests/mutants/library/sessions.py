@@ -1,5 +1,6 @@
 """What makes commands run once, broken on purpose."""
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -8,7 +9,7 @@ from bftkit.client.session import ClientSession
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.requests import SessionOpened
+from bftkit.execution.requests import OpenSession, SessionOpened, SignedCommands
 from bftkit.execution.sessions import SessionTable
 from bftkit.testing.simulation import seeded_world
 from bftkit.wire.auth import SigningKey
@@ -25,15 +26,11 @@ def _executes_again(original: Any) -> Any:
     return begin
 
 
-def _unverified(original: Any) -> Any:
-    def unverified(self: Any, *arguments: Any) -> Any:
-        verify, self._verify = self._verify, lambda public_key, statement, signature: True
-        try:
-            return original(self, *arguments)
-        finally:
-            self._verify = verify
+def _unverified(kind: type) -> Callable[[Any], Any]:
+    def make(original: Any) -> Any:
+        return lambda self, requests: original(self, (each for each in requests if not isinstance(each, kind)))
 
-    return unverified
+    return make
 
 
 def _told_apart_by_content(original: Any) -> Any:
@@ -139,15 +136,15 @@ MUTANTS = (
     Mutant(
         "sessions: requests are not verified",
         "The origin of a batch may invent requests of any client.",
-        "bftkit.execution.executor:Executor._admit",
-        _unverified,
+        "bftkit.execution.executor:Executor._claims",
+        _unverified(SignedCommands),
         (Schedules(profile=REPEATING, behaviour="inventing requests"),),
     ),
     Mutant(
         "sessions: opening needs no signature",
         "The origin of a batch may open sessions in the name of any client.",
-        "bftkit.execution.executor:Executor._open_session",
-        _unverified,
+        "bftkit.execution.executor:Executor._claims",
+        _unverified(OpenSession),
         (Schedules(profile=REPEATING, behaviour="inventing requests"),),
     ),
     Mutant(
