@@ -91,7 +91,9 @@ def _look_at_answers_of_two_epochs() -> str | None:
 
 def _look_at_a_crowd() -> str | None:
     """More clients than there are sessions are all served within half a minute."""
-    world = seeded_world(1, profile=CROWDED)
+    world = seeded_world(
+        1, engine="solo", replicas=1, profile=msgspec.structs.replace(CROWDED, clients=16, envelopes=2)
+    )
     world.start()
     world.events.run(30_000_000)
     waiting = sum(not client.done for client in world.clients)

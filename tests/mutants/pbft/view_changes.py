@@ -17,6 +17,8 @@ from tests.mutants.runner import Mutant, Schedules, doing_nothing
 
 _BRIEF = msgspec.structs.replace(CALM, duration_ms=1_500, clients=1, envelopes=8, loss=0.1)
 """Short, since where views never end every moment of it is dear."""
+_HEALED_EARLY = msgspec.structs.replace(_BRIEF, duration_ms=100, clients=2, envelopes=30)
+"""Most requests come after healing, when views are counted."""
 
 
 def _leave_without_p(original: Any) -> Any:
@@ -120,7 +122,7 @@ MUTANTS = (
         "A replica joins a single member in a higher view, which may be Byzantine (PBFT §4.5.2).",
         "bftkit_pbft.view_change:join_higher_view",
         _joins_one,
-        (Schedules(profile=_BRIEF, behaviour="asking for the next view", speak=_ask_for_the_next_view),),
+        (Schedules(profile=_HEALED_EARLY, behaviour="asking for the next view", speak=_ask_for_the_next_view),),
     ),
     Mutant(
         "pbft: catching up ends a view change",
