@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.batch import make_batch
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import DIGEST_BYTES, ZERO_DIGEST
 from bftkit.core.log import CommitEntry, CommitProof
@@ -152,13 +153,24 @@ def _look_at_work_behind_a_leap() -> str | None:
     return None if said == [5] else f"position 5 waits, and it executes {said}"
 
 
+def _check_a_batch_of_a_removed_member() -> str | None:
+    """A committed batch of a removed member is taken from a peer."""
+    settings = seeded_world(0, engine="raft", replicas=3, profile=Profile()).settings
+    replica = recover(settings, None, (), 0).replica
+    replica.start(0)
+    body = make_batch(0, 3, [b"x"], 1)
+    replica.decisions.decide(CommitEntry(1, (body.ref,), CommitProof()))
+    replica.dissemination.on_body(1, body)
+    return None if replica.bodies.holds(body.ref) else "the batch is refused"
+
+
 MUTANTS = (
     Mutant(
         "bodies: those of who has left are refused",
         "A batch that must be executed once more is not taken from others when its maker has left the group.",
         "bftkit.replica.batching.dissemination:Dissemination.on_body",
         _only_of_members,
-        (Schedules("pbft", 5, "changes", 1_000_163, 1),),
+        (Schedules("pbft", 5, "changes", 1_000_163, 1), DirectCheck(_check_a_batch_of_a_removed_member)),
     ),
     Mutant(
         "executor: what comes after a leap is forgotten",
