@@ -290,6 +290,7 @@ def test_a_genesis_edited_after_the_first_start_gets_the_advice_of_the_node(node
     found = outcome("keys", node)
     with pytest.raises(ConfigurationError) as refusal:
         node_parts(node)
+    assert found.way_out is not None
     assert str(refusal.value).endswith(found.way_out)
     assert KEPT_SETTINGS in found.way_out
 
@@ -310,7 +311,7 @@ def test_an_unreadable_key_is_named_alone(node, monkeypatch):
     deny(monkeypatch, "open", node / "keys/certificate.key")
     found = outcome("certificate", node)
     assert found.evidence == f"n0: {node}/keys/certificate.key cannot be read: Permission denied"
-    assert "user read that file" in found.way_out
+    assert "user read that file" in (found.way_out or "")
 
 
 @pytest.mark.parametrize("closed", ["", "keys"])

@@ -102,7 +102,7 @@ async def test_a_change_succeeds_although_the_folder_cannot_be_updated(tmp_path,
     ],
 )
 def test_a_new_member_gets_the_default_ports(given, completed):
-    assert _Joining("db5", "", *given, b"").place[:2] == completed
+    assert _Joining("db5", "", given[0], given[1], b"").place[:2] == completed
 
 
 @pytest.mark.anyio
