@@ -92,5 +92,8 @@ async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) 
             )
         elif any(status.change for status in running):
             reasons[name] = "it is still a learner"
+    heard = Survey(statuses).heard
+    for name in heard:  # it may have begun to listen just after the client dialled it, so wait for `HEARD_S`
+        reasons.setdefault(name, "members hear it, but it does not answer a client")
     apart = {name: reasons[name] for name in names if name in reasons and name not in removed}
-    return Joining(answering=len(answering), not_joined=apart, removed=removed), answering, Survey(statuses).heard
+    return Joining(answering=len(answering), not_joined=apart, removed=removed), answering, heard
