@@ -23,6 +23,10 @@ from tests.client.client_world import World, envelope_of, opened, outcome_of, re
 CRASH = FaultModel.CRASH
 
 
+def unsigned(session) -> int:
+    return sum(len(run.commands) for run in session.unfinished() if not run.data)
+
+
 # -- opening ------------------------------------------------------------------------------------------------------
 
 
@@ -103,14 +107,14 @@ def test_runs_keep_the_order_and_their_limits(sizes, run_commands, run_bytes):
         assert len(run.commands) <= run_commands
         assert len(run.commands) == 1 or sum(map(len, run.commands)) <= run_bytes
         sequence += len(run.commands)
-    assert world.session.queued == len(commands)
+    assert unsigned(world.session) == len(commands)
 
 
 def test_runs_beyond_the_window_wait():
     world = opened(policy=SessionPolicy(run_commands=2, window=4))
     places = world.session.submit([b"%d" % number for number in range(8)])
     world.flush()
-    assert world.session.queued == 4
+    assert unsigned(world.session) == 4
     world.settle()
     assert all(isinstance(run.outcome, RunExecuted) for run, _, _ in places)
     assert world.session.acknowledged == 8
@@ -415,7 +419,7 @@ def test_every_command_is_executed_once_and_its_reply_is_correct(seed, turns, by
         assert isinstance(outcome, RunExecuted)
         assert world.diaries[0].entries[int(outcome.results[place])] == command
     assert world.session.acknowledged == len(commands)
-    assert world.session.open_runs == world.session.queued == 0
+    assert world.session.open_runs == 0
 
 
 def test_a_delayed_opening_goes_to_one_replica_first_and_then_to_all():

@@ -194,11 +194,6 @@ class ClientSession:
     # -- commands ---------------------------------------------------------------------------------
 
     @property
-    def queued(self) -> int:
-        """Return the number of commands that are not signed yet."""
-        return sum(len(run.commands) for run in self._queue)
-
-    @property
     def open_runs(self) -> int:
         """Return the number of runs that have no outcome."""
         return len(self._runs) + len(self._queue)

@@ -42,9 +42,9 @@ SHARE_US_PER_MS = 100
 """Processor time that each member may cause, in microseconds for each millisecond: a tenth of a core. At the prices of
 `message_cost`, a member may fetch or send 50 MB in a second."""
 SAVED_US = 160_000
-"""Most that a member can save up: the price of three batches of 1,024 requests."""
+"""Most that a member can save up: the price of about two batches of 1,024 requests."""
 OWED_US = 100_000
-"""Greatest debt, the price of two batches: a member waits for a second at most, on a slower processor longer."""
+"""Greatest debt, more than one such batch: a member waits for a second at most, on a slower processor longer."""
 
 PORTION_BYTES = 8_192
 """Length of the votes that a member with little left may send before they are charged: about 50 short ones."""
