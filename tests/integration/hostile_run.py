@@ -34,6 +34,8 @@ The report is one JSON document, with an object for each attack:
 ``throughput_tx_s``       commands answered in a second: before, during and after the attack
 ``kept``                  during, as a share of before
 ``kept_for_others``       the same without the commands of a hostile client
+``load_cpu``              processors that the load generator has used before, during and after the attack. Its work for
+                          a command is about constant, so this follows the throughput, but not the machine's speed
 ``recovered_s``           time from the end of the attack to the first second with 95 % of the throughput before
 ``grown_mib``             for each other member, how much its greatest use of memory has grown
 ``attacker_messages``     what was sent, withheld, delayed or left unread; of a client, its envelopes
@@ -214,7 +216,7 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
         def next_part() -> None:
             moments.append(time.monotonic())
             used = {one: cpu_seconds(cluster.pid(one) or 0) or 0.0 for one in cluster.honest}
-            cpu.append(used | {"attacker": attack.cpu_s()})
+            cpu.append(used | {"attacker": attack.cpu_s(), "load": cpu_seconds(stage.load.pid) or 0.0})
 
         next_part()
 
@@ -237,6 +239,7 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
             "engine": plan.engine,
             "hostile": cluster.hostile or "client",
             **throughput(stage.load.events["done"], moments, (said.get("flood") or {}).get("meanwhile", 0)),
+            "load_cpu": [round(_cores(cpu, moments, "load", part), 3) for part in range(3)],
             "grown_mib": {one: round(stage.memory[one].peak - stage.memory[one].before) for one in cluster.honest},
             **said,
             "attacker_cpu": round(more["attacker"], 2),
