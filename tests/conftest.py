@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import gc
 import os
+from collections.abc import Iterator
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -43,3 +45,15 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
     """Run a test marked `anyio` on every event loop that the library supports."""
     backend: tuple[str, dict[str, Any]] = request.param
     return backend
+
+
+@pytest.fixture
+def page(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
+    """Give the `Page` that the test's mark `page` names; the test must run it to its end."""
+    from tests.docs.pages import Page
+
+    failed = request.session.testsfailed
+    opened = Page(request.node.get_closest_marker("page").args[0], tmp_path)
+    yield opened
+    opened.close()
+    assert not opened.steps or request.session.testsfailed > failed, f"the test has not run {opened.steps[0]}"
