@@ -44,7 +44,7 @@ class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     batch."""
 
 
-# Replica and engine only handle references. The node keeps the bodies, in memory or in its log (decision 0005).
+# Replica and engine only handle references. The node keeps the bodies, in memory or in its log.
 class BatchBody(msgspec.Struct, frozen=True, gc=False):
     """A complete batch, as replicas send and store it."""
 

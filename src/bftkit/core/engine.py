@@ -212,7 +212,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
     signing: Mapping[str, SigningRule]
     """The signing rule for each kind of statement that the engine signs."""
     # An engine may use certificates of another kind, for example with one signature for all signers. It verifies these
-    # itself in `commit_problem` (decision 0040).
+    # itself in `commit_problem`.
     proof_claims: Callable[[CommitEntry], Iterable[MemberSignature]] = certificate_claims
     """Return the signatures in an entry's proof that must be verified. `commit_problem` checks everything else."""
     proposals: frozenset[type] = frozenset()
@@ -234,7 +234,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
 
     Replicas keep the bodies of decided batches for this many positions more, because a proposal that the engine voted
     for may name a decided batch again."""
-    # A PBFT group stays in a view while its primary works. HotStuff uses a new round for each block (decision 0015).
+    # A PBFT group stays in a view while its primary works. HotStuff uses a new round for each block.
     view_for_each_position: bool = False
     """Whether each position takes a view of its own: then views rise with the log, and not only when a leader fails."""
     # Jolteon Fig. 2 commits a block when two blocks of consecutive rounds are certified, HotStuff §5 when three are. A

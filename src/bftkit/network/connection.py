@@ -117,7 +117,7 @@ class FramedConnection:
     def flush(self) -> None:
         """Write the queued messages: directly if they are short and the writer task is idle, else by that task."""
         outbox, tuning = self.outbox, self._tuning
-        # The writer task writes if it is busy, if the messages are long (decision 0046), or if it gathers more.
+        # The writer task writes if it is busy, if the messages are long, or if it gathers more.
         if not outbox.has_idle_writer or outbox.waiting_bytes > DIRECT_WRITE_BYTES or tuning.gather_ms:
             outbox.wake()
             return

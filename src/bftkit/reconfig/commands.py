@@ -58,10 +58,10 @@ class CommitChange(ControlCommand, frozen=True, tag="seal"):
 
     change: Change
     # The members exchange their ready votes as messages. So the log has one certificate instead of a command of each
-    # member (decision 0021).
+    # member (decision 0020).
     ready: QuorumCertificate
     """Signatures of the next members, in the domain of the epoch that is to end."""
-    # The log has no time of its own, and clocks differ. Each member signs what its own clock shows (decision 0033).
+    # The log has no time of its own, and clocks differ. Each member signs what its own clock shows (decision 0020).
     due: QuorumCertificate | None = None
     """Signatures of present members whose clocks show the time of the change; None if it waits for no time."""
 

@@ -53,7 +53,7 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     max_log_bytes: int | None = None
     """Limit of the log's size. None: 512 MiB to 2 GiB by free space, or four times the state if that is more."""
     snapshot_chunk_bytes: int = 262_144
-    """Length of snapshot chunks, equal on all members. Decision 0018 says how slow a connection may be for it."""
+    """Length of snapshot chunks, equal on all members. Decision 0032 says how slow a connection may be for it."""
     snapshot_bytes_per_s: int = 33_554_432
     """Maximum rate at which snapshots are sent, to all peers together. It leaves bandwidth for votes and batches."""
 

@@ -1,7 +1,7 @@
 """The health of one node: it reports stalls and silent peers, and notifies clients whether to send commands here.
 
 A node that is not available still accepts commands, and broadcasts them as always. Clients only prefer other members.
-So a wrong judgement may cost time, but never an answer (decision 0059).
+So a wrong judgement may cost time, but never an answer.
 """
 
 import time

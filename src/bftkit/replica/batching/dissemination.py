@@ -148,7 +148,7 @@ class Dissemination:
             return
         for body in self._mempool.close_batches(self._batch_number(), most, self._budget.room_in_flight()):
             self._store(body, self._context.settings.own)
-            # A body promises nothing, so peers may receive it before it is durable here (decision 0035).
+            # A body promises nothing, so peers may receive it before it is durable here (decision 0007).
             self._context.emit(Broadcast(body, early=True))
 
     # -- Receive bodies -----------------------------------------------------------------------------

@@ -12,7 +12,7 @@ trust:
   larger than twice what f + 1 members offer, and must not stay idle for `MAX_IDLE_TICKS` while others have offers.
 
 A member whose download failed moves to the end of the queue, and is not excluded: its line may only be slow. So at most
-f Byzantine members have one turn each before an honest one has its own. See decisions 0018 and 0032.
+f Byzantine members have one turn each before an honest one has its own. See decision 0032.
 """
 
 from dataclasses import dataclass

@@ -407,7 +407,7 @@ class Log:
         tail = self._segments[self._tail]
         encoded, locations, chain, size = self._encode(batch, tail.size)
         try:
-            # The file grows with each write. Filling it with zeros in advance saved too little (decision 0029).
+            # The file grows with each write. Filling it with zeros in advance saved too little (decision 0004).
             self._file.write(encoded)
         except StorageFull:
             # Remove the part that was written: the next attempt writes to the same offset.

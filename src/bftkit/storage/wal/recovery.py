@@ -100,7 +100,7 @@ class Kinds(NamedTuple):
 
     indexed: frozenset[int]
     """The log keeps the location of each of these records, so that it can be read alone."""
-    # A node names the bodies of batches here. Its votes have no other copy that it could trust (decision 0028).
+    # A node names the bodies of batches here. Its votes have no other copy that it could trust (decision 0004).
     replaceable: frozenset[int]
     """Peers have the same payload, so the log can continue without it."""
 
