@@ -42,8 +42,10 @@ VARIANTS = {
 LARGEST = 31
 """Members of the largest group that is simulated, for a few of the seeds."""
 
-MODEL = ROOT / "docs" / "protocols" / "swap.pml"
+MODEL = ROOT / "docs" / "explanation" / "swap.pml"
 """A change of epoch, for the model checker SPIN."""
+TRACES = MODEL.with_name("swap-traces.txt")
+"""A shortest trace for each rule that is broken."""
 SOUND = {"crash faults": (), "a Byzantine member": ("BYZANTINE",)}
 """Switches of the model with which it must show no error."""
 BROKEN = {
@@ -232,8 +234,8 @@ def search(session: nox.Session, switches: list[str]) -> bool:
     replay = str(session.run("spin", "-T", "-t", *defined, MODEL.name, external=True, silent=True, log=False))
     trace = replay[: replay.index("spin: ")]
     session.log(f"how it comes to that:\n{trace}")
-    if trace not in MODEL.with_name("swap-model.md").read_text(encoding="utf-8"):
-        session.warn("docs/protocols/swap-model.md shows another trace")
+    if trace not in TRACES.read_text(encoding="utf-8"):
+        session.warn(f"{TRACES.relative_to(ROOT)} shows another trace")
     return False
 
 

@@ -1,4 +1,4 @@
-"""The page on what can go wrong while a group changes names tests that there are."""
+"""The page on how a group changes names tests that exist."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-PAGE = ROOT / "docs" / "reference" / "faults-of-a-change.md"
+PAGE = ROOT / "docs" / "explanation" / "how-a-group-changes.md"
 
 
 def test_every_test_that_the_page_names_is_there():

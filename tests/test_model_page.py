@@ -9,9 +9,11 @@ import noxfile
 PAGE = Path(noxfile.MODEL).with_name("swap-model.md")
 
 
-def test_each_broken_rule_has_its_place_in_the_page_and_in_the_model():
-    headings = re.findall(r"^### ([A-Z_]+)$", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
-    assert headings == list(noxfile.BROKEN)
+def test_each_broken_rule_has_its_place_in_the_page_the_traces_and_the_model():
+    rows = re.findall(r"^\| `([A-Z_]+)` \|", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    assert rows == list(noxfile.BROKEN)
+    traces = re.findall(r"^\[([A-Z_]+)\]\n.", noxfile.TRACES.read_text(encoding="utf-8"), re.MULTILINE)
+    assert traces == list(noxfile.BROKEN)
     names = re.findall(r"#(?:ifdef|ifndef|if|elif)\b.*?([A-Z_]{3,})", noxfile.MODEL.read_text(encoding="utf-8"))
     assert set(names) - {"BYZANTINE", "SIGNERS"} == set(noxfile.BROKEN)
 

@@ -2,7 +2,7 @@
 
 The model shares no code with the implementation that it judges: it has its own quorums, and neither digests nor
 replicas. A trace lists what honest members did, in order. The model reads from the log where each epoch ends, follows
-the trace, and refuses the first step that breaks a rule. `docs/protocols/swap-model.md` compares it with the SPIN
+the trace, and refuses the first step that breaks a rule. `docs/explanation/swap-model.md` describes the SPIN
 model.
 
 prepares -> is ready -> ends -> executes up to the end -> hands over -> enters the next epoch

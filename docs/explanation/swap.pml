@@ -2,7 +2,7 @@
  * not, how to run it, and what each switch shows that breaks a rule. Names are those of the code below `src/bftkit`,
  * and the comment at each step names the function that it stands for.
  *
- * Three members keep to the protocol; with -DBYZANTINE there is a fourth that lies. Three epochs follow one another, so
+ * Three members keep to the protocol; with -DBYZANTINE there is a Byzantine fourth. Three epochs follow one another, so
  * an engine can come back: A, B, A.
  */
 
@@ -10,7 +10,7 @@
 #define LAST 2
 #define CORRECT 3 /* members that keep to the protocol */
 #define SLOTS 2   /* positions that one engine can order: so there is one behind a SEAL */
-#define FAULTS 1  /* members that may fail for good: one of the three, or the one that lies */
+#define FAULTS 1  /* members that may fail for good: one of the three, or the Byzantine one */
 
 #ifdef BYZANTINE
 #define LIARS 1
@@ -92,7 +92,7 @@ bit forgot[CORRECT]; /* whether it knows no more what it voted for in the last e
 #define HANDOFF(e, m) handoff[(e) * CORRECT + (m)]
 #define HAS(e, slot, m, what) ((VOTE(e, slot, m) >> what) & 1)
 
-/* A liar signs whatever is asked of it, for everybody: so it counts for every value and for every cut. */
+/* The Byzantine member signs every statement: so it counts for every value and for every cut. */
 #define VOTES(e, slot, what) (HAS(e, slot, 0, what) + HAS(e, slot, 1, what) + HAS(e, slot, 2, what) + LIARS)
 #define SIGNATURES(e, cut) ((HANDOFF(e, 0) == cut) + (HANDOFF(e, 1) == cut) + (HANDOFF(e, 2) == cut) + LIARS)
 
@@ -300,11 +300,11 @@ end:
 
 #ifdef BYZANTINE
 /* Its votes and signatures are counted above. Here it makes a handoff by itself, of whatever signatures there are. */
-proctype liar() {
+proctype byzantine() {
 end:
     do
-    :: d_step { SIGNATURES(0, 1) >= SIGNERS -> printf("the liar hands epoch 0 over at height 1\n"); certify(0, 1) }
-    :: d_step { SIGNATURES(0, 2) >= SIGNERS -> printf("the liar hands epoch 0 over at height 2\n"); certify(0, 2) }
+    :: d_step { SIGNATURES(0, 1) >= SIGNERS -> printf("the Byzantine member hands epoch 0 over at height 1\n"); certify(0, 1) }
+    :: d_step { SIGNATURES(0, 2) >= SIGNERS -> printf("the Byzantine member hands epoch 0 over at height 2\n"); certify(0, 2) }
     od
 }
 #endif
@@ -312,7 +312,7 @@ end:
 init {
     atomic {
 #ifdef BYZANTINE
-        run liar();
+        run byzantine();
 #endif
         run member(2);
         run member(1);
