@@ -103,14 +103,14 @@ def renew(
     return renewed
 
 
-def running_epochs(cluster: Path) -> list[EpochConfig]:
+def running_epochs(cluster: Path, address: str = "") -> list[EpochConfig]:
     """Return all epochs of a running cluster; none if it cannot be asked, as with expired certificates.
 
     The folder's chain may be behind: a replacement takes effect after `cluster replace` has returned.
     """
 
     async def ask() -> list[EpochConfig]:
-        async with Operator.open(cluster, timeout=ASK_S) as operator:
+        async with Operator.open(cluster, address=address, timeout=ASK_S) as operator:
             await operator.refresh()
             return operator.configs
 

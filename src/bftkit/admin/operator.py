@@ -114,9 +114,12 @@ class Operator:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, where: Path | str, *, timeout: float = 10.0) -> AsyncIterator[Self]:
-        """Connect to the cluster of a folder that `testnet new` wrote, with the operator's keys in it, if any."""
-        parts = client_parts(Path(where))
+    async def open(cls, where: Path | str, *, address: str = "", timeout: float = 10.0) -> AsyncIterator[Self]:
+        """Connect to the cluster of a folder that `testnet new` wrote, with the operator's keys in it, if any.
+
+        `address` is that of `Client.open`.
+        """
+        parts = client_parts(Path(where), address)
         # Admin requests need no session. Without one, the client also opens while the cluster has no quorum, which an
         # operator may want to repair.
         settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)

@@ -53,14 +53,15 @@ class Client(Openable, TypedCalls):
         self._task: BackgroundTask | None = None
 
     @classmethod
-    def open(cls, where: str | Path, **options: Any) -> Self:
+    def open(cls, where: str | Path, *, address: str = "", **options: Any) -> Self:
         """Return the client that a folder written by `testnet new` (or its `client` folder) describes.
 
+        `address`, "host:port" of any one member, leads to the others where the folder's addresses are out of date.
         `options` override fields of `ClientSettings`. Raises `ConfigurationError` if the files cannot be used. Enter
         the client (``async with``) to connect, or await it; this raises `NotReady` if the cluster is not reached in
         time.
         """
-        parts = client_parts(Path(where))
+        parts = client_parts(Path(where), address)
         return cls(**parts | {"settings": msgspec.structs.replace(parts["settings"], **options)})
 
     async def __aenter__(self) -> Self:
@@ -100,7 +101,8 @@ class Client(Openable, TypedCalls):
     async def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
         """Submit commands and return their results, both in order; commands share envelopes and signatures.
 
-        Raises as `submit` does, for the first command that failed, after all others have their outcome too.
+        Raises as `submit` does, for the first command that failed, after all others have their outcome too. Its
+        `failures` has the errors of all.
         """
         self._runtime.require_open()
         return await self._runtime.commands.submit_many(commands, timeout)

@@ -18,11 +18,13 @@ from typing import Any
 import msgspec
 
 from bftkit.client.connector import RemoteConnector
+from bftkit.client.introduction import introduce
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.config.addresses import address_hints, peer_problem
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.loader import GenesisConfig, first_genesis, load_genesis
+from bftkit.config.schema import optional_address_rule
 from bftkit.core.epoch import Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
@@ -135,7 +137,7 @@ def find_client_file(where: Path) -> Path:
             return path
     raise ConfigurationError(
         f"there is no {CLIENT_FILE} in {where} or in {where / CLIENT_FOLDER}: "
-        "name the cluster's folder with --cluster or $BFTKIT_CLUSTER"
+        "name the cluster's folder with --cluster or $BFTKIT_CLUSTER, or with --client beside --cluster HOST:PORT"
     )
 
 
@@ -160,8 +162,13 @@ def cluster_of(where: Path) -> GenesisConfig:
 
 
 @reading_files()
-def client_parts(where: Path) -> dict[str, Any]:
-    """Return the arguments of `Client` for a client's folder, or a testnet's; raises `ConfigurationError`."""
+def client_parts(where: Path, address: str = "") -> dict[str, Any]:
+    """Return the arguments of `Client` for a client's folder, or a testnet's; raises `ConfigurationError`.
+
+    With an `address`, the client asks the replica there for the members and their addresses first.
+    """
+    if (problem := optional_address_rule(address)) is not None:
+        raise ConfigurationError(f"{address!r}: {problem}")
     path = find_client_file(where)
     file = read_client_file(path)
     engines = load_engines()
@@ -188,11 +195,18 @@ def client_parts(where: Path) -> dict[str, Any]:
     )
     hints = (chain.addresses if chain else {}, address_hints(genesis))
     book = AddressBook(first.cluster_digest(), peers=file.peers, hints=hints, for_clients=True)
+    introduction = None
+    if address:
+        # Users know a member by its address for other members, which would refuse a client and report that.
+        for_clients = [pair[1] for known in hints for pair in known.values() if pair[0] == address and pair[1]]
+        endpoint = Authenticator(lambda: identity, {}, credentials=credentials, checks_members=False)
+        introduction = partial(introduce, endpoint, [*for_clients[:1], address], book, config.epoch)
+    dial = partial(_dial, book, identity, credentials)
     return {
         "key": key,
         "domain": client_domain(first),
         "quorum": Quorum.of(config.fault_model, len(members)),
-        "connector": RemoteConnector(members, partial(_dial, book, identity, credentials), book, config.learners),
+        "connector": RemoteConnector(members, dial, book, config.learners, introduction),
         "settings": ClientSettings(
             names=tuple(member.name for member in members),
             max_command_bytes=limits.max_command_bytes,

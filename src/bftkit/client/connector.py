@@ -53,7 +53,10 @@ class Connector(Protocol):
     """Carries requests to replicas, named by index, and passes their replies to the sink."""
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Connect, and stay connected until cancelled; `started()` may come before any replica is reachable."""
+        """Connect, and stay connected until cancelled; `started()` may come before any replica is reachable.
+
+        Raises NotReady before `started()` if the cluster cannot be reached at all.
+        """
         ...
 
     def send(self, replica: int, requests: Sequence[bytes]) -> None:
@@ -127,10 +130,18 @@ class _Link:
 class RemoteConnector:
     """Keeps one connection to each replica; a `Connector`."""
 
-    def __init__(self, members: Sequence[Member], dial: Dial, book: AddressBook, learners: Sequence[Member]) -> None:
+    def __init__(
+        self,
+        members: Sequence[Member],
+        dial: Dial,
+        book: AddressBook,
+        learners: Sequence[Member],
+        introduce: Callable[[ClientSink], Awaitable[None]] | None = None,
+    ) -> None:
         """Prepare; `dial` takes its addresses from `book`, to which the replicas' records are added.
 
-        `learners` are those of the newest known epoch, which may be members by now.
+        `learners` are those of the newest known epoch, which may be members by now. `introduce` runs before any member
+        is dialled: see `introduction`.
         """
         self.book = book
         """What this client knows about the addresses of members."""
@@ -139,6 +150,7 @@ class RemoteConnector:
         self._informed: anyio.Event | None = None
         """Set once a replica has sent its records, or none will soon."""
         self._dial = dial
+        self._introduce = introduce
         self._members = tuple(members)
         self._links: dict[int, _Link] = {}
         self._sink: ClientSink | None = None
@@ -146,6 +158,8 @@ class RemoteConnector:
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Keep all connections until cancelled."""
+        if self._introduce is not None:
+            await self._introduce(sink)
         async with anyio.create_task_group() as tasks:
             self._tasks, self._sink, self._informed = tasks, sink, anyio.Event()
             for learner in self._guides:

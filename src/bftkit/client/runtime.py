@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import anyio
 import msgspec
-from anyio.abc import TaskStatus
+from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin import ClientAdmin
 from bftkit.client.admin_messages import AVAILABILITY, NOTIFICATION, READS_ARE_ORDERED, AdminRequest, AdminResponse
@@ -73,11 +73,7 @@ class ClientRuntime:
         problem = ""
         try:
             async with anyio.create_task_group() as tasks:
-                await tasks.start(self._connector.run, self)
-                tasks.start_soon(self._flush_submitted)
-                tasks.start_soon(self._tick)
-                tasks.start_soon(self._epochs.poll, self._send_query)
-                problem = await self._opening_problem()
+                problem = await self._open(tasks)
                 if problem:
                     tasks.cancel_scope.cancel()
                 else:
@@ -92,9 +88,16 @@ class ClientRuntime:
         if problem:
             raise NotReady(f"the cluster was not reached{problem}")
 
-    async def _opening_problem(self) -> str:
-        """Wait until the client is open; return why it is not, or nothing."""
+    async def _open(self, tasks: TaskGroup) -> str:
+        """Start the tasks, and wait until the client is open; return why it is not, or nothing."""
         with anyio.move_on_after(self._settings.open_timeout_s):
+            try:
+                await tasks.start(self._connector.run, self)
+            except NotReady as error:
+                return f": {error}"
+            tasks.start_soon(self._flush_submitted)
+            tasks.start_soon(self._tick)
+            tasks.start_soon(self._epochs.poll, self._send_query)
             await self._opened.wait()
             if not self._sessions:
                 await self._epochs.wait_until_known()

@@ -70,8 +70,12 @@ class Authenticator:
         accepted_roles: frozenset[str] = frozenset({"peer"}),
         tuning: NetworkTuning | None = None,
         clock: Clock | None = None,
+        checks_members: bool = True,
     ) -> None:
-        """Prepare; `members` maps names to public keys. Without credentials there is no TLS: for tests only."""
+        """Prepare; `members` maps names to public keys. Without credentials there is no TLS: for tests only.
+
+        `checks_members` is that of `Handshake`.
+        """
         self.hello = hello
         """Returns the current identity of this side."""
         self.members = members
@@ -81,6 +85,7 @@ class Authenticator:
         self.clock = clock or SystemClock()
         """The clock for the deadlines of connections."""
         self._accepted_roles = accepted_roles
+        self._checks_members = checks_members
         self._refused_keys: dict[str, bytes] = {}
         """The own public key that each member has refused last; under "" for members whose name was not known yet."""
         self._server: ssl.SSLContext | None = None
@@ -157,6 +162,7 @@ class Authenticator:
             channel=channel,
             accepted_roles=self._accepted_roles,
             expected_name=expected_name,
+            checks_members=self._checks_members,
         )
         # Until the other side is authenticated, this side decodes only the frames of the handshake.
         decoder = FrameDecoder(HANDSHAKE_FRAMES)

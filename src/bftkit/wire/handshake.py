@@ -166,6 +166,8 @@ _PROOF: Codec[ProofMessage] = Codec(ProofMessage)
 _REFUSE: Codec[RefuseMessage] = Codec(RefuseMessage)
 _DOMAIN: Final = b"bftkit/handshake"
 _VERSION_BYTES: Final = 2
+OTHER_ROLE: Final = "is not accepted on this connection"
+"""Ends the refusal of a client at the port for members, and the reverse."""
 _OTHER_KEY: Final = "the key of {!r} is not the registered one"
 
 
@@ -190,12 +192,14 @@ class Handshake:
         channel: ChannelIdentity | None,
         accepted_roles: frozenset[str] = frozenset({"peer"}),
         expected_name: str | None = None,
+        checks_members: bool = True,
     ) -> None:
         """Prepare; `members` maps the names that may connect as peers to their public keys.
 
         These are the members of the current epoch and, during a reconfiguration, those of the next one. `channel` is
         the identity in the other side's certificate, None on an insecure channel. `accepted_roles` are the roles that
-        the other side may have here. `expected_name` is the member that an initiator has dialled.
+        the other side may have here. `expected_name` is the member that an initiator has dialled. Without
+        `checks_members`, a replica of this cluster may have any name and key: for a client that verifies all it gets.
         """
         self._local = local
         self._initiator = initiator
@@ -203,6 +207,7 @@ class Handshake:
         self._channel = channel
         self._accepted_roles = accepted_roles
         self._expected_name = expected_name
+        self._checks_members = checks_members
         self._own_hello = _encode_hello(local)
         self._remote: HelloMessage | None = None
         # The digests of both hellos. Their nonces are new each time, so a recorded proof is of no use in another
@@ -303,7 +308,7 @@ class Handshake:
             raise HandshakeRefused(f"cluster {remote.cluster!r}; this is cluster {local.cluster!r}")
         self._check_genesis(remote)
         if remote.role not in self._accepted_roles:
-            raise HandshakeRefused(f"role {remote.role!r} is not accepted on this connection")
+            raise HandshakeRefused(f"role {remote.role!r} {OTHER_ROLE}")
         self._check_channel(remote)
         if self._expected_name is not None and remote.name != self._expected_name:
             raise HandshakeRefused(f"{remote.name!r} answers at the address of {self._expected_name!r}")
@@ -350,6 +355,8 @@ class Handshake:
             raise HandshakeRefused(f"the certificate of {channel.name!r} cannot be used as {remote.name!r}")
 
     def _check_member(self, remote: HelloMessage) -> None:
+        if not self._checks_members:
+            return
         registered = self._members.get(remote.name)
         if registered is None:
             raise HandshakeRefused(f"{remote.name!r} is not a member of epoch {self._local.epoch}")

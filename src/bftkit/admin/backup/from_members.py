@@ -56,6 +56,8 @@ class BackupOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     application: str = ""
     """Checks bytes that too few members confirm, as "package.module:Class"; empty: that of the genesis file."""
+    address: str = ""
+    """The member that leads to the others, as in `Client.open`."""
     timeout_s: float = 10.0
     """How long the members may take to decide a request, or to answer one."""
     wait_s: float = 600.0
@@ -102,7 +104,7 @@ async def save_from_member(where: Path, path: Path, member: str, options: Backup
 
 @asynccontextmanager
 async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIterator["_Members"]:
-    parts, keys = client_parts(where), read_operator_keys(where)
+    parts, keys = client_parts(where, options.address), read_operator_keys(where)
     if not keys:
         raise ConfigurationError(f"{NO_KEY}: only operators may fetch the whole state")
     options = msgspec.structs.replace(options, application=options.application or cluster_of(where).cluster.application)

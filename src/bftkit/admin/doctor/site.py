@@ -108,9 +108,13 @@ class Site:
     """A node's folder, a cluster's folder, or both."""
 
     @reading_files()
-    def __init__(self, folder: Path | None, cluster: Path | None, timeout: float) -> None:
-        """`folder` is of either kind. Raises ConfigurationError for a path that is neither."""
+    def __init__(self, folder: Path | None, cluster: Path | None, timeout: float, address: str = "") -> None:
+        """`folder` is of either kind. Raises ConfigurationError for a path that is neither.
+
+        `address` is that of `Client.open`.
+        """
         self._timeout = timeout
+        self._address = address
         self.nodes: list[LocalNode] = []
         if folder is not None and folder.name == NODE_FILE:
             folder = folder.parent
@@ -135,7 +139,7 @@ class Site:
     def require_cluster(self) -> Path:
         """Return the cluster's folder; raises CannotCheck if there is none."""
         if self.cluster is None:
-            raise CannotCheck("it needs a client's folder: pass --cluster")
+            raise CannotCheck(f"it needs a client's folder: pass {'--client' if self._address else '--cluster'}")
         return self.cluster
 
     def client(self) -> tuple[Path, ClientFile]:
@@ -157,7 +161,7 @@ class Site:
     async def _ask(self, cluster: Path) -> Answers:
         answers, timeout = Answers(), self._timeout
         try:
-            async with Client.open(cluster, sessions=0, open_timeout_s=timeout) as client:
+            async with Client.open(cluster, address=self._address, sessions=0, open_timeout_s=timeout) as client:
                 answers.statuses = await client.admin.status(timeout=timeout)
                 before = time.time()
                 replies = await client.admin.ask(

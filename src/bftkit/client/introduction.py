@@ -1,0 +1,105 @@
+"""Reach a cluster through one address: the replica there names the present members, and where they are.
+
+The client need not know that replica, and does not trust it. Epochs count only if their chain of signatures leads back
+to the client's genesis, and an address only if its member has signed it.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+import anyio
+import msgspec
+
+from bftkit.client.admin_messages import EPOCH_HISTORIES, NOTIFICATION, AdminRequest, AdminResponse
+from bftkit.client.connector import ClientSink
+from bftkit.config.addresses import next_port
+from bftkit.errors import HandshakeRefused, NotReady, WireError
+from bftkit.network.addresses.book import AddressBook
+from bftkit.network.addresses.record import AddressRecord
+from bftkit.network.authenticator import Authenticator
+from bftkit.network.connection import FramedConnection
+from bftkit.network.dialer import dial
+from bftkit.wire.codec import Codec
+from bftkit.wire.framing import FrameType, frame_header
+from bftkit.wire.handshake import OTHER_ROLE
+
+NO_INDEX = -1
+"""Stands for the replica where the client expects the index of a member."""
+HISTORY_S = 3.0
+"""How long the replica may take to send the epochs; then the client goes on with those that it has."""
+
+_responses: Codec[AdminResponse] = Codec(AdminResponse)
+
+
+async def introduce(
+    endpoint: Authenticator, addresses: Sequence[str], book: AddressBook, epoch: int, sink: ClientSink
+) -> None:
+    """Pass the epochs after `epoch` to the sink, and the members' addresses to the book.
+
+    `addresses` are those of one replica; the user has named the last. Raises NotReady if no replica of this cluster
+    answers there: the user may mean another cluster than the one that the known addresses lead to.
+    """
+    try:
+        connection = await _connect(endpoint, addresses)
+        # The address that a member announces may be out of reach from here, as behind a forwarded port.
+        book.peers[connection.peer.name] = connection.address
+        failure = await _listen(connection, book, epoch, sink)
+    except HandshakeRefused as error:
+        failure = error
+    if failure is not None:
+        raise NotReady(f"{addresses[-1]}: {failure}") from failure
+
+
+async def _connect(endpoint: Authenticator, addresses: Sequence[str]) -> FramedConnection:
+    """Connect to the first address that works; raise the failure of the last."""
+    address, *others = addresses
+    try:
+        return await dial(endpoint, address, None)
+    except HandshakeRefused as error:
+        if others:
+            return await _connect(endpoint, others)
+        if OTHER_ROLE not in str(error):
+            raise
+    try:
+        # This was the port for other members. By default, the next one is that for clients.
+        return await dial(endpoint, next_port(address), None)
+    except HandshakeRefused as error:
+        raise HandshakeRefused("this port is for other members: name the member's `client_address`") from error
+
+
+async def _listen(connection: FramedConnection, book: AddressBook, epoch: int, sink: ClientSink) -> WireError | None:
+    """Take what the replica knows, and close the connection; return the error if it has failed."""
+    failure = None
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(connection.run)
+        try:
+            with anyio.move_on_after(HISTORY_S):
+                await _fetch_epochs(connection, book, epoch, sink)
+        except WireError as error:
+            failure = error
+        tasks.cancel_scope.cancel()
+    return failure
+
+
+async def _fetch_epochs(connection: FramedConnection, book: AddressBook, epoch: int, sink: ClientSink) -> None:
+    """Request epochs until there is no later one. A replica sends its address records before any answer."""
+    on_addresses = partial(_store, book, connection.peer.name)
+    while True:
+        request = msgspec.msgpack.encode(AdminRequest(NOTIFICATION, "lineage", b"%d" % epoch))
+        connection.send((frame_header(FrameType.ADMIN, len(request)), request))
+        histories: list[AdminResponse] = []
+        while not histories:
+            frames = await connection.receive(on_addresses)
+            answers = (_responses.decode(frame.payload) for frame in frames if frame.type is FrameType.ADMIN_REPLY)
+            histories = [answer for answer in answers if answer.id == NOTIFICATION]
+        if not histories[0].ok:
+            return
+        sink.on_answer(NO_INDEX, histories[0])
+        history = EPOCH_HISTORIES.decode(histories[0].body)
+        if not history.links or history.links[-1].config.epoch >= history.epoch:
+            return
+        epoch = history.links[-1].config.epoch
+
+
+async def _store(book: AddressBook, source: str, records: tuple[AddressRecord, ...]) -> None:
+    book.offer(source, records)
