@@ -27,7 +27,8 @@
 Misbehaviour of a peer is not an exception: engines report it as a value (`Reject`, `ReportEquivocation`).
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import Any
 
 
@@ -113,6 +114,12 @@ class StateDiverged(ApplicationError):
 
 class ClientError(BftkitError):
     """Base class of the exceptions of `submit` and `query`."""
+
+    failures: "Mapping[int, ClientError]" = MappingProxyType({})
+    """From `submit_many`: the error of each command that failed, by its index; the others were executed.
+
+    Empty if the call failed as a whole.
+    """
 
 
 class NotReady(ClientError):

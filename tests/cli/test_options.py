@@ -1,9 +1,14 @@
 """Output and encodings that the verbs share."""
 
-import pytest
+from collections import Counter
 
-from bftkit.cli.options import table, to_command, to_query, to_text
-from bftkit.errors import Rejected
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from rich.cells import cell_len
+
+from bftkit.cli.options import encode_lines, table, to_command, to_query, to_text, wrapped
+from bftkit.errors import ConfigurationError, Rejected
 
 
 class Lamp:
@@ -45,4 +50,35 @@ def test_a_table_fits_80_columns_and_keeps_words_whole():
 
 def test_a_table_that_cannot_be_narrower_loses_nothing():
     numbers = [f"{10**place:,}" for place in range(12)]
-    assert table(["n"] * 12, [numbers]).split()[12:] == numbers
+    parts = [part.splitlines() for part in table(["id", *"abcdefghijkl"], [["n0", *numbers]]).split("\n\n")]
+    assert [row.split()[0] for _, row in parts] == ["n0", "n0"]
+    assert [cell for _, row in parts for cell in row.split()[1:]] == numbers
+    assert [name for head, _ in parts for name in head.split()[1:]] == list("abcdefghijkl")
+
+
+WORDS = st.text("abc019,漢", min_size=1, max_size=24)
+
+
+@given(st.lists(st.tuples(WORDS, st.lists(WORDS, max_size=5).map(" ".join)), min_size=1, max_size=12))
+def test_no_table_is_wider_than_80_columns_or_loses_a_character(columns):
+    names, cells = zip(*columns, strict=True)
+    shown = table(names, [cells])
+    assert max(map(cell_len, shown.splitlines())) <= 80
+    assert Counter("".join(names + cells).replace(" ", "")) <= Counter(shown)
+
+
+def test_a_word_wider_than_the_table_goes_on_in_the_next_line():
+    shown = table(("id", "digest"), [("n0", "0123456789" * 10)])
+    assert "".join(shown.split()[3:]) == "0123456789" * 10
+
+
+def test_lines_are_wrapped_between_words():
+    path = "/" + "long-name" * 10
+    assert wrapped([f"{'word ' * 17}{path}", "short"]) == [("word " * 16).strip(), "  word", f"  {path}", "short"]
+
+
+def test_numbers_take_the_place_of_n_in_all_lines():
+    assert encode_lines(None, [("", "a {n}"), ("", "'b  c'")], 2) == [b"a 0", b"b  c", b"a 1", b"b  c"]
+    assert encode_lines(None, [("", "a")], 2) == [b"a"]
+    with pytest.raises(ConfigurationError, match="line 7: write on or off"):
+        encode_lines(Lamp(), [("line 7", "fly")], 1)

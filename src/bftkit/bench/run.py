@@ -13,9 +13,11 @@ from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
 from bftkit.bench.load.in_process import InMemory
 from bftkit.bench.load.multi_node import hosted_cluster, long_timeouts, process_count
+from bftkit.bench.load.own_commands import write_commands
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.network_limit import datapath_limit
+from bftkit.bench.own_load import OwnLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, latency_of, run_figures, share_of
 from bftkit.bench.variants import CHANGES, Variant
 from bftkit.errors import NotReady
@@ -42,6 +44,39 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The most commands that a client signs together."""
     processes: int = 0
     """How many processes share the nodes; 0: as many as suit this machine."""
+    load: OwnLoad | None = None
+    """None: `Tally` and its commands."""
+
+    @property
+    def application(self) -> str:
+        """What the nodes run, as "package.module:Class"."""
+        return APPLICATION if self.load is None else self.load.application
+
+    def settings(self) -> dict[str, Any]:
+        """Return the settings, as they stand in the figures of a run."""
+        return {name: getattr(self, name) for name in PLAN_SETTINGS}
+
+
+PLAN_SETTINGS = tuple(name for name in RunPlan.__struct_fields__ if name != "load")
+
+
+def load_config(plan: RunPlan, client: str | InMemory, folder: Path) -> LoadConfig:
+    """Return the load generator's settings for a plan; `folder` takes a file that it reads."""
+    file = folder / "commands.msgpack"
+    if plan.load is not None:
+        write_commands(file, plan.load.commands)
+    return LoadConfig(
+        client=client,
+        commands_file="" if plan.load is None else str(file),
+        payload_bytes=plan.payload_bytes,
+        submit=plan.submit,
+        envelope_commands=plan.envelope_commands,
+        outstanding=plan.outstanding,
+        rate=plan.rate,
+        warm_up_s=WARM_UP_S,
+        seconds=plan.seconds,
+        sessions=min(plan.replicas, 4),
+    )
 
 
 def run_once(
@@ -65,31 +100,20 @@ def run_once(
         net = Path(folder) / "net"
         options = long_timeouts(spec) if is_shared else {}
         cluster = NewCluster(
-            replicas=plan.replicas, engine=plan.engine, base_port=0, application=APPLICATION, options=options
+            replicas=plan.replicas, engine=plan.engine, base_port=0, application=plan.application, options=options
         )
         write_testnet(net, variant.cluster(cluster, spec, plan.payload_bytes))
         variant.write_settings(net)
         with hosted_cluster(net, processes, change) as hosts:
-            config = LoadConfig(
-                client=str(net),
-                payload_bytes=plan.payload_bytes,
-                submit=plan.submit,
-                envelope_commands=plan.envelope_commands,
-                outstanding=plan.outstanding,
-                rate=plan.rate,
-                alone_s=alone_s,
-                warm_up_s=WARM_UP_S,
-                seconds=plan.seconds,
-                sessions=min(plan.replicas, 4),
-                pids=tuple(hosts.pids),
-            )
+            config = load_config(plan, str(net), Path(folder))
+            config = msgspec.structs.replace(config, alone_s=alone_s, pids=tuple(hosts.pids))
             # Replicas that wait for each other's processor time reply late, and are not broken.
             if is_shared:
                 config = msgspec.structs.replace(config, settle_s=SHARED_TIMEOUT_S, status_s=SHARED_TIMEOUT_S)
             events = run_load(variant.load(config), on_event)
         measured = events["measured"]
         figures = run_figures(
-            {"mode": "clients", **msgspec.structs.asdict(plan), "processes": processes},
+            {"mode": "clients", **plan.settings(), "processes": processes},
             events,
             tls=all_use_tls(measured["after"]),
             fsync=syncs_to_disk(net) and all_synced(measured["before"], measured["after"]),
@@ -97,23 +121,16 @@ def run_once(
         figures |= share_of(bytes_per_s / plan.payload_bytes, figures["throughput_tx_s"])
         if alone_s:
             figures["low_load_latency_ms"] = latency_of(events["alone"])
-        return figures | variant.figures
+        return figures | variant.figures | own_figures(plan.load, events)
 
 
 def run_in_process(plan: RunPlan, on_event: Callable[[dict[str, Any]], None], _: Path | None = None) -> dict[str, Any]:
     """Measure nodes that run in the load generator's process, without sockets, TLS or disk."""
-    config = LoadConfig(
-        client=InMemory(plan.engine, plan.replicas),
-        payload_bytes=plan.payload_bytes,
-        submit=plan.submit,
-        envelope_commands=plan.envelope_commands,
-        outstanding=plan.outstanding,
-        rate=plan.rate,
-        warm_up_s=WARM_UP_S,
-        seconds=plan.seconds,
-    )
-    settings = {"mode": "in-process", **msgspec.structs.asdict(plan), "processes": 1}
-    return run_figures(settings, run_load(config, on_event), tls=False, fsync=False)
+    with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as folder:
+        cluster = InMemory(plan.engine, plan.replicas, plan.application)
+        events = run_load(load_config(plan, cluster, Path(folder)), on_event)
+    settings = {"mode": "in-process", **plan.settings(), "processes": 1}
+    return run_figures(settings, events, tls=False, fsync=False) | own_figures(plan.load, events)
 
 
 def run_load(config: LoadConfig, on_event: Callable[[dict[str, Any]], None]) -> dict[str, dict[str, Any]]:

@@ -14,6 +14,7 @@ from bftkit.bench.load.environment import environment
 from bftkit.bench.report.comparison import environment_differences
 from bftkit.bench.report.summary import median_run
 from bftkit.bench.run import RunPlan
+from bftkit.bench.running_cluster import RunningCluster
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -27,16 +28,21 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     """How to measure each combination."""
 
     mode: Literal["clients", "in-process"] = "clients"
+    cluster: RunningCluster | None = None
+    """The cluster to measure, in place of a new one for each run."""
     repeat: int = 1
     directory: Path | None = None
     """For the data of the nodes; None: the machine's folder for temporary files."""
 
     def environment(self) -> dict[str, Any]:
         """Return the fingerprint of this machine."""
-        return {**environment(self.directory or Path(tempfile.gettempdir())), "isolation": ISOLATION[self.mode]}
+        isolation = ISOLATION[self.mode] if self.cluster is None else "running cluster"
+        return {**environment(self.directory or Path(tempfile.gettempdir())), "isolation": isolation}
 
     def of(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
         """Measure a combination in this process and return the median run; NotReady if a cluster does not start."""
+        if self.cluster is not None:
+            return median_run([self.cluster.measure(plan, on_event) for _ in range(self.repeat)])
         measure = run.run_once if self.mode == "clients" else run.run_in_process
         return median_run([measure(plan, on_event, self.directory) for _ in range(self.repeat)])
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import emit, json_option
 
@@ -39,19 +40,17 @@ paths_argument = click.argument("paths", nargs=-1, required=True, type=click.Pat
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     help="Also compare with the epochs in this file, as written by `engine history --export`.",
 )
-@click.option(
-    "--cluster",
-    "cluster_path",
-    default=None,
-    type=click.Path(path_type=Path, exists=True),
-    help="Also compare with the epochs of this running cluster.",
-)
+@optional_cluster("Also compare with the epochs of this running cluster: its folder, or HOST:PORT of any member.")
 @click.option(
     "--noted", multiple=True, metavar="DIGEST", help="A digest printed earlier, which the logs must still contain."
 )
 @json_option
 def verify(
-    paths: tuple[Path, ...], chain_path: Path | None, cluster_path: Path | None, noted: tuple[str, ...], as_json: bool
+    paths: tuple[Path, ...],
+    chain_path: Path | None,
+    cluster: ClusterLocation | None,
+    noted: tuple[str, ...],
+    as_json: bool,
 ) -> int:
     """Verify the audit logs in PATHS, and compare them with each other.
 
@@ -64,7 +63,7 @@ def verify(
     from bftkit.audit.verify import History, verify_log
 
     history, missing = History(), {digest.lower() for digest in noted}
-    for chain in _chains(chain_path, cluster_path):
+    for chain in _chains(chain_path, cluster):
         history.add_chain(chain.genesis, chain.links)
     # PATHS may overlap, such as a cluster's folder and one of its nodes.
     logs = list(dict.fromkeys(log for path in paths for log in audit_logs(path)))
@@ -76,12 +75,12 @@ def verify(
     return FINE if is_fine else CHECK_FAILED
 
 
-def _chains(chain_path: Path | None, cluster_path: Path | None) -> "list[ChainFile]":
+def _chains(chain_path: Path | None, cluster: ClusterLocation | None) -> "list[ChainFile]":
     from bftkit.config.chain_file import read_chain, verify_chain_file
     from bftkit.config.loader import GENESIS_FILE
     from bftkit.errors import ConfigurationError
 
-    chains = [] if cluster_path is None else [anyio.run(_chain_of, cluster_path)]
+    chains = [] if cluster is None else [anyio.run(_chain_of, cluster)]
     if chain_path is not None:
         chain, beside = read_chain(chain_path), chain_path.parent / GENESIS_FILE
         verdict = verify_chain_file(chain, beside if beside.is_file() else None)
@@ -91,11 +90,10 @@ def _chains(chain_path: Path | None, cluster_path: Path | None) -> "list[ChainFi
     return chains
 
 
-async def _chain_of(cluster_path: Path) -> "ChainFile":
-    from bftkit.admin.operator import Operator
+async def _chain_of(cluster: ClusterLocation) -> "ChainFile":
     from bftkit.config.chain_file import ChainFile
 
-    async with Operator.open(cluster_path) as operator:
+    async with cluster.operator() as operator:
         await operator.refresh()
         return ChainFile(operator.first, tuple(operator.links))
 

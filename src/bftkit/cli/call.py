@@ -1,12 +1,12 @@
 """`bftkit call`: call a command or query of a typed application."""
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import anyio
 import rich_click as click
 
-from bftkit.cli.options import application_of, cluster_option, emit, json_option, timeout_option, to_text
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.options import emit, json_option, timeout_option, to_text
 from bftkit.cli.signals import explain_interruption
 from bftkit.errors import ConfigurationError, OutcomeUnknown
 from bftkit.typed.plain_values import decode_plain
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @cluster_option
 @timeout_option
 @json_option
-def call(words: tuple[str, ...], cluster_path: Path, timeout: float, as_json: bool) -> None:
+def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """Call a METHOD of the cluster's application, such as: deposit eve 5.
 
     It is a command or a query of a class derived from `bftkit.Replicated`. Lists and objects are written as JSON.
@@ -29,20 +29,21 @@ def call(words: tuple[str, ...], cluster_path: Path, timeout: float, as_json: bo
     from bftkit.typed.replicated import Replicated, interface_of
     from bftkit.typed.samples import call_from_words
 
-    application = application_of(cluster_path)
+    application = cluster.application()
     if not isinstance(application, Replicated):
         raise ConfigurationError("the application of this cluster is no typed class: use `bftkit submit` and `query`")
     procedure, data = call_from_words(interface_of(type(application)), words)
     with explain_interruption("a command may have been executed: look at its effect before you call it again"):
-        result, height = anyio.run(_call, cluster_path, procedure, data, timeout)
+        result, height = anyio.run(_call, cluster, procedure, data, timeout)
     text = to_text(application, result, data)
     emit({"result": decode_plain(result), "height": height}, text, as_json=as_json)
 
 
-async def _call(cluster_path: Path, procedure: "Procedure", data: bytes, timeout: float) -> tuple[bytes, int | None]:
-    from bftkit.client.client import Client
+async def _call(
+    cluster: ClusterLocation, procedure: "Procedure", data: bytes, timeout: float
+) -> tuple[bytes, int | None]:
 
-    async with Client.open(cluster_path, sessions=not procedure.is_query, open_timeout_s=timeout) as client:
+    async with cluster.client(sessions=not procedure.is_query, open_timeout_s=timeout) as client:
         if procedure.is_query:
             found = await client.read(data, timeout=timeout)
             return found.answer, found.height

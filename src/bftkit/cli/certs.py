@@ -6,8 +6,9 @@ from typing import Literal
 import msgspec
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE
-from bftkit.cli.options import cluster_option, emit, json_option
+from bftkit.cli.options import emit, json_option
 
 
 @click.group()
@@ -32,7 +33,7 @@ def certs() -> None:
 @json_option
 def renew(  # the options
     names: tuple[str, ...],
-    cluster_path: Path,
+    cluster: ClusterLocation,
     authority: Path | None,
     out: Path | None,
     role: Literal["node", "client", "admin"] | None,
@@ -48,8 +49,10 @@ def renew(  # the options
     from bftkit.network.credentials import CERTIFICATE_DAYS
 
     days = days or CERTIFICATE_DAYS
-    epochs = certificates.running_epochs(cluster_path)
-    renewed = certificates.renew(cluster_path, names, authority=authority, out=out, role=role, days=days, epochs=epochs)
+    epochs = certificates.running_epochs(cluster.folder, cluster.address)
+    renewed = certificates.renew(
+        cluster.folder, names, authority=authority, out=out, role=role, days=days, epochs=epochs
+    )
     lines = [
         f"{one.role} {one.name}: valid until {one.expires_at:%Y-%m-%d}, in {one.folder}"
         + ("" if one.in_place else f"; copy these files into the key folder of {one.name}")

@@ -1,19 +1,19 @@
 """`bftkit check-app`: check that a state machine is deterministic."""
 
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import emit, json_option, to_command
-from bftkit.errors import ConfigurationError
+from bftkit.cli.options import emit, encode_lines, json_option, lines_of
 
 if TYPE_CHECKING:
     from bftkit.testing.determinism.check import ApplicationFinding, ApplicationVerdict
 
 KEYS_SHOWN = 10
+NUMBERS = 10
+"""How many numbers take the place of {n} in a file of commands, as in `bench run`."""
 EFFECTS = {
     "result": "has different results",
     "state": "leads to different states",
@@ -65,17 +65,7 @@ def _commands(machine: Any, source: Path) -> list[bytes]:
         from bftkit.node.safety.divergence_bundle import Bundle
 
         return list(Bundle.open(source).commands())
-    lines = enumerate(source.read_text(encoding="utf-8").splitlines(), 1)
-    words = [_words(line, f"{source}, line {number}") for number, line in lines if line.strip()]
-    return [to_command(machine, command) for command in words]
-
-
-def _words(line: str, place: str) -> list[str]:
-    """Split a line as a shell would."""
-    try:
-        return shlex.split(line)
-    except ValueError as error:
-        raise ConfigurationError(f"{place}: {error}") from error
+    return encode_lines(machine, lines_of(source), NUMBERS)
 
 
 def _document(verdict: "ApplicationVerdict") -> dict[str, Any]:

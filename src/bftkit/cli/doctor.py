@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import rich_click as click
 
+from bftkit.cli.cluster.location import CLUSTER_VARIABLE, ClusterLocation, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import DEFAULT_CLUSTER, PLAIN_WIDTH, emit, json_option
 from bftkit.wire.sanitize import printable
@@ -22,12 +23,10 @@ _MARGIN = 23
 
 @click.command("doctor")
 @click.argument("folder", required=False, type=click.Path(path_type=Path))
-@click.option(
-    "--cluster",
-    "cluster_path",
-    envvar="BFTKIT_CLUSTER",
-    type=click.Path(path_type=Path),
-    help="Folder of the cluster or of a client, for the checks of running members. Default: $BFTKIT_CLUSTER.",
+@optional_cluster(
+    "Folder of the cluster or of a client, or HOST:PORT of any member, for the checks of running members. Default: "
+    f"${CLUSTER_VARIABLE}.",
+    CLUSTER_VARIABLE,
 )
 @click.option(
     "--timeout",
@@ -37,7 +36,7 @@ _MARGIN = 23
     help="Seconds to wait for a reply.",
 )
 @json_option
-def doctor(folder: Path | None, cluster_path: Path | None, timeout: float, as_json: bool) -> int:
+def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float, as_json: bool) -> int:
     """Check this machine and FOLDER, a node's or a cluster's, and change nothing. Exit code 1 if a check fails.
 
     Without FOLDER and --cluster, it checks the node in the current folder, else ./net, else the current folder.
@@ -48,9 +47,14 @@ def doctor(folder: Path | None, cluster_path: Path | None, timeout: float, as_js
 
     if folder is None and Path(NODE_FILE).is_file():
         folder = Path()
-    elif folder is None and cluster_path is None:
+    elif folder is None and cluster is None:
         folder = Path(DEFAULT_CLUSTER) if Path(DEFAULT_CLUSTER).is_dir() else Path()
-    site, outcomes = Site(folder, cluster_path, timeout), []
+    if cluster is None:
+        site = Site(folder, None, timeout)
+    else:
+        # FOLDER may have the client's files for an address, or stand beside them.
+        site = Site(folder, cluster.folder if folder is None else cluster.found, timeout, cluster.address)
+    outcomes = []
     for check in CHECKS:
         outcomes.append(examine(site, check, PATIENCE_S + 4 * timeout))
         if not as_json:

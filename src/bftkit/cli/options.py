@@ -3,49 +3,43 @@
 import json
 import os
 import re
+import shlex
+import shutil
 import sys
+import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import rich_click as click
 
-from bftkit.errors import Rejected
+from bftkit.errors import BftkitError, ConfigurationError, Rejected
 from bftkit.typed.plain_values import decode_plain
 from bftkit.typed.replicated import Replicated, interface_of
 from bftkit.typed.samples import call_from_words
-
-if TYPE_CHECKING:
-    from bftkit.execution.state_machine import StateMachine
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT_CLUSTER = "net"
 PLAIN_WIDTH = 80
 """The width of tables that are not printed to a terminal."""
+NARROWEST = 40
+"""A narrower terminal breaks the lines itself."""
 PROGRESS_EVERY_S = 2.0
 """How often progress is printed if standard error is not a terminal."""
+MOST_NUMBERED = 1_000_000
+"""The most commands that lines with {n} may stand for."""
 
+_GAP = 2
+"""Spaces between two columns."""
 _NUMBER = re.compile(r"[-+]?\d[\d.,]*\D{0,2}|-|")
 """A cell of a numeric column: a number, perhaps with a mark such as %, or none."""
 
 
 # --- Options --------------------------------------------------------------------------------------------------------
-
-
-def cluster_option(function: F) -> F:
-    """Add `--cluster`, the folder of a testnet or of a client."""
-    return click.option(
-        "--cluster",
-        "cluster_path",
-        envvar="BFTKIT_CLUSTER",
-        default=DEFAULT_CLUSTER,
-        show_default="$BFTKIT_CLUSTER, else ./net",
-        type=click.Path(path_type=Path),
-        help="Folder of the cluster, as written by `testnet new`, or of a client. Addresses are not supported.",
-    )(function)
 
 
 def json_option(function: F) -> F:
@@ -98,27 +92,72 @@ def print_progress(text: str) -> None:
     click.echo(text, err=True)
 
 
-def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a text table as wide as the terminal, or `PLAIN_WIDTH` if the output goes elsewhere.
+def wrapped(lines: Iterable[str], indent: int = 2) -> list[str]:
+    """Return lines that fit the width of `table`; each goes on indented. A longer word, such as a path, stays whole."""
+    wrapper = textwrap.TextWrapper(
+        _width(), subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False
+    )
+    return [part for line in lines for part in wrapper.wrap(line) or [""]]
 
-    Columns of numbers are aligned to the right. Long cells are wrapped between words, never within one.
+
+def _width() -> int:
+    return max(NARROWEST, shutil.get_terminal_size().columns) if sys.stdout.isatty() else PLAIN_WIDTH
+
+
+def table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, keys: int = 1) -> str:
+    """Return a text table no wider than the terminal, or than `PLAIN_WIDTH` if the output goes elsewhere.
+
+    Columns of numbers are aligned to the right. Long cells are wrapped between words. Columns that do not fit even so
+    go on in another table below, which repeats the first `keys` columns. Nothing is cut off.
     """
+    width = _width()
+    every = list(zip(columns, *rows, strict=True))
+    parts = [every[:keys]]
+    for column in every[keys:]:
+        if len(parts[-1]) > keys and _table_width(map(_longest_word, [*parts[-1], column])) > width:
+            parts.append(every[:keys])
+        parts[-1].append(column)
+    return "\n\n".join(_drawn(part, width) for part in parts)
+
+
+def _longest_word(cells: Sequence[str]) -> int:
+    from rich.cells import cell_len
+
+    return max((cell_len(word) for cell in cells for word in cell.split()), default=1)
+
+
+def _table_width(widths: Iterable[int]) -> int:
+    return sum(each + _GAP for each in widths) - _GAP
+
+
+def _column_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
+    """Narrow the columns until they fit: first wrap their names, then their cells, and at last words."""
+    from rich.cells import cell_len
+
+    widths = [max(1, *map(cell_len, column)) for column in columns]
+    words = [*map(_longest_word, columns)]
+    cells = [max([word, *map(cell_len, column[1:])]) for word, column in zip(words, columns, strict=True)]
+    for least in (cells, words, [1] * len(columns)):
+        while _table_width(widths) > width and widths != least:
+            widths[max(range(len(widths)), key=lambda place: widths[place] - least[place])] -= 1
+    return widths
+
+
+def _drawn(columns: Sequence[Sequence[str]], width: int) -> str:
     from rich.console import Console
     from rich.table import Table
 
-    lines = [columns, *rows]
-    drawn = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
-    for name, *cells in zip(*lines, strict=True):
-        longest_word = max((len(word) for cell in (name, *cells) for word in cell.split()), default=0)
+    drawn = Table(box=None, pad_edge=False, padding=(0, _GAP, 0, 0))
+    for (name, *cells), room in zip(columns, _column_widths(columns, width), strict=True):
         justify: Any = "right" if all(map(_NUMBER.fullmatch, cells)) else "left"
-        drawn.add_column(name, justify=justify, min_width=longest_word)
-    for row in lines[1:]:
+        drawn.add_column(name, justify=justify, width=room, overflow="fold")
+    for row in list(zip(*columns, strict=True))[1:]:
         drawn.add_row(*row)
-    # Cells may contain text from elsewhere, which must not be taken for rich's markup.
-    console = Console(width=None if sys.stdout.isatty() else PLAIN_WIDTH, markup=False, emoji=False, highlight=False)
+    # Cells may contain text from elsewhere, which must not be taken for rich's markup. The console has room to spare,
+    # so that rich narrows no column by itself.
+    console = Console(width=2 * width, markup=False, emoji=False, highlight=False)
     with console.capture() as text:
-        # A table of many columns may be wider: cropping it would hide figures.
-        console.print(drawn, crop=False)
+        console.print(drawn)
     return "\n".join(line.rstrip() for line in text.get().splitlines())
 
 
@@ -156,14 +195,6 @@ def progress_of(units: str) -> Iterator[ShowProgress]:
 # --- Words of the application ---------------------------------------------------------------------------------------
 
 
-def application_of(cluster_path: Path) -> "StateMachine":
-    """Return a state machine of a cluster's application; raise ConfigurationError if it cannot be made here."""
-    from bftkit.client.config import cluster_of
-    from bftkit.node.load_application import load_application
-
-    return load_application(cluster_of(cluster_path).cluster.application)
-
-
 def to_command(application: Any, words: Sequence[str]) -> bytes:
     """Return the command that a user has typed."""
     return _to_bytes(application, "command_from_text", words)
@@ -185,7 +216,45 @@ def _to_bytes(application: Any, method: str, words: Sequence[str]) -> bytes:
             raise Rejected(f"{procedure.name} is a {'query' if procedure.is_query else 'command'}: use `bftkit call`")
         return data
     encode = getattr(application, method, None)
-    return encode(words) if encode is not None else " ".join(words).encode()
+    if encode is None:
+        return " ".join(words).encode()
+    try:
+        data = encode(words)
+    except BftkitError:
+        raise
+    except Exception as error:
+        raise Rejected(f"{type(application).__name__}.{method} has raised {error!r}") from error
+    if not isinstance(data, bytes):
+        raise ConfigurationError(f"{type(application).__name__}.{method} must return bytes")
+    return data
+
+
+def lines_of(file: Path) -> list[tuple[str, str]]:
+    """Return the lines of a text file that are not empty, each behind its place; ConfigurationError for other files."""
+    try:
+        lines = file.read_text(encoding="utf-8").splitlines()
+    except UnicodeDecodeError as error:
+        raise ConfigurationError(f"{file} is no text in UTF-8: {error.reason}") from error
+    return [(f"{file}, line {number}", line) for number, line in enumerate(lines, 1) if line.strip()]
+
+
+def encode_lines(application: Any, lines: Sequence[tuple[str, str]], numbers: int) -> list[bytes]:
+    """Return the commands in lines like those of `lines_of`, which are split as a shell would.
+
+    If a line contains {n}, all are repeated with so many numbers in its place. ConfigurationError names a bad line.
+    """
+    rounds = numbers if any("{n}" in line for _, line in lines) else 1
+    if rounds > 1 and rounds * len(lines) > MOST_NUMBERED:
+        raise ConfigurationError(
+            f"{len(lines):,} lines with {rounds:,} numbers are more than {MOST_NUMBERED:,} commands"
+        )
+    commands = []
+    for number, (place, line) in product(range(rounds), lines):
+        try:
+            commands.append(to_command(application, shlex.split(line.replace("{n}", str(number)))))
+        except (ValueError, Rejected) as error:
+            raise ConfigurationError(f"{place}: {error}") from error
+    return commands
 
 
 def _as_text(value: Any) -> str:

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 import anyio
 import rich_click as click
 
-from bftkit.cli.options import application_of, cluster_option, emit, json_option, new_file, timeout_option, to_command
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.options import emit, json_option, new_file, timeout_option, to_command
 
 if TYPE_CHECKING:
     from bftkit.execution.command_proof import CommandProof
@@ -27,7 +28,9 @@ if TYPE_CHECKING:
 @cluster_option
 @timeout_option
 @json_option
-def prove(height: int, command: tuple[str, ...], file: Path, cluster_path: Path, timeout: float, as_json: bool) -> None:
+def prove(
+    height: int, command: tuple[str, ...], file: Path, cluster: ClusterLocation, timeout: float, as_json: bool
+) -> None:
     """Write a proof that COMMAND, in the words in which it was submitted, is in the log at HEIGHT.
 
     A quorum signs the log at each checkpoint, so this waits for the next one. `bftkit verify-proof` verifies the file
@@ -35,8 +38,8 @@ def prove(height: int, command: tuple[str, ...], file: Path, cluster_path: Path,
     """
     from bftkit.admin.proof_file import judge_proof, write_proof
 
-    data = to_command(application_of(cluster_path), command)
-    proof = anyio.run(_prove, cluster_path, height, data, timeout)
+    data = to_command(cluster.application(), command)
+    proof = anyio.run(_prove, cluster, height, data, timeout)
     write_proof(file, proof)
     place = judge_proof(proof, None).place
     document = {"file": str(file), "height": height, "place": place, "command_hex": data.hex()}
@@ -44,8 +47,7 @@ def prove(height: int, command: tuple[str, ...], file: Path, cluster_path: Path,
     emit(document, text, as_json=as_json)
 
 
-async def _prove(cluster_path: Path, height: int, command: bytes, timeout: float) -> "CommandProof":
-    from bftkit.client.client import Client
+async def _prove(cluster: ClusterLocation, height: int, command: bytes, timeout: float) -> "CommandProof":
 
-    async with Client.open(cluster_path, sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
         return await client.admin.prove((height, command), timeout=timeout)

@@ -1,12 +1,12 @@
 """`bftkit query`: read from the state machine."""
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import anyio
 import rich_click as click
 
-from bftkit.cli.options import application_of, cluster_option, emit, json_option, timeout_option, to_query, to_text
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.options import emit, json_option, timeout_option, to_query, to_text
 
 if TYPE_CHECKING:
     from bftkit.client.ordered_reads import QueryResult
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 @cluster_option
 @timeout_option
 @json_option
-def query(request: tuple[str, ...], stale_ok: bool, cluster_path: Path, timeout: float, as_json: bool) -> None:
+def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """Send REQUEST, a query in the words of the application, such as: get colour.
 
     The result includes every command that was acknowledged to any client before.
     """
-    application = application_of(cluster_path)
+    application = cluster.application()
     encoded = to_query(application, request)
-    found = anyio.run(_query, cluster_path, encoded, timeout, stale_ok)
+    found = anyio.run(_query, cluster, encoded, timeout, stale_ok)
     text = to_text(application, found.answer, encoded)
     document = {
         "height": found.height,
@@ -37,8 +37,7 @@ def query(request: tuple[str, ...], stale_ok: bool, cluster_path: Path, timeout:
     emit(document, text, as_json=as_json)
 
 
-async def _query(cluster_path: Path, request: bytes, timeout: float, stale_ok: bool) -> "QueryResult":
-    from bftkit.client.client import Client
+async def _query(cluster: ClusterLocation, request: bytes, timeout: float, stale_ok: bool) -> "QueryResult":
 
-    async with Client.open(cluster_path, sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
         return await client.read(request, timeout=timeout, stale_ok=stale_ok)

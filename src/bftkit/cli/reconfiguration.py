@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.cluster.status import whole_replicas
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import cluster_option, emit, json_option, new_file, print_progress
+from bftkit.cli.options import emit, json_option, new_file, print_progress
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 
 if TYPE_CHECKING:
@@ -104,19 +105,18 @@ def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., i
         timeout: float,
         lasts: int | None,
         out: Path | None,
-        cluster_path: Path,
+        cluster: ClusterLocation,
         as_json: bool,
         **others: Any,
     ) -> int:
-        from bftkit.admin.operator import Operator
         from bftkit.client.reconfigure import EXPIRES_AFTER, ChangeConditions
 
         change = function(**others)
-        change.where = cluster_path
+        change.where = cluster.folder
         conditions = ChangeConditions(allow_missing=allow_missing, lasts=lasts or EXPIRES_AFTER, **change.conditions)
 
         async def run() -> Any:
-            async with Operator.open(cluster_path) as operator:
+            async with cluster.operator() as operator:
                 if dry_run:
                     return await try_change(operator, await change.plan(operator, conditions))
                 if out is not None:

@@ -1,12 +1,12 @@
 """`bftkit submit`: execute a command on the cluster."""
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import anyio
 import rich_click as click
 
-from bftkit.cli.options import application_of, cluster_option, emit, json_option, timeout_option, to_command, to_text
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.options import emit, json_option, timeout_option, to_command, to_text
 from bftkit.cli.signals import explain_interruption
 from bftkit.errors import OutcomeUnknown
 
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 @cluster_option
 @timeout_option
 @json_option
-def submit(command: tuple[str, ...], cluster_path: Path, timeout: float, as_json: bool) -> None:
+def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """Execute COMMAND, in the words of the application, such as: put colour blue."""
-    application = application_of(cluster_path)
+    application = cluster.application()
     encoded = to_command(application, command)
     with explain_interruption(
         "the command may have been executed: check with `bftkit query` before you submit it again"
     ):
-        receipt = anyio.run(_submit, cluster_path, encoded, timeout)
+        receipt = anyio.run(_submit, cluster, encoded, timeout)
     (session_height, session_index), sequence = receipt.command_id
     text = to_text(application, receipt.result, encoded)
     document = {
@@ -39,10 +39,9 @@ def submit(command: tuple[str, ...], cluster_path: Path, timeout: float, as_json
     emit(document, f"{text} (height {receipt.height})", as_json=as_json)
 
 
-async def _submit(cluster_path: Path, command: bytes, timeout: float) -> "Receipt":
-    from bftkit.client.client import Client
+async def _submit(cluster: ClusterLocation, command: bytes, timeout: float) -> "Receipt":
 
-    async with Client.open(cluster_path, open_timeout_s=timeout) as client:
+    async with cluster.client(open_timeout_s=timeout) as client:
         try:
             return await client.submit(command, timeout=timeout)
         except OutcomeUnknown as error:

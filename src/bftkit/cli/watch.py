@@ -2,15 +2,15 @@
 
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import anyio
 import msgspec
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
-from bftkit.cli.options import cluster_option, emit, json_option, print_progress
+from bftkit.cli.options import emit, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
@@ -27,14 +27,14 @@ ROOT_DIGITS = 12
 )
 @click.option("--events", default=None, type=click.IntRange(1), help="Stop after so many events.")
 @json_option
-def watch(*, cluster_path: Path, seconds: float | None, events: int | None, as_json: bool) -> int:
+def watch(*, cluster: ClusterLocation, seconds: float | None, events: int | None, as_json: bool) -> int:
     """Print new heights, view changes, and replicas that stop or return, until Ctrl-C."""
     if as_json and seconds is None and events is None:
         raise click.UsageError("--json prints one document at the end: set the end with --seconds or --events")
     watcher = Watcher(quiet=as_json)
     with ends_on_signals():
         try:
-            anyio.run(watcher.follow, cluster_path, seconds, events)
+            anyio.run(watcher.follow, cluster, seconds, events)
         except KeyboardInterrupt:
             print_progress("stopped")
     if as_json:
@@ -59,12 +59,10 @@ class Watcher:
         self.has_replies = False
         """Whether any replica has ever replied."""
 
-    async def follow(self, cluster_path: Path, seconds: float | None, events: int | None) -> None:
+    async def follow(self, cluster: ClusterLocation, seconds: float | None, events: int | None) -> None:
         """Poll the replicas until the time is over, there are enough events, or none has replied the first time."""
-        from bftkit.client.client import Client
-
         end = self._started + seconds if seconds is not None else None
-        async with Client.open(cluster_path, sessions=0) as client:
+        async with cluster.client(sessions=0) as client:
             while True:
                 self.take(await client.admin.status())
                 over = end is not None and time.monotonic() >= end

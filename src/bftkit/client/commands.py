@@ -53,7 +53,7 @@ class ClientCommands:
         places = self._session_for(sum(map(len, commands)) + ITEM_BYTES * len(commands)).submit(commands)
         self._submitted.set()
         receipts: list[Receipt] = []
-        failure: ClientError | None = None
+        failures: dict[int, ClientError] = {}
         for run, offset, number in places:
             outcome = await self._outcome(run, deadline)
             if isinstance(outcome, RunExecuted):
@@ -66,9 +66,11 @@ class ClientCommands:
                 try:
                     receipts.append(await self._receipt(run, place, deadline))
                 except ClientError as error:
-                    failure = failure or error
-        if failure is not None:
-            raise failure
+                    failures[len(receipts) + len(failures)] = error
+        if failures:
+            first = next(iter(failures.values()))
+            first.failures = failures
+            raise first
         return receipts
 
     async def resubmit(self, command_id: CommandId, timeout: float) -> Receipt:

@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.load.verdict import Verdict, judge
+from bftkit.bench.load.verdict import Verdict, compare_states, judge
 from bftkit.bench.load.workload import make_lanes
 from tests.cli.node_statuses import replica, silent
 
@@ -97,3 +97,30 @@ async def test_a_different_or_missing_replica_makes_states_unequal():
     replicas.execute(0)
     replicas.down = {"n2"}
     assert await replicas.judge() == Verdict(0, 0, False, 0, 3)
+
+
+class Statuses:
+    """Replicas that report these heights and roots, one list at a time, and the last one from then on."""
+
+    def __init__(self, *rounds):
+        self.admin, self.rounds = self, list(rounds)
+
+    async def status(self, *, timeout):
+        states = self.rounds.pop(0) if len(self.rounds) > 1 else self.rounds[0]
+        return [
+            replica(name, applied=state[0], state_root=state[1]) if state else silent(name)
+            for name, state in zip("ab", states, strict=True)
+        ]
+
+
+@pytest.mark.parametrize(
+    ("rounds", "equal"),
+    [
+        ([[(1, "x"), (1, "x")]], True),
+        ([[(1, "x"), (2, "y")], [(2, "y"), (3, "z")]], True),
+        ([[(1, "x"), (2, "y")], [(2, "z"), (3, "z")]], False),
+        ([[(1, "x"), None]], None),
+    ],
+)
+def test_states_are_compared_at_equal_heights_only(rounds, equal):
+    assert anyio.run(compare_states, Statuses(*rounds), 60.0) is equal

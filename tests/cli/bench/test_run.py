@@ -73,7 +73,7 @@ def test_all_engines_and_loads_share_one_table(measured, capsys):
 def test_repeats_are_shown_as_intervals(measured, capsys):
     assert run(["bench", "run", "--repeat", "3"]) == FINE
     shown = capsys.readouterr().out
-    assert "3 repeats; it contains the true median with 75% confidence" in shown
+    assert "3 repeats; it contains the true median with 75% confidence" in " ".join(shown.split())
     assert "1,000 to" in shown
     assert run(["bench", "run", "--repeat", "3", "--json"]) == FINE
     (entry,) = json.loads(capsys.readouterr().out)["runs"]

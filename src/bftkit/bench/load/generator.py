@@ -11,11 +11,14 @@ import os
 import signal
 import sys
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from importlib.util import find_spec
 from itertools import chain
 from math import ceil
+from pathlib import Path
 from typing import Any, Literal, Protocol
 
 import anyio
@@ -25,8 +28,9 @@ from anyio.abc import TaskStatus
 from bftkit.bench.load.arrivals import DueTimes, sleep_until
 from bftkit.bench.load.cluster import cpu_seconds
 from bftkit.bench.load.in_process import InMemory, in_process_client
-from bftkit.bench.load.verdict import Replicas, judge
-from bftkit.bench.load.workload import Lane, make_lanes
+from bftkit.bench.load.own_commands import TIMEOUT_S, OwnCommands
+from bftkit.bench.load.verdict import Replicas, compare_states, judge
+from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Lane, make_lanes
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, OutcomeUnknown, Overloaded
@@ -49,6 +53,10 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     client: str | InMemory
     """The folder of a client or a testnet, or a cluster to run in this process."""
+    address: str = ""
+    """That of `Client.open`."""
+    commands_file: str = ""
+    """The commands of an application other than `Tally`, see `own_commands`; `payload_bytes` is their mean length."""
     payload_bytes: int = 128
     submit: Literal["batch", "single"] = "batch"
     envelope_commands: int = ENVELOPE_COMMANDS
@@ -85,7 +93,7 @@ class Target(Replicas, Protocol):
         """Execute a command."""
         ...
 
-    async def submit_many(self, commands: Sequence[bytes], /) -> object:
+    async def submit_many(self, commands: Sequence[bytes], /, *, timeout: float = ...) -> object:
         """Execute commands in order."""
         ...
 
@@ -100,6 +108,8 @@ class Window:
     def __init__(self) -> None:
         self.latency_us = LogLinearHistogram()
         self.commands = 0
+        self.refused = 0
+        """Those of the commands whose result is a refusal or an exception."""
         self.began = time.monotonic()
 
     def summary(self, ended: float) -> dict[str, Any]:
@@ -119,7 +129,9 @@ class LoadGenerator:
         single = config.submit == "single"
         fitting = max(1, SessionPolicy().run_bytes // config.payload_bytes)
         self.envelope = 1 if single else min(config.envelope_commands, fitting, config.outstanding)
-        self.lanes = make_lanes(max(1, config.outstanding // self.envelope), config.payload_bytes, self.envelope)
+        self._own = OwnCommands(Path(config.commands_file)) if config.commands_file else None
+        payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # the lanes' are not sent then
+        self.lanes = make_lanes(max(1, config.outstanding // self.envelope), payload_bytes, self.envelope)
         self.unknown: set[int] = set()
         self.acknowledged = 0
         self.replies_ms: list[int] = []
@@ -146,7 +158,7 @@ class LoadGenerator:
         """Apply the load, measure it, check the replicas' state, and report all events."""
         config = self.config
         async with self._target() as client:
-            self.report("open")
+            self.report("open", status=await client.admin.status(timeout=config.status_s) if self._own else None)
             # Otherwise the garbage collector would walk through all lanes during the measurement.
             gc.collect()
             gc.freeze()
@@ -173,22 +185,31 @@ class LoadGenerator:
                         await anyio.sleep(0.01)
                 tasks.cancel_scope.cancel()
             self.unknown = {lane.number for lane in self.lanes} - self._idle
-            verdict = await judge(client, self.lanes, self.unknown, config.settle_s)
             self.report(
                 "done",
-                verdict=msgspec.structs.asdict(verdict),
+                verdict=await self._verdict(client),
                 acknowledged=self.acknowledged,
                 replies_ms=self.replies_ms,
                 acknowledged_by=self.acknowledged_by,
                 status=await client.admin.status(timeout=config.status_s),
             )
 
+    async def _verdict(self, client: Target) -> dict[str, Any]:
+        settle_s = self.config.settle_s
+        if self._own is None:
+            return msgspec.structs.asdict(await judge(client, self.lanes, self.unknown, settle_s))
+        # Only the state of `Tally` shows how often each command was executed.
+        equal, unknown = await compare_states(client, settle_s), len(self.unknown) * self.envelope
+        return {"lost": None, "duplicated": None, "equal_state": equal, "unknown": unknown}
+
     def _target(self) -> AbstractAsyncContextManager[Target]:
         config = self.config
         if isinstance(config.client, InMemory):
             return in_process_client(config.client)
         policy = SessionPolicy(run_commands=config.envelope_commands)
-        return Client.open(config.client, sessions=config.sessions, policy=policy, open_timeout_s=OPEN_S)
+        return Client.open(
+            config.client, address=config.address, sessions=config.sessions, policy=policy, open_timeout_s=OPEN_S
+        )
 
     async def _warm_up(self) -> None:
         """Let the load run until it is steady: one round of replies, then `warm_up_s`.
@@ -229,6 +250,8 @@ class LoadGenerator:
         cpu, own = self._cpu(), time.process_time()
         total = self._total = Window()
         self._second = Window()
+        reasons = Counter[str]() if self._own is None else self._own.reasons
+        reasons.clear()
         self.report("measuring", status=status)
         for second in range(1, ceil(self.config.seconds) + 1):
             await sleep_until(total.began + min(second, self.config.seconds))
@@ -242,6 +265,8 @@ class LoadGenerator:
         self.report(
             "measured",
             **summary,
+            refused=total.refused,
+            refusal=max(reasons, key=reasons.__getitem__, default=None),
             latency_us=total.latency_us.dump(),
             generator_cpu_share=own / summary["seconds"],
             cpu_s=sum(used) if used and len(used) == len(cpu) else None,
@@ -298,6 +323,10 @@ class LoadGenerator:
 
     async def _submit(self, client: Target, lane: Lane, due: float) -> None:
         """Submit the lane's next envelope until there is a reply."""
+        if self._own is not None:
+            refused = await self._own.execute(partial(client.submit_many, timeout=TIMEOUT_S), self.envelope)
+            self._on_reply(lane, due, refused)
+            return
         commands = lane.commands
         command_id: Any = None
         while True:
@@ -320,7 +349,7 @@ class LoadGenerator:
             break
         self._on_reply(lane, due)
 
-    def _on_reply(self, lane: Lane, due: float) -> None:
+    def _on_reply(self, lane: Lane, due: float, refused: int = 0) -> None:
         now = time.monotonic()
         lane.executed += 1
         count = self.envelope
@@ -340,6 +369,7 @@ class LoadGenerator:
         latency_us = int((now - due) * 1_000_000)
         for window in (self._second,) if self._total is None else (self._second, self._total):
             window.commands += count
+            window.refused += refused
             window.latency_us.record(latency_us, count)
 
 

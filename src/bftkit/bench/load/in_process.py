@@ -5,15 +5,17 @@ This measures what the Python code itself costs per command. Real clients see ot
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import cycle
 from typing import Any, Self
 
 import msgspec
 
 from bftkit.admin.cluster import Cluster
-from bftkit.bench.load.tally import Tally
+from bftkit.bench.load.tally import APPLICATION
 from bftkit.errors import NotReady
 from bftkit.node.components import NodeComponents
+from bftkit.node.load_application import load_application
 from bftkit.observability.node_status import NodeStatus
 
 TIMEOUT_S = 3600.0
@@ -25,6 +27,7 @@ class InMemory(msgspec.Struct, frozen=True):
 
     engine: str
     replicas: int
+    application: str = APPLICATION
 
 
 class InProcessClient:
@@ -48,9 +51,9 @@ class InProcessClient:
         """Have a command executed."""
         return await next(self._turns).submit(command, timeout=TIMEOUT_S)
 
-    async def submit_many(self, commands: Sequence[bytes]) -> object:
+    async def submit_many(self, commands: Sequence[bytes], *, timeout: float = TIMEOUT_S) -> object:
         """Have commands executed, in order."""
-        return await next(self._turns).submit_many(commands, timeout=TIMEOUT_S)
+        return await next(self._turns).submit_many(commands, timeout=timeout)
 
     async def resubmit(self, command_id: Any) -> object:
         """Raise NotReady: without lost messages, an unknown outcome means that the node has failed."""
@@ -72,5 +75,6 @@ async def in_process_client(plan: InMemory) -> AsyncIterator[InProcessClient]:
     def adapt(parts: NodeComponents) -> NodeComponents:
         return msgspec.structs.replace(parts, may_block=True)  # As in a process of its own.
 
-    async with Cluster.in_memory(plan.replicas, Tally, engine=plan.engine, adapt=adapt) as cluster:
+    make = partial(load_application, plan.application)
+    async with Cluster.in_memory(plan.replicas, make, engine=plan.engine, adapt=adapt) as cluster:
         yield InProcessClient(cluster)

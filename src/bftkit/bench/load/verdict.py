@@ -81,6 +81,29 @@ async def judge(client: Replicas, lanes: Sequence[Lane], unknown: set[int], sett
     return Verdict(lost, duplicated, equal, len(unknown) * envelope, agreeing)
 
 
+async def compare_states(client: Replicas, settle_s: float) -> bool | None:
+    """Return whether all replicas have the same state; None if that is not seen within `settle_s` seconds.
+
+    It makes no demand on their progress: a replica may be down, and other clients may keep the cluster busy.
+    """
+    roots: dict[int, dict[str, str]] = {}
+    with anyio.move_on_after(settle_s):
+        while True:
+            statuses = await client.admin.status(timeout=settle_s)
+            answering = [status for status in statuses if isinstance(status, NodeStatus) and status.state_root]
+            if any(status.different_states or (status.frozen and not status.frozen.forgot) for status in answering):
+                return False
+            for status in answering:
+                roots.setdefault(status.applied, {})[status.id] = status.state_root
+            if any(len(set(by_member.values())) > 1 for by_member in roots.values()):
+                return False
+            silent = sum(isinstance(status, SilentNode) for status in statuses)
+            if any(len(by_member) >= len(statuses) - silent for by_member in roots.values()):
+                return None if silent else True
+            await anyio.sleep(POLL_S)
+    return None
+
+
 async def _settled(client: Replicas, settle_s: float) -> list[tuple[int, str] | None]:
     """Return each member's height and state root, once all are equal or after `settle_s` seconds."""
     states: list[tuple[int, str] | None] = []

@@ -26,13 +26,13 @@ class Measured(msgspec.Struct, frozen=True):
     mode: str
     engine: str
     replicas: int
-    processes: int
+    processes: int | None
     payload_bytes: int
     submit: str
     outstanding: int
-    lost: int
-    duplicated: int
-    equal_state: bool
+    lost: int | None
+    duplicated: int | None
+    equal_state: bool | None
     spread: Spread
 
 

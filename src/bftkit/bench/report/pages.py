@@ -22,7 +22,7 @@ from bftkit.bench.report.html import (
 from bftkit.bench.report.settings import combination_words, common_settings
 from bftkit.bench.report.statistics import Interval, Spread
 from bftkit.bench.report.summary import is_safe
-from bftkit.bench.report.text import VERDICT_WORDS, comparison_notes, comparison_summary
+from bftkit.bench.report.text import VERDICT_WORDS, comparison_notes, comparison_summary, own_load_notes
 
 
 def _environment(environment: Mapping[str, Any]) -> list[Element]:
@@ -63,6 +63,8 @@ def run_page(document: Mapping[str, Any]) -> str:
         "Compare these figures only with others from the same machine. All processes and the load generator share it. "
         "Connections use TLS and votes wait for the disk, unless the settings above say otherwise."
     )
+    if runs[0]["mode"] == "cluster":
+        place = "This is the machine of the load generator. The members of the cluster may run elsewhere."
     return page(
         title,
         element("h1", title),
@@ -86,8 +88,12 @@ def _safety(runs: Sequence[dict[str, Any]]) -> list[Element]:
         )
         return [element("p", text, class_="bad")]
     committed = sum(run["committed"] for run in runs)
+    notes = [
+        element("p", sentence(note)) for note in dict.fromkeys(note for run in runs for note in own_load_notes(run))
+    ]
+    safe = element("p", "No command was lost or executed twice, and all replicas had the same state.", class_="good")
     return [
-        element("p", "No command was lost or executed twice, and all replicas had the same state.", class_="good"),
+        *(notes or [safe]),
         element("p", f"{committed:,} commands were committed."),
     ]
 

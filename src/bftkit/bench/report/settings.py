@@ -4,12 +4,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS
-from bftkit.bench.run import RunPlan
+from bftkit.bench.run import PLAN_SETTINGS
 
 GUARANTEES = {"tls": "TLS", "fsync": "syncs", "signature_scheme": "signatures"}
 """Guarantees that a measurement may switch off; named in words only if they are."""
 WORDS = {
     "mode": "{}",
+    "application": "{}",
+    "commands_digest": "commands {}",
     "engine": "{}",
     "replicas": "{} replicas",
     "payload_bytes": "{:,} bytes",
@@ -22,7 +24,7 @@ WORDS = {
 """Each setting in words."""
 EARLIER_DEFAULTS = {"envelope_commands": ENVELOPE_COMMANDS}
 """Values of settings that documents of earlier versions do not contain."""
-SETTINGS = ("mode", *RunPlan.__struct_fields__, *GUARANTEES)
+SETTINGS = ("mode", *PLAN_SETTINGS, "application", "commands_digest", *GUARANTEES)
 
 
 def combination_of(run: Mapping[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,9 @@ from bftkit.bench.report.statistics import spread_of
 MILLISECONDS = 1000
 
 
-def run_figures(plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls: bool, fsync: bool) -> dict[str, Any]:
+def run_figures(
+    plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls: bool, fsync: bool | None
+) -> dict[str, Any]:
     """Return one entry of `runs`. `events` are the load generator's, by name. Unknown figures are None."""
     measured, done = events["measured"], events["done"]
     verdict = done["verdict"]
@@ -53,6 +55,8 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
     """Return what a block costs the whole group, from the replicas' counters before and after the measurement."""
 
     def growth(name: str) -> list[int] | None:
+        if [each.get("id") for each in before] != [each.get("id") for each in after]:
+            return None  # the members have changed
         pairs = [
             (early.get("counters", {}).get(name), late.get("counters", {}).get(name))
             for early, late in zip(before, after, strict=True)
@@ -85,10 +89,10 @@ def median_run(
     """
     middle = dict(sorted(repeats, key=of)[(len(repeats) - 1) // 2])
     throughputs = [run["throughput_tx_s"] for run in repeats]
-    middle["lost"] = sum(run["lost"] for run in repeats)
-    middle["duplicated"] = sum(run["duplicated"] for run in repeats)
-    middle["unknown"] = sum(run["unknown"] for run in repeats)
-    middle["equal_state"] = all(run["equal_state"] for run in repeats)
+    for name in ("lost", "duplicated", "unknown"):
+        middle[name] = None if middle[name] is None else sum(run[name] for run in repeats)
+    equal = {run["equal_state"] for run in repeats}
+    middle["equal_state"] = next(each for each in (False, None, True) if each in equal)
     middle["repeats"] = len(repeats)
     middle["throughput_spread_tx_s"] = [min(throughputs), max(throughputs)]
     middle["spread"] = msgspec.to_builtins(spread_of(repeats))
@@ -96,11 +100,11 @@ def median_run(
 
 
 def is_safe(run: dict[str, Any]) -> bool:
-    """Return whether no command was lost or executed twice and all replicas had the same state.
+    """Return whether no command was lost or executed twice and all replicas had the same state, as far as known.
 
     Commands of unknown outcome violate nothing: no client was told that they were executed.
     """
-    return not run["lost"] and not run["duplicated"] and bool(run["equal_state"])
+    return not run["lost"] and not run["duplicated"] and run["equal_state"] is not False
 
 
 def is_too_short(run: dict[str, Any]) -> bool:

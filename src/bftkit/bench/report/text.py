@@ -45,12 +45,12 @@ def _load_cells(run: dict[str, Any]) -> tuple[str, ...]:
     return run["engine"], str(run["replicas"]), str(run["payload_bytes"]), f"{run['outstanding']:,}"
 
 
-_LOAD_COLUMNS = ("engine", "n", "bytes", "in flight")
+LOAD_COLUMNS = ("engine", "n", "bytes", "in flight")
 
 
 def runs_table(runs: Sequence[dict[str, Any]]) -> Table:
     """Return one row per run."""
-    columns = ("tx/s", "p50 ms", "p99 ms", "p99.9 ms", "cmds per block", "msgs per block", "safe")
+    columns = ("tx/s", "p50 ms", "p99 ms", "p99.9 ms", "cmds/ block", "msgs/ block", "safe")
     rows = [
         (
             *_load_cells(run),
@@ -58,11 +58,27 @@ def runs_table(runs: Sequence[dict[str, Any]]) -> Table:
             *(number(run["latency_ms"][quantile]) for quantile in ("p50", "p99", "p999")),
             number(run["commands_per_block"], 0),
             number(run["messages_per_block"]),
-            "yes" if is_safe(run) else "NO",
+            "NO" if not is_safe(run) else "-" if run["lost"] is None else "yes",
         )
         for run in runs
     ]
-    return (*_LOAD_COLUMNS, *columns), rows
+    return (*LOAD_COLUMNS, *columns), rows
+
+
+def own_load_notes(run: dict[str, Any]) -> list[str]:
+    """Return what limits the value of a run of a user's own application; nothing for another run."""
+    if "application" not in run:
+        return []
+    notes = []
+    if run["refused"]:
+        notes.append(
+            f"{run['refused']:,} commands ({run['refused_share']:.1%}) were refused or have failed, and count in the "
+            f"throughput. Most often: {run['refusal']}"
+        )
+    if run["changed_state"] is False:
+        notes.append("the state is as it was before the load: check that the commands do what you want to measure")
+    states = {True: "are equal", False: "DIFFER: see `bftkit check-app`", None: "could not all be compared"}
+    return [*notes, f"the members' states {states[run['equal_state']]}; lost or repeated commands are not counted"]
 
 
 def spread_table(runs: Sequence[dict[str, Any]]) -> Table:
@@ -73,7 +89,7 @@ def spread_table(runs: Sequence[dict[str, Any]]) -> Table:
         figures = msgspec.convert(run["spread"], Spread).figures
         intervals = [(figure, figures[figure.key]) for figure in shown]
         rows.append((*_load_cells(run), *(each.text(figure) if each else "-" for figure, each in intervals)))
-    return (*_LOAD_COLUMNS, "tx/s", "p50 ms", "p99 ms", "p99.9 ms"), rows
+    return (*LOAD_COLUMNS, "tx/s", "p50 ms", "p99 ms", "p99.9 ms"), rows
 
 
 # --- `bench compare` ------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""`bftkit bench`: measure clusters and storages on this machine."""
+"""`bftkit bench`: measure clusters and storages."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -24,4 +24,4 @@ class Bench(LazyGroup):
 
 @click.group(cls=Bench)
 def bench() -> None:
-    """Measure clusters and storages on this machine."""
+    """Measure clusters and storages."""

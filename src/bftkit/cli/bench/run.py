@@ -1,4 +1,4 @@
-"""`bftkit bench run`: throughput, latency and cost of clusters of real processes on one machine."""
+"""`bftkit bench run`: throughput, latency and cost of new clusters on this machine, or of a running one."""
 
 import itertools
 from collections.abc import Iterator, Sequence
@@ -8,15 +8,23 @@ from typing import TYPE_CHECKING, Any
 import rich_click as click
 
 from bftkit.cli.bench.options import directory_option, numbers, payloads_of, positive_numbers, possible_groups
+from bftkit.cli.bench.own_load import LoadChoice, own_load_options, refuse_options
+from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, html_option, json_option, print_progress, table
+from bftkit.cli.options import emit, html_option, json_option, print_progress, table, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
+from bftkit.errors import ClientError
+from bftkit.wire.sanitize import printable
 
 if TYPE_CHECKING:
+    from bftkit.bench.own_load import OwnLoad
     from bftkit.bench.run import RunPlan
+    from bftkit.bench.running_cluster import RunningCluster
     from bftkit.bench.sweep import Measurement
     from bftkit.testing.campaign.dask_executor import DaskExecutor
+
+FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", "--dask")
 
 
 @click.command("run")
@@ -48,6 +56,7 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--envelope",
+    "envelope_commands",
     default=100,
     show_default=True,
     type=click.IntRange(1, 65_536),
@@ -75,6 +84,11 @@ if TYPE_CHECKING:
 @click.option(
     "--repeat", default=1, show_default=True, type=click.IntRange(1), help="Runs per combination; the median counts."
 )
+@own_load_options
+@optional_cluster(
+    "Measure this running cluster, by its folder or HOST:PORT of any member. THIS WRITES COMMANDS: those of --command, "
+    "or else keys bftkit-bench/N of a key-value store, which are deleted afterwards. $BFTKIT_CLUSTER is ignored."
+)
 @directory_option
 @dask_option
 @html_option
@@ -84,63 +98,93 @@ def run(
     engines: str,
     replicas: list[int],
     payloads: list[int],
-    seconds: float,
-    submit: Any,
     loads: list[int],
-    envelope: int,
-    rate: float | None,
     mode: Any,
-    processes: int,
     repeat: int,
+    application: str | None,
+    lines: tuple[str, ...],
+    file: Path | None,
+    keys: int,
+    cluster: ClusterLocation | None,
     directory: Path | None,
     scheduler: str | None,
     html: Path | None,
     as_json: bool,
+    **settings: Any,
 ) -> int:
     """Run clusters under load, and report throughput, latency and cost for each combination of the options.
 
-    Afterwards each cluster is checked for lost and repeated commands. Engines that need more nodes are left out.
+    Afterwards each cluster is checked for lost and repeated commands; with an application or a cluster of your own,
+    for equal states only. Engines that need more nodes are left out.
     """
-    import msgspec
-
     from bftkit.bench.report.pages import run_page
-    from bftkit.bench.report.statistics import Spread
     from bftkit.bench.report.summary import is_safe
-    from bftkit.bench.report.text import runs_table, spread_table
     from bftkit.bench.run import RunPlan
+    from bftkit.bench.running_cluster import RunningCluster
     from bftkit.bench.sweep import Measurement, environment_of_workers
 
-    if mode == "in-process" and (processes or directory):
-        raise click.UsageError("--processes and --dir need node processes: use them with --mode clients")
-    groups, left_out = possible_groups(engines.split(","), replicas)
+    choice, running = LoadChoice(application, lines, file, keys, payloads), None
+    if cluster is None:
+        if mode == "in-process" and (settings["processes"] or directory):
+            raise click.UsageError("--processes and --dir need node processes: use them with --mode clients")
+        (groups, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
+    else:
+        refuse_options(FOR_NEW_CLUSTERS, "describes a new cluster, and does not apply with --cluster")
+        running = RunningCluster(cluster.folder, cluster.address)
+        status, members = running.look()
+        groups, left_out = [(printable(status.engine), members)], []
+        own = choice.for_running_cluster(cluster.folder, status.application)
+    sizes = [(each.payload_bytes, each) for each in own] if own else [(each, None) for each in payloads]
     plans = [
-        RunPlan(
-            engine=engine,
-            replicas=members,
-            payload_bytes=payload,
-            submit=submit,
-            outstanding=outstanding,
-            envelope_commands=envelope,
-            rate=rate,
-            seconds=seconds,
-            processes=processes,
-        )
-        for (engine, members), payload, outstanding in itertools.product(groups, payloads, loads)
+        RunPlan(engine=engine, replicas=count, payload_bytes=size, load=load, outstanding=outstanding, **settings)
+        for (engine, count), (size, load), outstanding in itertools.product(groups, sizes, loads)
     ]
-    measurement = Measurement(mode=mode, repeat=repeat, directory=directory)
-    with ends_on_signals(), cluster_at(scheduler) as cluster:
-        machine = measurement.environment() if cluster is None else environment_of_workers(measurement, cluster)
-        runs = list(_measure(measurement, plans, machine, cluster))
-    lines = [table(*runs_table(runs))]
-    if repeat > 1:
-        spread = msgspec.convert(runs[0]["spread"], Spread)
-        lines += [f"intervals {spread.meaning}:", table(*spread_table(runs))]
-    lines += [*_notes(runs), *(f"left out: {each['reason']}" for each in left_out), _place(machine)]
+    if own:
+        print_progress("\n".join(wrapped(_announcement(own[0], choice, cluster))))
+    measurement = Measurement(mode=mode, repeat=repeat, directory=directory, cluster=running)
+    with ends_on_signals(), cluster_at(scheduler) as workers:
+        machine = measurement.environment() if workers is None else environment_of_workers(measurement, workers)
+        runs = list(_measure(measurement, plans, machine, workers))
+    if running is not None:
+        _undo(running, own[0])
     document = {"runs": runs, "left_out": left_out, "environment": machine}
-    emit(document, "\n".join(lines), as_json=as_json)
+    emit(document, _text(runs, left_out, machine), as_json=as_json)
     if html is not None:
         html.write_text(run_page(document), encoding="utf-8")
     return FINE if all(map(is_safe, runs)) else UNSAFE
+
+
+def _announcement(load: "OwnLoad", choice: LoadChoice, cluster: ClusterLocation | None) -> list[str]:
+    """Say what will be sent, before it is."""
+    if cluster is None:
+        hint = [] if choice.has_commands else ["to choose the commands, use --command 'WORDS' or --commands FILE"]
+        return [f"{load.application} gets {load.words}", *hint]
+    fate = "they are deleted at the end, unless the run is interrupted" if load.afterwards else "their effects stay"
+    return [
+        f"WRITING to the running cluster {cluster.address or cluster.folder}: {load.words}; {fate}",
+        "its other clients will wait longer meanwhile; --rate limits the load",
+    ]
+
+
+def _undo(cluster: "RunningCluster", load: "OwnLoad") -> None:
+    try:
+        cluster.undo(load)
+    except ClientError as error:
+        print_progress(f"the keys of the benchmark could not all be deleted: {error}")
+
+
+def _text(runs: list[dict[str, Any]], left_out: list[dict[str, Any]], machine: dict[str, Any]) -> str:
+    import msgspec
+
+    from bftkit.bench.report.statistics import Spread
+    from bftkit.bench.report.text import LOAD_COLUMNS, runs_table, spread_table
+
+    lines = [table(*runs_table(runs), keys=len(LOAD_COLUMNS))]
+    spread = msgspec.convert(runs[0]["spread"], Spread)
+    if spread.repeats > 1:
+        lines += [*wrapped([f"intervals {spread.meaning}:"]), table(*spread_table(runs), keys=len(LOAD_COLUMNS))]
+    notes = [*_notes(runs), *(f"left out: {each['reason']}" for each in left_out), *_place(machine)]
+    return "\n".join([*lines, *wrapped(notes)])
 
 
 def _measure(
@@ -175,11 +219,13 @@ def _show(event: dict[str, Any]) -> None:
 def _notes(runs: list[dict[str, Any]]) -> list[str]:
     """Return what limits the value of the figures."""
     from bftkit.bench.report.summary import is_too_short
+    from bftkit.bench.report.text import own_load_notes
 
     sizes = {run["replicas"]: run["processes"] for run in runs if run["mode"] == "clients"}
     notes = [f"{nodes} nodes shared {count} processes" for nodes, count in sizes.items() if count < nodes]
     for run in runs:
         name = f"{run['engine']} with {run['replicas']} nodes and {run['outstanding']:,} outstanding"
+        notes += [f"{name}: {note}" if len(runs) > 1 else note for note in own_load_notes(run)]
         if run["unknown"]:
             notes.append(f"{name}: {run['unknown']:,} commands of unknown outcome")
         if is_too_short(run):
@@ -190,10 +236,13 @@ def _notes(runs: list[dict[str, Any]]) -> list[str]:
     return notes
 
 
-def _place(machine: dict[str, Any]) -> str:
+def _place(machine: dict[str, Any]) -> list[str]:
+    here = f"{machine['cpu']}, {machine['cores']} cores, {machine['python']}"
+    if machine["isolation"] == "running cluster":
+        return [f"the load generator ran on {here}"]
     shared = (
         "nodes and load generator share one process, so real clients see other figures"
         if machine["isolation"] == "one process"
         else "all processes and the load generator share one machine"
     )
-    return f"{machine['cpu']}, {machine['cores']} cores, {machine['python']}, {machine['file_system']}; {shared}"
+    return [f"{here}, {machine['file_system']}", shared]

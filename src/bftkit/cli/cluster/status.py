@@ -1,15 +1,15 @@
 """`bftkit cluster status` and `explain`: the state of every replica, and why no command commits."""
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import anyio
 import msgspec
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
-from bftkit.cli.options import cluster_option, emit, json_option, table, timeout_option
+from bftkit.cli.options import emit, json_option, table, timeout_option
 from bftkit.observability.causes import Diagnosis, diagnose, grouped, refused_connections
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.wire.sanitize import printable
@@ -29,12 +29,12 @@ ROOT_DIGITS = 12
     "--stages", is_flag=True, help="Show also the queues of each replica's stages, and how long items wait there."
 )
 @json_option
-def status(cluster_path: Path, timeout: float, stages: bool, as_json: bool) -> int:
+def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool) -> int:
     """Show engine, view, leader, height, state and versions of every replica.
 
     If the cluster cannot decide, the first line says why, and the exit code is 3.
     """
-    replicas = anyio.run(_status, cluster_path, timeout)
+    replicas = anyio.run(_status, cluster, timeout)
     whole, diagnosis = whole_replicas(replicas), diagnose(replicas)
     lines = [*_table(whole), *_version_lines(replicas), *refused_connections(replicas)]
     if diagnosis.causes or not diagnosis.can_decide:
@@ -101,29 +101,29 @@ def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
 @cluster_option
 @timeout_option
 @json_option
-def explain(cluster_path: Path, timeout: float, as_json: bool) -> int:
+def explain(cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
     """Say in words why no command is committed: for the cluster as a whole, and for every replica.
 
     If the cluster cannot decide, the exit code is 3.
     """
-    statuses, explanations = anyio.run(_explain, cluster_path, timeout)
+    statuses, explanations = anyio.run(_explain, cluster, timeout)
     diagnosis = diagnose(statuses)
     whole = [{**replica, "explanation": explanations.get(replica["id"], [])} for replica in whole_replicas(statuses)]
     lines = [f"{name}: {' '.join(lines)}" for name, lines in explanations.items()]
     return _report(diagnosis, whole, [diagnosis.summary, *lines, *refused_connections(statuses)], as_json=as_json)
 
 
-async def _status(cluster_path: Path, timeout: float) -> list[NodeStatus | SilentNode]:
-    from bftkit.client.client import Client
+async def _status(cluster: ClusterLocation, timeout: float) -> list[NodeStatus | SilentNode]:
 
-    async with Client.open(cluster_path, sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
         return await client.admin.status(timeout=timeout)
 
 
-async def _explain(cluster_path: Path, timeout: float) -> tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]:
-    from bftkit.client.client import Client
+async def _explain(
+    cluster: ClusterLocation, timeout: float
+) -> tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]:
 
-    async with Client.open(cluster_path, sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
         statuses = await client.admin.status(timeout=timeout)
         answering = [status.id for status in statuses if isinstance(status, NodeStatus)]
         return statuses, await client.admin.explain(timeout=timeout, expected=answering)

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE
-from bftkit.cli.options import cluster_option, emit, in_a_folder, json_option, print_progress, timeout_option
+from bftkit.cli.options import emit, in_a_folder, json_option, print_progress, timeout_option
 from bftkit.errors import ConfigurationError, NotReady
 
 if TYPE_CHECKING:
@@ -29,22 +30,23 @@ if TYPE_CHECKING:
 @cluster_option
 @timeout_option
 @json_option
-def profile(node: str | None, seconds: int, out: Path | None, cluster_path: Path, timeout: float, as_json: bool) -> int:
+def profile(
+    node: str | None, seconds: int, out: Path | None, cluster: ClusterLocation, timeout: float, as_json: bool
+) -> int:
     """Profile the running node NODE, by default the leader, and print where it spends its time.
 
     The folder of the cluster must hold an operator's key, and py-spy must be installed where the node runs.
     """
-    result = anyio.run(_profile, cluster_path, node, seconds, timeout)
+    result = anyio.run(_profile, cluster, node, seconds, timeout)
     file = write_profile(result, out)
     emit(report(result, file), report_text(result, file), as_json=as_json)
     return FINE
 
 
-async def _profile(cluster_path: Path, node: str | None, seconds: int, timeout: float) -> "CpuProfile":
-    from bftkit.admin.operator import Operator
+async def _profile(cluster: ClusterLocation, node: str | None, seconds: int, timeout: float) -> "CpuProfile":
     from bftkit.observability.node_status import NodeStatus
 
-    async with Operator.open(cluster_path, timeout=timeout) as operator:
+    async with cluster.operator(timeout) as operator:
         if node is None:
             # The leader does the most work. Without a leader, take any node that answers.
             present = [replica for replica in await operator.status() if isinstance(replica, NodeStatus)]

@@ -6,7 +6,8 @@ from typing import Any
 import anyio
 import rich_click as click
 
-from bftkit.cli.options import cluster_option, emit, json_option, timeout_option
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.options import emit, json_option, timeout_option
 
 
 @click.command("history")
@@ -14,12 +15,12 @@ from bftkit.cli.options import cluster_option, emit, json_option, timeout_option
 @cluster_option
 @timeout_option
 @json_option
-def show_history(file: Path | None, cluster_path: Path, timeout: float, as_json: bool) -> None:
+def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """List the epochs of a cluster, with the height after which each began, and its signers.
 
     Every signature is verified. `bftkit verify-chain` does that with an exported file, without the cluster.
     """
-    epochs = anyio.run(_history, cluster_path, timeout, file)
+    epochs = anyio.run(_history, cluster, timeout, file)
     newest = {name: epochs[-1][name] for name in ("epoch", "engine", "application_version", "sealed_at", "pause_ms")}
     emit({**newest, "epochs": epochs}, "\n".join(map(_line, epochs)), as_json=as_json)
 
@@ -34,13 +35,12 @@ def _line(epoch: dict[str, Any]) -> str:
     return f"{begins}{application}{pause}{signers}{outcome}"
 
 
-async def _history(cluster_path: Path, timeout: float, file: Path | None) -> list[dict[str, Any]]:
+async def _history(cluster: ClusterLocation, timeout: float, file: Path | None) -> list[dict[str, Any]]:
     import msgspec
 
-    from bftkit.admin.operator import Operator
     from bftkit.config.chain_file import write_chain
 
-    async with Operator.open(cluster_path, timeout=timeout) as operator:
+    async with cluster.operator(timeout) as operator:
         await operator.refresh()
         if file is not None:
             write_chain(file, operator.first, operator.links, operator.addresses())

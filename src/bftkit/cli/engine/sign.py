@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE
-from bftkit.cli.options import cluster_option, emit, json_option, new_file, print_progress
+from bftkit.cli.options import emit, json_option, new_file, print_progress
 from bftkit.cli.reconfiguration import swap_text, tell_problems, write_draft
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 
@@ -33,7 +34,7 @@ FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @cluster_option
 @json_option
-def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster_path: Path, as_json: bool) -> int:
+def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: ClusterLocation, as_json: bool) -> int:
     """Show what the request in FILE would change, and add an operator's signature to it.
 
     The cluster is not needed: what is shown is read from the very bytes that are signed.
@@ -41,7 +42,7 @@ def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster_p
     from bftkit.admin.request_file import in_words, merged, read_request
 
     request = read_request(file)
-    signed = request.signed(operator_keys(cluster_path, key_files, request.genesis))
+    signed = request.signed(operator_keys(cluster, key_files, request.genesis))
     print_progress("\n".join(in_words(request)))
     if not yes:
         click.confirm("Sign this?", abort=True, err=True)
@@ -49,7 +50,7 @@ def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster_p
     return write_draft(file, merged([read_request(file), signed]), as_json=as_json)
 
 
-def operator_keys(cluster_path: Path, files: Sequence[Path], genesis: "Genesis") -> "Sequence[SigningKey]":
+def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Genesis") -> "Sequence[SigningKey]":
     """Return the operators' keys in these files, or else in the cluster's folder.
 
     Raises ConfigurationError if there is none.
@@ -61,9 +62,11 @@ def operator_keys(cluster_path: Path, files: Sequence[Path], genesis: "Genesis")
 
     if files:
         return [read_signing_key(path) for path in files]
-    found = read_operator_keys(cluster_path)
+    found = read_operator_keys(cluster.folder)
     if not found:
-        raise ConfigurationError(f"there is no operator's key in {cluster_path / OPERATOR_FOLDER}: name one with --key")
+        raise ConfigurationError(
+            f"there is no operator's key in {cluster.folder / OPERATOR_FOLDER}: name one with --key"
+        )
     return keys_of_operators(genesis, found)
 
 
@@ -74,27 +77,26 @@ def operator_keys(cluster_path: Path, files: Sequence[Path], genesis: "Genesis")
 )
 @cluster_option
 @json_option
-def submit_change(*, files: tuple[Path, ...], timeout: float, cluster_path: Path, as_json: bool) -> int:
+def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLocation, as_json: bool) -> int:
     """Submit a request that enough operators have signed, in one of the FILES or in copies of the same request."""
     from bftkit.admin.request_file import merged, read_request
 
     request = merged([read_request(file) for file in files])
     if request.cancels:
-        return _take_back(cluster_path, request.cancellation(), as_json=as_json)
+        return _take_back(cluster, request.cancellation(), as_json=as_json)
     with explain_interruption(CHANGE_MAY_COME):
-        report = anyio.run(_submit, request, cluster_path, timeout)
+        report = anyio.run(_submit, request, cluster, timeout)
     emit(report, swap_text(report), as_json=as_json)
     return FINE
 
 
-async def _submit(request: "RequestFile", cluster_path: Path, timeout: float) -> dict[str, Any]:
+async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: float) -> dict[str, Any]:
     import msgspec
 
     from bftkit.admin.cluster_folder import ClusterFolder
-    from bftkit.admin.operator import Operator
 
-    command, folder = request.command(), ClusterFolder(cluster_path)
-    async with Operator.open(cluster_path) as operator:
+    command, folder = request.command(), ClusterFolder(cluster.folder)
+    async with cluster.operator() as operator:
         record = await operator.with_pause(await operator.carry_out(command, timeout=timeout))
     folder.update_if_possible(operator)
     tell_problems(folder)
@@ -112,7 +114,7 @@ async def _submit(request: "RequestFile", cluster_path: Path, timeout: float) ->
 )
 @cluster_option
 @json_option
-def cancel_change(*, requested: Path | None, out: Path | None, cluster_path: Path, as_json: bool) -> int:
+def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterLocation, as_json: bool) -> int:
     """Take back the change that is under way, such as one that a member is not ready for.
 
     This takes as many operators as a change, with their keys in the cluster's folder. Where some keys are elsewhere,
@@ -125,17 +127,16 @@ def cancel_change(*, requested: Path | None, out: Path | None, cluster_path: Pat
     if (requested is None) != (out is None):
         raise click.UsageError("--of and --out belong together")
     if requested is None or out is None:
-        return _take_back(cluster_path, None, as_json=as_json)
+        return _take_back(cluster, None, as_json=as_json)
     request = msgspec.structs.replace(read_request(requested), cancels=True, signatures={})
-    return write_draft(out, request.signed(operator_keys(cluster_path, (), request.genesis)), as_json=as_json)
+    return write_draft(out, request.signed(operator_keys(cluster, (), request.genesis)), as_json=as_json)
 
 
-def _take_back(cluster_path: Path, command: "CancelChange | None", *, as_json: bool) -> int:
+def _take_back(cluster: ClusterLocation, command: "CancelChange | None", *, as_json: bool) -> int:
     """Take a change back with a signed command, or the pending one with the keys in the cluster's folder."""
-    from bftkit.admin.operator import Operator
 
     async def take_back() -> None:
-        async with Operator.open(cluster_path) as operator:
+        async with cluster.operator() as operator:
             await operator.take_back(command)
 
     with explain_interruption("the change may still be taken back"):

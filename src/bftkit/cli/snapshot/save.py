@@ -7,7 +7,8 @@ import anyio
 import msgspec
 import rich_click as click
 
-from bftkit.cli.options import cluster_option, emit, in_a_folder, json_option, print_progress, timeout_option
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.options import emit, in_a_folder, json_option, print_progress, timeout_option
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ def save(
     replay: bool,
     application: str,
     wait: float,
-    cluster_path: Path,
+    cluster: ClusterLocation,
     timeout: float,
     as_json: bool,
 ) -> None:
@@ -55,24 +56,25 @@ def save(
         raise click.UsageError("--replay needs --from-folder")
     if (member is not None or folder is not None) and file.exists():
         raise click.UsageError(f"{file} already exists, and may be a newer backup: choose another name")
-    options, is_of_cluster = BackupOptions(application=application, timeout_s=timeout, wait_s=wait), True
+    options = BackupOptions(application=application, address=cluster.address, timeout_s=timeout, wait_s=wait)
+    is_of_cluster = True
     if folder is not None:
         saved, first = (replay_folder if replay else save_from_folder)(folder, file, application)
-        is_of_cluster = _is_folder_of(first, cluster_path)
+        is_of_cluster = _is_folder_of(first, cluster)
     elif member is not None:
-        saved = anyio.run(save_from_member, cluster_path, file, member, options)
+        saved = anyio.run(save_from_member, cluster.folder, file, member, options)
     else:
-        saved = anyio.run(save_backup, cluster_path, file, options)
+        saved = anyio.run(save_backup, cluster.folder, file, options)
     if is_of_cluster:
-        _record(cluster_path, saved)
+        _record(cluster.folder, saved)
     emit(msgspec.to_builtins(saved), _described(file, saved), as_json=as_json)
 
 
-def _is_folder_of(first: "Genesis", where: Path) -> bool:
+def _is_folder_of(first: "Genesis", cluster: ClusterLocation) -> bool:
     from bftkit.client.config import client_parts
 
     try:
-        return bool(client_parts(where)["settings"].genesis.cluster_digest() == first.cluster_digest())
+        return bool(client_parts(cluster.folder)["settings"].genesis.cluster_digest() == first.cluster_digest())
     except ConfigurationError:
         return False  # a surviving machine has the folder of its node alone
 

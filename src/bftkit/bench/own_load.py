@@ -1,0 +1,116 @@
+"""What to send to a user's own application, and what the load generator has seen of it."""
+
+from collections.abc import Sequence
+from hashlib import sha256
+from random import Random
+from typing import Any
+
+import msgspec
+
+from bftkit.batteries.dictionary import Dict
+from bftkit.errors import ConfigurationError, Rejected
+from bftkit.typed.procedures import encode_call
+from bftkit.typed.replicated import Replicated, interface_of
+from bftkit.typed.samples import random_command
+from bftkit.wire.sanitize import printable
+
+KEY_PREFIX = "bftkit-bench/"
+"""Begins each key that a benchmark writes into a key-value store."""
+GENERATED = 1_000
+"""How many commands are generated where the user names none."""
+
+
+class OwnLoad(msgspec.Struct, frozen=True):
+    """An application, and the commands that are submitted to it over and over."""
+
+    application: str
+    """Its name, "package.module:Class"."""
+    commands: Sequence[bytes]
+    words: str
+    """What the commands are, for people."""
+    afterwards: Sequence[bytes] = ()
+    """Commands that undo the others in a running cluster."""
+
+    @property
+    def payload_bytes(self) -> int:
+        """The mean length of a command."""
+        return round(sum(map(len, self.commands)) / len(self.commands))
+
+    def settings(self) -> dict[str, str]:
+        """Return what must be equal for two runs to be comparable."""
+        digest = sha256(msgspec.msgpack.encode(self.commands)).hexdigest()[:12]
+        return {"application": self.application, "commands_digest": digest}
+
+
+def puts(application: str, keys: int, payload_bytes: int) -> OwnLoad:
+    """Return commands of this length for the key-value store, which write keys of their own."""
+    names = [f"{KEY_PREFIX}{number}" for number in range(keys)]
+
+    def put(key: str) -> bytes:
+        room = max(0, payload_bytes - len(encode_call(Dict.put, key, "")))
+        # A longer text has a longer header.
+        excess = len(encode_call(Dict.put, key, "." * room)) - payload_bytes
+        return encode_call(Dict.put, key, "." * max(0, room - excess))
+
+    words = f"`put` into the keys {names[0]} to {names[-1]}"
+    return OwnLoad(application, [*map(put, names)], words, [encode_call(Dict.delete, key) for key in names])
+
+
+def fillers(application: str, keys: int, payload_bytes: int) -> OwnLoad:
+    """Return commands of this length for an application that says nothing about its commands."""
+    commands = [(b"%08d" % number).ljust(payload_bytes, b".") for number in range(keys)]
+    return OwnLoad(application, commands, f"a number and dots, {payload_bytes} bytes: the class has no make_command")
+
+
+class _SmallNumbers(Random):
+    """Keeps integers between 1 and 20: tests want extreme arguments, which would be refused or overflow a sum."""
+
+    def randint(self, a: int, b: int) -> int:
+        return super().randint(max(a, 1), min(b, 20))
+
+
+def generated(application: str, machine: Any) -> OwnLoad:
+    """Return commands from a state machine's `make_command`, always the same; ConfigurationError if that fails."""
+    is_inherited = getattr(machine.make_command, "__func__", None) is vars(Replicated)["make_command"].__func__
+    if is_inherited:
+        kind: type = type(machine)
+        interface, small = interface_of(kind), _SmallNumbers(0)
+        names = [each.name for each in interface.procedures.values() if not each.is_query]
+        if not names:
+            raise ConfigurationError(f"{application} has no command to measure")
+        commands = [random_command(interface, small) for _ in range(GENERATED)]
+        return OwnLoad(application, commands, f"{', '.join(names)} with random arguments")
+    random = Random(0)
+    try:
+        commands = [machine.make_command(random) for _ in range(GENERATED)]
+    except Exception as error:
+        raise ConfigurationError(f"make_command of {application} has raised {error!r}") from error
+    if not all(type(command) is bytes for command in commands) or not any(commands):
+        raise ConfigurationError(f"make_command of {application} must return a command, as bytes")
+    return OwnLoad(application, [*filter(None, commands)], "commands from its make_command")
+
+
+def own_figures(load: OwnLoad | None, events: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    """Return the figures that only such a run has; raise Rejected if every measured command was refused."""
+    if load is None:
+        return {}
+    measured = events["measured"]
+    reason = measured["refusal"] and printable(measured["refusal"])
+    if measured["commands"] and measured["refused"] == measured["commands"]:
+        raise Rejected(
+            f"all {measured['commands']:,} measured commands were refused, so there is no throughput to report. Most "
+            f"often: {reason}\nName commands that {load.application} accepts over and over, with --command or "
+            "--commands"
+        )
+    return {
+        **load.settings(),
+        "refused": measured["refused"],
+        "refused_share": measured["refused"] / measured["commands"] if measured["commands"] else None,
+        "refusal": reason,
+        "changed_state": _has_changed(events["open"]["status"], events["done"]["status"]),
+    }
+
+
+def _has_changed(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]) -> bool | None:
+    early, late = ({each["state_root"] for each in side if each.get("state_root")} for side in (before, after))
+    return not late <= early if early and late else None

@@ -1,0 +1,132 @@
+"""The options of `bench run` that choose an application and its commands."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import rich_click as click
+from click import get_current_context
+from click.core import ParameterSource
+
+from bftkit.cli.options import F, encode_lines, lines_of
+from bftkit.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from bftkit.bench.own_load import OwnLoad
+
+_OPTIONS = (
+    click.option(
+        "--application",
+        metavar="MODULE:CLASS",
+        help="Measure this state machine. Without --command it gets generated commands, as from `check-app`.",
+    ),
+    click.option(
+        "--command",
+        "lines",
+        multiple=True,
+        metavar="WORDS",
+        help="A command to send over and over, in the words of `submit`: 'deposit user{n} 5'. May be repeated.",
+    ),
+    click.option(
+        "--commands",
+        "file",
+        type=click.Path(path_type=Path, exists=True, dir_okay=False),
+        help="A file with one such command per line, as for `check-app`.",
+    ),
+    click.option(
+        "--keys",
+        default=1000,
+        show_default=True,
+        type=click.IntRange(1, 100_000),
+        help="How many numbers, from 0 on, take the place of {n} in these commands.",
+    ),
+)
+
+
+def own_load_options(function: F) -> F:
+    """Add the options for a `LoadChoice`."""
+    for option in reversed(_OPTIONS):
+        function = option(function)
+    return function
+
+
+def refuse_options(names: tuple[str, ...], reason: str) -> None:
+    """Raise UsageError if the user has typed one of these options."""
+    context = get_current_context()
+    for parameter in context.command.params:
+        source = context.get_parameter_source(parameter.name or "")
+        if parameter.opts[0] in names and source is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"{parameter.opts[0]} {reason}")
+
+
+@dataclass(frozen=True)
+class LoadChoice:
+    """What the user has said about the load."""
+
+    application: str | None
+    lines: tuple[str, ...]
+    file: Path | None
+    keys: int
+    payloads: list[int]
+
+    @property
+    def has_commands(self) -> bool:
+        """Whether the user has named commands."""
+        return bool(self.lines) or self.file is not None
+
+    def for_new_cluster(self) -> "list[OwnLoad]":
+        """Return the loads to measure; none stands for the built-in one."""
+        from bftkit.batteries.dictionary import Dict
+        from bftkit.bench.own_load import fillers, generated, puts
+        from bftkit.core.epoch import Limits
+        from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
+
+        if self.application is None and not self.has_commands:
+            refuse_options(("--keys",), "needs --application, --command or --cluster")
+            return []
+        name = self.application or DEFAULT_APPLICATION
+        machine = load_application(name)
+        if self.has_commands:
+            return [self._named(name, machine, Limits().max_command_bytes)]
+        if hasattr(machine, "make_command") and type(machine) is not Dict:
+            refuse_options(("--payload", "--keys"), "does not apply to generated commands: name some with --command")
+            return [generated(name, machine)]
+        return [(puts if type(machine) is Dict else fillers)(name, self.keys, each) for each in self.payloads]
+
+    def for_running_cluster(self, folder: Path, running: str) -> "list[OwnLoad]":
+        """Return the loads for a cluster whose members run a class of this name. No command is invented for it."""
+        from bftkit.batteries.dictionary import Dict
+        from bftkit.bench.own_load import puts
+        from bftkit.client.config import cluster_of
+        from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
+        from bftkit.wire.sanitize import printable
+
+        genesis = cluster_of(folder)
+        name = self.application or genesis.cluster.application or DEFAULT_APPLICATION
+        machine = load_application(name)
+        if type(machine).__name__ != running:
+            raise ConfigurationError(
+                f"the members run {printable(running)}, not {name}: name their class with --application MODULE:CLASS"
+            )
+        if self.has_commands:
+            return [self._named(name, machine, genesis.limits.max_command_bytes)]
+        if type(machine) is not Dict:
+            raise ConfigurationError(
+                f"the cluster runs {name}, and only you know which commands do no harm to its state: name them with "
+                "--command 'WORDS', as for `bftkit submit`, or with --commands FILE"
+            )
+        if max(self.payloads) > genesis.limits.max_command_bytes:
+            raise ConfigurationError(f"a command of this cluster has at most {genesis.limits.max_command_bytes} bytes")
+        return [puts(name, self.keys, each) for each in self.payloads]
+
+    def _named(self, name: str, machine: Any, longest: int) -> "OwnLoad":
+        from bftkit.bench.own_load import OwnLoad
+
+        refuse_options(("--payload",), "does not apply: your commands have their own lengths")
+        lines = [("--command", line) for line in self.lines] + (lines_of(self.file) if self.file else [])
+        commands = encode_lines(machine, lines, self.keys)
+        if not commands or not all(0 < len(command) <= longest for command in commands):
+            raise ConfigurationError(f"name at least one command; each has 1 to {longest} bytes")
+        words = [f"`{line}`" for line in self.lines] + ([f"the commands in {self.file}"] if self.file else [])
+        numbers = f", with 0 to {self.keys - 1} for {{n}}" if any("{n}" in line for _, line in lines) else ""
+        return OwnLoad(name, commands, ", ".join(words) + numbers)

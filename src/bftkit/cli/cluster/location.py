@@ -1,0 +1,134 @@
+"""`--cluster` and `--client`: a cluster is named by a folder, or by the address of a member and a client's folder."""
+
+import os
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import rich_click as click
+from click.core import ParameterSource
+
+from bftkit.cli.options import DEFAULT_CLUSTER, F
+from bftkit.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from bftkit.admin.operator import Operator
+    from bftkit.client.client import Client
+    from bftkit.execution.state_machine import StateMachine
+
+CLUSTER_VARIABLE = "BFTKIT_CLUSTER"
+_CLIENT = "bftkit.client"
+"""Where `--client` leaves its value in click's context."""
+
+
+@dataclass(frozen=True)
+class ClusterLocation:
+    """Where a verb finds the files of a cluster, and its members."""
+
+    found: Path | None
+    """The folder of the cluster or of a client; None if there is an address, but no folder for it."""
+    address: str = ""
+    """The member to ask for the others, "host:port"; empty: the folder has their addresses."""
+
+    @property
+    def folder(self) -> Path:
+        """The folder; raises ConfigurationError if there is none."""
+        if self.found is None:
+            raise ConfigurationError(
+                f"to connect to {self.address}, a client needs its keys and the cluster's genesis, and there is no "
+                f"client.toml in ., ./client or ./{DEFAULT_CLUSTER}/client: name its folder with --client or "
+                "$BFTKIT_CLIENT"
+            )
+        return self.found
+
+    def client(self, **options: Any) -> "Client":
+        """Return a client, as `Client.open` does."""
+        from bftkit.client.client import Client
+
+        return Client.open(self.folder, address=self.address, **options)
+
+    def operator(self, timeout: float = 10.0) -> "AbstractAsyncContextManager[Operator]":
+        """Return an operator, as `Operator.open` does."""
+        from bftkit.admin.operator import Operator
+
+        return Operator.open(self.folder, address=self.address, timeout=timeout)
+
+    def application(self) -> "StateMachine":
+        """Return a state machine of the cluster's application; raise ConfigurationError if it cannot be made here."""
+        from bftkit.client.config import cluster_of
+        from bftkit.node.load_application import load_application
+
+        return load_application(cluster_of(self.folder).cluster.application)
+
+
+def cluster_option(function: F) -> F:
+    """Add `--cluster` and `--client`; the function gets a `ClusterLocation` as `cluster`."""
+    return _options(
+        help="Folder of the cluster or of a client, or HOST:PORT of any member.",
+        envvar=CLUSTER_VARIABLE,
+        default=DEFAULT_CLUSTER,
+        show_default=f"${CLUSTER_VARIABLE}, else ./{DEFAULT_CLUSTER}",
+    )(function)
+
+
+def optional_cluster(text: str, envvar: str | None = None) -> Callable[[F], F]:
+    """Return a decorator like `cluster_option` with this help, whose `cluster` is None by default."""
+    return _options(help=text, envvar=envvar)
+
+
+def _options(**settings: Any) -> Callable[[F], F]:
+    cluster = click.option("--cluster", metavar="DIR|ADDRESS", callback=_locate, **settings)
+    client = click.option(
+        "--client",
+        metavar="DIR",
+        envvar="BFTKIT_CLIENT",
+        is_eager=True,
+        expose_value=False,
+        callback=_keep_client,
+        show_default=f"$BFTKIT_CLIENT, else ., ./client or ./{DEFAULT_CLUSTER}",
+        help="With an ADDRESS: folder of a client or of the cluster, for keys and genesis.",
+    )
+    return lambda function: cluster(client(function))
+
+
+def _keep_client(context: click.Context, _: click.Parameter, value: str | None) -> None:
+    if value == "":
+        raise click.BadParameter("the name of the folder is empty")
+    context.meta[_CLIENT] = None if value is None else Path(value)
+
+
+def _locate(context: click.Context, _: click.Parameter, value: str | None) -> ClusterLocation | None:
+    client: Path | None = context.meta[_CLIENT]
+    source = context.get_parameter_source("cluster")
+    is_client_typed = context.get_parameter_source("client") is ParameterSource.COMMANDLINE
+    if value is not None and _is_address(value):
+        return ClusterLocation(client or _default_folder(), value)
+    if is_client_typed and (value is None or source is ParameterSource.COMMANDLINE):
+        raise click.UsageError("--client needs --cluster HOST:PORT; a folder alone is named with --cluster")
+    if client is not None and (is_client_typed or (value is not None and source is ParameterSource.DEFAULT)):
+        return ClusterLocation(client)
+    return None if value is None else ClusterLocation(Path(value))
+
+
+def _is_address(value: str) -> bool:
+    """Return whether a text is an address, and not a folder; raise BadParameter if it is neither."""
+    if not value:
+        raise click.BadParameter("name a folder, or a member as HOST:PORT")
+    if ":" not in value or os.path.exists(value) or ("/" in value and "://" not in value):  # noqa: PTH110 - never raises
+        return False
+    from bftkit.config.schema import address_rule
+
+    if (problem := address_rule(value)) is not None:
+        raise click.BadParameter(f"{value} is no folder, and {problem}")
+    return True
+
+
+def _default_folder() -> Path | None:
+    from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER
+
+    for folder in map(Path, filter(None, (os.environ.get(CLUSTER_VARIABLE), ".", DEFAULT_CLUSTER))):
+        if (folder / CLIENT_FILE).is_file() or (folder / CLIENT_FOLDER / CLIENT_FILE).is_file():
+            return folder
+    return None

@@ -1,0 +1,151 @@
+"""`bftkit bench run` with an application or a cluster of the user's own."""
+
+import json
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench import run as bench
+from bftkit.bench.load.cluster import LocalCluster
+from bftkit.bench.own_load import generated, puts
+from bftkit.cli.bench.own_load import LoadChoice
+from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, USAGE, run
+from bftkit.config.addresses import address_hints
+from bftkit.errors import ConfigurationError
+from bftkit.node.load_application import load_application
+
+MODULE = """
+from bftkit import Rejected, Replicated, command, query
+
+class Bank(Replicated):
+    accounts: dict[str, int] = {}
+
+    @command
+    def deposit(self, name: str, amount: int) -> None:
+        if amount <= 0:
+            raise Rejected("an amount is positive")
+        self.accounts[name] = self.accounts.get(name, 0) + amount
+
+    @query
+    def balance(self, name: str) -> int:
+        return self.accounts[name]
+
+class Deaf:
+    def apply(self, command): return b"what?"
+    def snapshot(self): return b""
+    def restore(self, data): pass
+"""
+SMALL = ["--seconds", "1", "--outstanding", "20", "--envelope", "10"]
+ONE_NODE = ["--engine", "raft", "--replicas", "1", *SMALL]
+BANK = ["--application", "own_bank:Bank"]
+
+
+@pytest.fixture(autouse=True)
+def own_module(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(bench, "WARM_UP_S", 0.1)
+    Path("own_bank.py").write_text(MODULE)
+    yield
+    sys.modules.pop("own_bank", None)
+
+
+def measure(capsys, *arguments: str, code: int = FINE):
+    assert run(["bench", "run", *arguments, "--json"]) == code, capsys.readouterr()
+    told = capsys.readouterr()
+    return json.loads(told.out), " ".join(told.err.split())
+
+
+@pytest.mark.processes
+@pytest.mark.network
+def test_a_typed_class_alone_gets_generated_commands(capsys):
+    document, progress = measure(capsys, *BANK, *ONE_NODE, "--html", "report.html")
+    (found,) = document["runs"]
+    assert "own_bank:Bank gets deposit with random arguments" in progress
+    assert (found["application"], found["refused"], found["changed_state"]) == ("own_bank:Bank", 0, True)
+    assert (found["lost"], found["duplicated"], found["equal_state"]) == (None, None, True)
+    assert found["committed"] > 0
+    assert "No command was lost" not in Path("report.html").read_text("utf-8")
+    Path("a.json").write_text(json.dumps(document))
+    Path("b.json").write_text(json.dumps({**document, "runs": [{**found, "commands_digest": "other"}]}))
+    assert run(["bench", "compare", "a.json", "a.json"]) == FINE
+    assert run(["bench", "compare", "a.json", "b.json"]) == USAGE
+
+
+@pytest.mark.processes
+def test_refused_commands_are_counted_and_are_no_throughput_by_themselves(capsys):
+    Path("commands.txt").write_text("deposit user{n} 5\n\ndeposit eve 0\n")
+    assert run(["bench", "run", *BANK, *ONE_NODE, "--mode", "in-process", "--commands", "commands.txt"]) == FINE
+    shown = capsys.readouterr().out
+    assert "(50.0%) were refused" in shown
+    assert max(map(len, shown.splitlines())) <= 80
+    arguments = [*BANK, *ONE_NODE, "--mode", "in-process", "--command", "deposit eve 0"]
+    assert "Most often: an amount is positive" in measure(capsys, *arguments, code=CHECK_FAILED)[0]["error"]
+
+
+@pytest.mark.processes
+def test_commands_without_an_effect_are_reported(capsys):
+    assert run(["bench", "run", "--application", "own_bank:Deaf", *ONE_NODE, "--mode", "in-process"]) == FINE
+    assert "the state is as it was before the load" in capsys.readouterr().out
+
+
+@pytest.mark.processes
+@pytest.mark.network
+def test_a_running_cluster_keeps_its_state(capsys):
+    genesis = write_testnet(Path("net"), NewCluster(replicas=3, engine="raft", base_port=0))
+    address = address_hints(genesis)["n2"][1]
+    measure(capsys, "--cluster", "net", code=UNREACHABLE)
+    with LocalCluster(Path("net")):
+        assert run(["submit", "put", "colour", "blue", "--timeout", "60"]) == FINE
+        capsys.readouterr()
+        document, progress = measure(capsys, "--cluster", address, "--keys", "50", *SMALL)
+        assert (run(["query", "size"]), run(["query", "get", "colour"])) == (FINE, FINE)
+        assert capsys.readouterr().out.split() == ["1", '"blue"']
+    assert (
+        f"WRITING to the running cluster {address}: `put` into the keys bftkit-bench/0 to bftkit-bench/49" in progress
+    )
+    (found,) = document["runs"]
+    expected = {"mode": "cluster", "engine": "raft", "replicas": 3, "payload_bytes": 128, "tls": True, "refused": 0}
+    unknown = dict.fromkeys(("lost", "duplicated", "cpu_s_per_1000_tx", "fsync", "limit_tx_s", "share_of_limit"))
+    assert (expected | unknown).items() <= found.items()
+    assert (found["committed"] > 0, found["changed_state"], found["equal_state"]) == (True, True, True)
+
+
+@pytest.mark.parametrize(("application", "reason"), [("own_bank:Bank", "only you know"), ("", "members run Bank, not")])
+def test_no_command_is_invented_for_a_running_application(application, reason):
+    write_testnet(Path("net"), NewCluster(base_port=0, application=application))
+    with pytest.raises(ConfigurationError, match=reason):
+        LoadChoice(None, (), None, 10, [128]).for_running_cluster(Path("net"), "Bank")
+
+
+def test_the_environment_does_not_choose_a_cluster_to_write_to(monkeypatch, capsys):
+    monkeypatch.setenv("BFTKIT_CLUSTER", "net")
+    assert "needs at least 4 members" in measure(capsys, "--replicas", "1", code=USAGE)[0]["error"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["--cluster", "net", "--engine", "raft"], "--engine describes a new cluster"),
+        ([*BANK, "--payload", "64"], "--payload does not apply"),
+        ([*BANK, "--command", "deposit eve"], "--command: write: deposit NAME AMOUNT"),
+        ([*BANK, "--command", "balance eve"], "balance is a query"),
+        (["--application", "own_bank:Deaf", "--command", ""], "at least one command"),
+        (["--keys", "5"], "--keys needs"),
+    ],
+)
+def test_mistakes_are_explained_before_measuring(arguments, reason, capsys):
+    assert reason in measure(capsys, *arguments, code=USAGE)[0]["error"]
+
+
+def test_generated_numbers_are_small_and_positive():
+    load = generated("own_bank:Bank", load_application("own_bank:Bank"))
+    assert {msgspec.msgpack.decode(command)[2] for command in load.commands} == set(range(1, 21))
+
+
+@pytest.mark.parametrize("payload", [32, 128, 1024, 60_000])
+def test_puts_have_the_requested_length(payload):
+    assert set(map(len, puts("", 1000, payload).commands)) == {payload}
