@@ -1,4 +1,4 @@
-"""Every check of a change, in six sessions: `uv run nox`, or one of them with `uv run nox -s lint`.
+"""Every check of a change, in seven sessions: `uv run nox`, or one of them with `uv run nox -s lint`.
 
 Each session owns a virtual environment below `.nox` that is made from `uv.lock`, never from the index's newest. With a
 warm cache that costs a second or two. No interpreter is ever downloaded. The one that runs nox runs every test; nox
@@ -19,9 +19,10 @@ nox.needs_version = ">=2024.10"
 nox.options.default_venv_backend = "uv"
 nox.options.download_python = "never"
 nox.options.error_on_missing_interpreters = False
-nox.options.sessions = ["lint", "typing", "tests", "examples", "pure", "package"]
+nox.options.sessions = ["lint", "typing", "tests", "examples", "docs", "pure", "package"]
 
 ROOT = Path(__file__).parent
+SITE = ROOT / "build" / "docs"
 PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
 """The versions that the project supports."""
 THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -118,6 +119,17 @@ def examples(session: nox.Session) -> None:
     synchronize(session, "--group=examples")
     session.run("mypy", "--strict", "examples")
     session.run("pytest", "-p", "no:asyncio", "tests/examples", *session.posargs)
+
+
+@nox.session(reuse_venv=True)
+def docs(session: nox.Session) -> None:
+    """Build the site into `build/docs`. A warning, such as a link to a missing page or heading, is an error."""
+    synchronize(session, "--group=docs")
+    # Sphinx does not know that pages depend on the code and on included files, so nothing of the last build is kept.
+    shutil.rmtree(SITE, ignore_errors=True)
+    options = ("--fail-on-warning", "--quiet", "--jobs=2", f"--doctree-dir={session.create_tmp()}", "--fresh-env")
+    session.run("sphinx-build", *options, "docs", str(SITE), *session.posargs)
+    session.log(f"the site begins at {SITE / 'index.html'}")
 
 
 @nox.session(python=[version for version in PYTHONS if version != THIS_PYTHON], reuse_venv=True)

@@ -16,7 +16,7 @@ from bftkit import Client
 from bftkit.cli.main import FINE, run
 from bftkit.errors import ConfigurationError, StorageError, StorageFull
 from bftkit.failpoints.failpoints import Action, Armed, Failpoints, parse_failpoints
-from bftkit.failpoints.registry import failpoint, register, registered
+from bftkit.failpoints.registry import failpoint, register
 from bftkit.failpoints.storage import FailpointStorage
 from bftkit.plugins import load_engine
 from bftkit.storage.wal.log import Log
@@ -25,7 +25,6 @@ from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.plan import FAILPOINTS, NOT_SIMULATED, Fault
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, make_world
-from tests.house.sources import ROOT
 from tests.integration.process_cluster import ProcessCluster
 from tests.portions import one_in
 
@@ -261,25 +260,3 @@ def test_an_unarmed_failpoint_costs_one_lookup():
     seen: list[Armed] = []
     Failpoints((), act=seen.append).hit("shard.before_send")
     assert seen == []
-
-
-def page() -> str:
-    lines = [
-        "# Failpoints",
-        "",
-        "Named places in the code at which your tests can kill, stop, delay or fail a node. Arm them with an",
-        "environment variable: `BFTKIT_FAILPOINT=wal.before_fsync=kill@3`. Entries are separated by `;`. Actions are",
-        "`kill`, `exit=CODE`, `error`, `full`, `sleep=MILLISECONDS` and `stop`. `@3` is only the third time that the",
-        "node reaches the place, `@3+` also every later time, `%0.1` one time in ten (`seed=7` selects others).",
-        "With an unknown name the node does not start, and exits with code 2. Simulations crash members at the same",
-        f"places, except at these, which simulated members lack: {', '.join(f'`{name}`' for name in NOT_SIMULATED)}.",
-        "",
-        "| name | what is done, and what is not |",
-        "|---|---|",
-        *(f"| `{each.name}` | {each.sentence} |" for each in registered()),
-    ]
-    return "\n".join(lines) + "\n"
-
-
-def test_the_reference_page_lists_them(golden):
-    golden(ROOT / "docs" / "reference" / "failpoints.md", page())

@@ -224,7 +224,7 @@ def test_frames_do_not_change_when_the_caller_reuses_its_buffer(length):
 
 
 def test_the_documented_caps_are_the_caps():
-    page = Path(__file__).parents[2] / "docs" / "protocols" / "wire.md"
+    page = Path(__file__).parents[2] / "docs" / "reference" / "wire.md"
     units = {"B": 1, "KiB": 1024, "MiB": 1024 * 1024}
     documented: dict[tuple[str, int], int] = {}
     for names, numbers, cap in re.findall(

@@ -116,6 +116,7 @@ class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     name: str
     """The client's name; the one in its certificate, if it has one."""
     genesis: str = "genesis.toml"
+    """Path of the genesis file."""
     keys: str = "keys"
     """Folder of the signing key and the TLS files."""
     insecure: bool = False

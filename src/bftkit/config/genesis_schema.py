@@ -267,7 +267,7 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster: ClusterSection
     engine_options: dict[str, Any] = {}
-    """Options of the engine. After loading, options that the file leaves out are here with their defaults."""
+    """Options of the engine. Those that the file leaves out get their defaults."""
     limits: LimitsSection = LimitsSection()
     operators: OperatorsSection = OperatorsSection()
     members: tuple[MemberSection, ...]

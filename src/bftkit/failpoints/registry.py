@@ -1,7 +1,7 @@
 """The names of all failpoints: places in the code at which a test can kill, stop, delay or fail a node.
 
-Users arm these names in their own tests, so a renamed one needs a line in the changelog. A test writes the page
-`docs/reference/failpoints.md` from this registry.
+Users arm these names in their own tests, so a renamed one needs a line in the changelog. The documentation's
+list is generated from this registry.
 """
 
 import re

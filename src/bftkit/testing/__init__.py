@@ -1,6 +1,6 @@
 """The public test kit: simulate whole clusters in virtual time, inject faults, and check engines and state machines.
 
-The names below are imported on first use; docs/reference/testing-names.md describes each one.
+The names below are imported on first use.
 """
 
 from importlib import import_module
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from bftkit.testing.conformance import check_engine, conformance_cases, examine_engine
     from bftkit.testing.determinism.check import ApplicationFinding, ApplicationVerdict, check_application
     from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
-    from bftkit.testing.engines.scenario import Scenario, ScenarioError, replay_scenario, scenarios_page
+    from bftkit.testing.engines.scenario import Scenario, ScenarioError, replay_scenario
     from bftkit.testing.engines.twins import TwinsPlan, TwinsResult, run_twins
     from bftkit.testing.engines.twins_scenarios import parse_scenario, scenario_text
     from bftkit.testing.faults.damage_map import FaultAtlas, Spare
@@ -123,7 +123,6 @@ _HOMES = {
     "run_schedule": "simulation",
     "run_twins": "engines.twins",
     "scenario_text": "engines.twins_scenarios",
-    "scenarios_page": "engines.scenario",
     "schedules": "strategies",
     "seeded_world": "simulation",
     "shrink_case": "campaign.shrink",
@@ -202,7 +201,6 @@ __all__ = [
     "run_schedule",
     "run_twins",
     "scenario_text",
-    "scenarios_page",
     "schedules",
     "seeded_world",
     "shrink_case",

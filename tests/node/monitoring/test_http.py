@@ -14,6 +14,7 @@ from bftkit.node.from_files import node_parts
 from bftkit.node.monitoring.counters import ReplicaLoopCounters
 from bftkit.node.monitoring.http import MetricsServer
 from bftkit.node.node import Node
+from docs.generators import tables
 from tests.machines import KeyValue, put
 
 pytestmark = pytest.mark.anyio
@@ -101,6 +102,8 @@ async def test_the_page_has_the_nodes_counters(tmp_path) -> None:
         assert int(values[name]) >= 2, name
     assert {f"bftkit_{name}_total" for name in ReplicaLoopCounters.__struct_fields__} < set(values)
     assert "consensus_current_round" in values
+    documented = re.findall(r"^\| `(\w+)` \| (\w+) ", tables.metrics(), re.MULTILINE)
+    assert set(documented) == set(re.findall(r"^# TYPE (\w+) (\w+)$", page, re.MULTILINE))
     assert int(values["bftkit_certificate_days_left"]) == CERTIFICATE_DAYS - 1
     work = dict(re.findall(r'^bftkit_stage_worked_us_total\{.*stage="(\w+)"\} (\d+)$', page, re.MULTILINE))
     assert set(work) == {"clients", "pipeline", "replica", "storage", "application"}

@@ -7,7 +7,7 @@ import pytest
 from bftkit.plugins import load_engine
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.group import EngineGroup, Rewrite
-from bftkit.testing.engines.scenario import Scenario, ScenarioError, replay_scenario, scenarios_page
+from bftkit.testing.engines.scenario import Scenario, ScenarioError, replay_scenario
 from bftkit.testing.solo import solo_spec
 
 PBFT = load_engine("pbft")
@@ -161,13 +161,3 @@ def test_a_scenario_begins_with_a_cluster():
     for text in ("run 5\n", "----\n"):
         with pytest.raises(ScenarioError, match="must begin with the command"):
             replay_scenario(text, PBFT)
-
-
-def test_a_page_shows_comments_as_text_and_the_rest_as_it_is(tmp_path):
-    path = tmp_path / "by_itself.txt"
-    path.write_text(SOLO, encoding="utf-8")
-    page = scenarios_page("Solo", "What it does.", [path])
-    assert page.startswith(
-        "# Solo\n\nWhat it does.\n\n## By itself\n\nOne engine decides by itself.\n\n```text\ncluster 1"
-    )
-    assert page.endswith("    5 n0 view 0, normal, committed 2\n```\n")

@@ -33,6 +33,31 @@ _STAGE_COUNTERS = {
 }
 """Help texts of the sums in `Stage`, by field."""
 
+COUNTERS = {
+    "commands": "Commands executed.",
+    "requests": "Requests of clients.",
+    "reads": "Reads that this node answered without the log.",
+    "rejected": "Invalid messages of peers.",
+    "surplus": "Redundant votes of peers, dropped without verification.",
+    "unheard": "Messages dropped because their sender exceeded its rate limit.",
+    "refused_connections": "Connections that either side refused.",
+    **_LOOP_COUNTERS,
+    **{f"stage_{name}": text for name, text in _STAGE_COUNTERS.items()},
+}
+"""Help texts of the counters `bftkit_NAME_total`, by name."""
+
+GAUGES = {
+    "height": "Batches decided.",
+    "applied_height": "Batches executed.",
+    "peers": "Connected members.",
+    "clients": "Connected clients.",
+    "frozen": "1 if the node is frozen: its state differs from the certified one, or its disk was rolled back.",
+    "certificate_days_left": "Days until the node's certificate expires.",
+    "gate_depth": "Outputs that wait for the disk.",
+    "stage_depth": "Items that wait at a stage.",
+}
+"""Help texts of the gauges `bftkit_NAME`, by name."""
+
 
 class ConsensusMetrics(msgspec.Struct, frozen=True):
     """The metrics that do not depend on the engine."""
@@ -72,42 +97,35 @@ class NodeMetrics:
         replica = node.replica
         _raise_to(self.consensus.committed_blocks, replica.commits.height)
         self.consensus.current_round.value = replica.engine.view
-        for name, text in _LOOP_COUNTERS.items():
-            self._count(name, text, getattr(node.replica_loop.counters, name))
-        self._count("commands", "Commands executed.", node.apply_loop.commands)
-        self._count("rejected", "Invalid messages of peers.", node.pipeline.counters.rejected)
-        self._count(
-            "surplus", "Redundant votes of peers, dropped without verification.", node.pipeline.counters.surplus
-        )
-        self._count("refused_connections", "Connections that either side refused.", node.audit.refusals)
-        self._count("unheard", "Messages dropped because their sender exceeded its rate limit.", node.limits.dropped)
-        self._count("requests", "Requests of clients.", node.request_handler.counters.requests)
-        self._count("reads", "Reads that this node answered without the log.", node.reads.count)
-        self._gauge("height", "Batches decided.", replica.commits.height)
-        self._gauge("applied_height", "Batches executed.", node.apply_loop.executor.height)
-        self._gauge("peers", "Connected members.", sum(replica.peers.connected))
-        self._gauge("clients", "Connected clients.", node.request_handler.clients)
-        self._gauge(
-            "frozen",
-            "1 if the node is frozen: its state differs from the certified one, or its disk was rolled back.",
-            int(node.freezer.is_frozen),
-        )
-        self._gauge("gate_depth", "Outputs that wait for the disk.", node.replica_loop.gate_depth)
+        for name in _LOOP_COUNTERS:
+            self._count(name, getattr(node.replica_loop.counters, name))
+        self._count("commands", node.apply_loop.commands)
+        self._count("rejected", node.pipeline.counters.rejected)
+        self._count("surplus", node.pipeline.counters.surplus)
+        self._count("refused_connections", node.audit.refusals)
+        self._count("unheard", node.limits.dropped)
+        self._count("requests", node.request_handler.counters.requests)
+        self._count("reads", node.reads.count)
+        self._gauge("height", replica.commits.height)
+        self._gauge("applied_height", node.apply_loop.executor.height)
+        self._gauge("peers", sum(replica.peers.connected))
+        self._gauge("clients", node.request_handler.clients)
+        self._gauge("frozen", int(node.freezer.is_frozen))
+        self._gauge("gate_depth", node.replica_loop.gate_depth)
         if node.certificate is not None:
-            days = node.certificate.days_left()
-            self._gauge("certificate_days_left", "Days until the node's certificate expires.", days)
+            self._gauge("certificate_days_left", node.certificate.days_left())
         for stage in stages_of(node):
-            self._gauge("stage_depth", "Items that wait at a stage.", stage.depth, stage=stage.name)
-            for name, text in _STAGE_COUNTERS.items():
+            self._gauge("stage_depth", stage.depth, stage=stage.name)
+            for name in _STAGE_COUNTERS:
                 if (value := getattr(stage, name)) is not None:
-                    self._count(f"stage_{name}", text, value, stage=stage.name)
+                    self._count(f"stage_{name}", value, stage=stage.name)
         return self.registry.exposition()
 
-    def _count(self, name: str, text: str, value: int, **labels: str) -> None:
-        _raise_to(self.registry.counter(f"bftkit_{name}_total", text, **self._labels, **labels), value)
+    def _count(self, name: str, value: int, **labels: str) -> None:
+        _raise_to(self.registry.counter(f"bftkit_{name}_total", COUNTERS[name], **self._labels, **labels), value)
 
-    def _gauge(self, name: str, text: str, value: int, **labels: str) -> None:
-        self.registry.gauge(f"bftkit_{name}", text, **self._labels, **labels).value = value
+    def _gauge(self, name: str, value: int, **labels: str) -> None:
+        self.registry.gauge(f"bftkit_{name}", GAUGES[name], **self._labels, **labels).value = value
 
 
 def _raise_to(counter: CounterMetric, value: int) -> None:

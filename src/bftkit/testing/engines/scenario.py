@@ -29,7 +29,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, get_args
 
 import msgspec
@@ -299,21 +298,3 @@ def replay_scenario(text: str, spec: EngineSpec, lies: Mapping[str, Lie] | None 
         else:
             scenario.carry_out(line)
     return "\n".join(out) + "\n"
-
-
-# --- As a page --------------------------------------------------------------------------------------------------------
-
-
-def scenarios_page(title: str, introduction: str, files: Sequence[Path]) -> str:
-    """Return a documentation page that shows scenarios: comments as text, commands and traces as code."""
-    parts = [f"# {title}\n", introduction.strip() + "\n"]
-    for path in files:
-        parts.append(f"## {path.stem.replace('_', ' ').capitalize()}\n")
-        for block in path.read_text(encoding="utf-8").strip().split("\n\n"):
-            lines = block.splitlines()
-            comments = [line.lstrip("# ") for line in lines if line.startswith("#")]
-            rest = [line for line in lines if not line.startswith("#")]
-            if comments:
-                parts.append("\n".join(comments) + "\n")
-            parts.append("\n".join(["```text", *rest, "```"]) + "\n")
-    return "\n".join(parts)

@@ -1,0 +1,73 @@
+"""Settings of the site. `nox -s docs` builds it into `build/docs`; `generators` says what is added to the pages."""
+
+import sys
+from importlib.metadata import version as version_of
+from pathlib import Path
+from typing import Any
+
+from docutils import nodes
+from sphinx.addnodes import pending_xref
+from sphinx.application import Sphinx
+from sphinx.environment import BuildEnvironment
+from sphinx.ext.napoleon import Config, GoogleDocstring
+from sphinx.util.nodes import make_refnode
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from docs.generators.pages import complete
+
+project = "bftkit"
+version = release = version_of("bftkit")
+
+extensions = ["myst_parser", "sphinx.ext.autodoc"]
+exclude_patterns = ["decisions/0000-template.md"]
+myst_enable_extensions = ["deflist"]
+myst_heading_anchors = 4
+smartquotes = False  # they would turn the `--` of an option into a dash
+
+default_role = "py:obj"  # single backticks in a docstring are code, and a link if the site describes that name
+autodoc_member_order = "bysource"
+autodoc_preserve_defaults = True
+add_module_names = False
+python_use_unqualified_type_names = True
+maximum_signature_line_length = 88
+toc_object_entries_show_parents = "hide"
+
+html_theme = "furo"
+html_title = f"bftkit {release}"
+html_static_path = ["_static"]
+html_css_files = ["site.css"]
+html_copy_source = False
+html_show_copyright = False
+
+
+def _read_page(app: Sphinx, name: str, source: list[str]) -> None:
+    source[0] = complete(Path(app.env.doc2path(name)), source[0])
+
+
+def _read_docstring(_: Sphinx, kind: str, __: str, ___: Any, ____: Any, lines: list[str]) -> None:
+    # Napoleon would take the words before a colon in the docstring of an attribute for its type.
+    if kind not in {"attribute", "data", "property"}:
+        lines[:] = GoogleDocstring(lines, Config()).lines()
+
+
+def _link_class(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: nodes.Element) -> nodes.Element | None:
+    """Link a class that a docstring names without its module, if only one module has that name."""
+    target = node["reftarget"]
+    if node.get("refdomain") != "py" or not target[:1].isupper():
+        return None
+    found = [
+        entry
+        for name, entry in env.domains.python_domain.objects.items()
+        if name.endswith(f".{target}") and not entry.aliased
+    ]
+    if len(found) != 1:
+        return None
+    return make_refnode(app.builder, node["refdoc"], found[0].docname, found[0].node_id, text)
+
+
+def setup(app: Sphinx) -> None:
+    """Connect the functions above to Sphinx."""
+    app.connect("source-read", _read_page)
+    app.connect("autodoc-process-docstring", _read_docstring)
+    app.connect("missing-reference", _link_class)

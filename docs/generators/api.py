@@ -1,0 +1,68 @@
+"""The reference of the API: directives of autodoc for the public names of a module."""
+
+import inspect
+import textwrap
+from enum import Enum
+from importlib import import_module
+from types import UnionType
+from typing import get_args
+
+import msgspec
+
+from docs.generators.source import attribute_docstrings, defined_names, origin
+
+_FOREIGN_BASES = "BaseException, Enum, Struct, int, str, tuple"
+"""Classes whose members are not repeated for those that inherit them."""
+
+
+def chosen_names(module: str, *choices: str) -> list[str]:
+    """List public names of a module: all, or for each choice that name, or those from that part of bftkit.
+
+    Raises:
+        ValueError: a choice matches no name.
+    """
+    public: list[str] = getattr(import_module(module), "__all__", None) or defined_names(module)
+    if not choices:
+        return public
+    names = []
+    for choice in choices:
+        homes = {name: origin(module, name) for name in public}
+        found = [name for name in public if name == choice or f".{choice}." in f"{homes[name][0]}."]
+        if not found:
+            raise ValueError(f"{module} has no public name for {choice!r}")
+        names += sorted(found, key=lambda name: _place(*homes[name]))
+    return list(dict.fromkeys(names))
+
+
+def _place(module: str, name: str) -> tuple[str, int]:
+    """Return where a name is defined; ValueError for a constant without a docstring."""
+    return module, defined_names(module).index(name)
+
+
+def describe(module: str, *choices: str) -> str:
+    """Return a block that describes the chosen names, as they are imported from `module`."""
+    directives = [_directive(module, name) for name in chosen_names(module, *choices)]
+    return "\n\n".join([f"```{{eval-rst}}\n.. currentmodule:: {module}", *directives, "```"])
+
+
+def _directive(module: str, name: str) -> str:
+    value = getattr(import_module(module), name)
+    home, own_name = origin(module, name)
+    text = attribute_docstrings(home).get(own_name)
+    if text is not None:
+        # Autodoc finds no docstring for a constant that is imported from another module.
+        if isinstance(value, UnionType):
+            text += f"\n\nOne of {', '.join(f'`{each.__name__}`' for each in get_args(value))}."
+        return f".. py:data:: {name}\n\n{textwrap.indent(text, '   ')}"
+    if not inspect.isclass(value):
+        return f".. autofunction:: {name}"
+    options = [":members:"]
+    if issubclass(value, msgspec.Struct | Enum | tuple):
+        options.append(":undoc-members:")
+    base = value.__mro__[1].__name__
+    if issubclass(value, Exception) or base in {"Replicated", "StateMachine"}:
+        options.append(":show-inheritance:")
+    else:
+        options.append(f":inherited-members: {_FOREIGN_BASES}")
+    kind = "exception" if issubclass(value, Exception) else "class"
+    return "\n   ".join([f".. auto{kind}:: {name}", *options])

@@ -1,0 +1,51 @@
+"""What only the source text has: the docstrings of constants and fields, and where a package's names come from."""
+
+import ast
+import inspect
+from functools import cache
+from importlib import import_module
+from itertools import pairwise
+
+
+@cache
+def _tree(module: str) -> ast.Module:
+    return ast.parse(inspect.getsource(import_module(module)))
+
+
+def attribute_docstrings(module: str, owner: str = "") -> dict[str, str]:
+    """Return the docstrings beneath the assignments of a module, or of its class `owner`, by name."""
+    body = _tree(module).body
+    if owner:
+        (body,) = (node.body for node in body if isinstance(node, ast.ClassDef) and node.name == owner)
+    found = {}
+    for pair in pairwise(body):
+        match pair:
+            case (
+                ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)),
+                ast.Expr(ast.Constant(str(text))),
+            ):
+                found[name] = inspect.cleandoc(text)
+    return found
+
+
+def defined_names(module: str) -> list[str]:
+    """List the public classes and functions of a module, and its constants with a docstring, in their order."""
+    constants = attribute_docstrings(module)
+    names = []
+    for node in _tree(module).body:
+        match node:
+            case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                names.append(name)
+            case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)) if name in constants:
+                names.append(name)
+    return [name for name in dict.fromkeys(names) if not name.startswith("_")]
+
+
+def origin(module: str, name: str) -> tuple[str, str]:
+    """Follow the imports of a name; return the module that defines it, and its name there."""
+    for node in ast.walk(_tree(module)):
+        if isinstance(node, ast.ImportFrom) and node.module and node.module != module:
+            for alias in node.names:
+                if (alias.asname or alias.name) == name:
+                    return origin(node.module, alias.name)
+    return module, name
