@@ -52,7 +52,7 @@ def test_an_imported_constant_has_its_docstring():
 
 def test_a_key_has_default_type_range_and_when_it_applies():
     page = generated("configuration.md")
-    entries = {term: text for term, text in re.findall(r"^(`.*)\n: ((?:.+\n)+)", page, re.MULTILINE)}
+    entries = dict(re.findall(r"^(`.*)\n: ((?:.+\n)+)", page, re.MULTILINE))
     assert "A whole number, at least 1, at most 1024. Applies: restart." in entries["`lanes = 1`"]
     assert "at least 0, at most 50. Applies: cluster change." in entries["`clock_drift_percent = 10`"]
     assert '"jolteon", "three\\_chain"' in entries['`rules = "jolteon"`']

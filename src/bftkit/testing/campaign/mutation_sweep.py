@@ -138,7 +138,7 @@ def sweep_mutations(
     executor: Executor | None = None,
     progress: Callable[[MutationCase, Outcome], None] = lambda case, outcome: None,
 ) -> SweepResult:
-    """Run every case, or each `step`th, and return the violations.
+    """Run every case, or one in `step`, and return the violations.
 
     `executor` may be any executor of `concurrent.futures`; use processes for a whole sweep.
     """
