@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from docutils import nodes
-from sphinx.addnodes import pending_xref
+from sphinx.addnodes import desc, desc_content, pending_xref
 from sphinx.application import Sphinx
 from sphinx.environment import BuildEnvironment
 from sphinx.ext.napoleon import Config, GoogleDocstring
@@ -66,8 +66,15 @@ def _link_class(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: no
     return make_refnode(app.builder, node["refdoc"], found[0].docname, found[0].node_id, text)
 
 
+def _list_no_members(_: Sphinx, __: str, ___: str, content: desc_content) -> None:
+    """Keep methods and fields out of the table of contents, which Sphinx copies for every page."""
+    for member in content.findall(desc):
+        member["no-contents-entry"] = True
+
+
 def setup(app: Sphinx) -> None:
     """Connect the functions above to Sphinx."""
     app.connect("source-read", _read_page)
     app.connect("autodoc-process-docstring", _read_docstring)
     app.connect("missing-reference", _link_class)
+    app.connect("object-description-transform", _list_no_members)
