@@ -46,11 +46,11 @@ class BlockTree:
 
     def __init__(self, low: int, start: int = 0) -> None:
         """Begin above a stable checkpoint at height `low`, in an epoch that starts from height `start`."""
-        self.low = low
+        self.low: int = low
         """Height of the stable checkpoint; blocks up to it have been discarded."""
         self.anchor: Header | None = first_block(start) if low == start else None
         """The header of the block at `low`, if it is known."""
-        self.committed = low
+        self.committed: int = low
         """Height up to which everything is committed."""
         self.tip: Header | None = self.anchor
         """The header of the block at `committed`; None after a state transfer, which does not contain it."""

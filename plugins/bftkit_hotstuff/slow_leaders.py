@@ -28,7 +28,7 @@ class SlowLeaderTracker:
         """Start without any measurement; `timeout_ms` is the base timeout of a round."""
         self.since: int | None = None
         """When the last proposal was complete, from which the next one is measured; None while none is due."""
-        self.until = 0
+        self.until: int = 0
         """After this time no leader is skipped, unless another one turns out to be slow."""
         self._own = own
         self._quorum = quorum

@@ -29,12 +29,12 @@ class RaftLog:
     __slots__ = ("base", "base_term", "entries", "highest_term")
 
     def __init__(self, base: int) -> None:
-        self.base = base
+        self.base: int = base
         """Everything up to here is committed."""
-        self.base_term = 0
+        self.base_term: int = 0
         """Term of the entry at `base`; 0 if it is unknown or there is none."""
         self.entries: list[LogEntry] = []
-        self.highest_term = 0
+        self.highest_term: int = 0
 
     @property
     def last(self) -> int:

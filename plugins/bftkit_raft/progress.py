@@ -40,21 +40,21 @@ class Progress:
     )
 
     def __init__(self, next_position: int, now: int) -> None:
-        self.mode = Mode.PROBE
-        self.match = 0
+        self.mode: Mode = Mode.PROBE
+        self.match: int = 0
         """The logs match up to here, and the follower has persisted its own."""
-        self.next = next_position
+        self.next: int = next_position
         """Position of the next entry to send."""
-        self.probe_sent = False
+        self.probe_sent: bool = False
         """Whether a probe waits for its reply."""
-        self.heard_at = now
-        self.round = 0
+        self.heard_at: int = now
+        self.round: int = 0
         """Newest round that it has replied to."""
-        self.round_sent = 0
-        self.commit_sent = 0
-        self.ticks = 0
+        self.round_sent: int = 0
+        self.commit_sent: int = 0
+        self.ticks: int = 0
         """Heartbeats without a new acknowledgement while entries are in flight."""
-        self.match_at_tick = 0
+        self.match_at_tick: int = 0
         self._in_flight: deque[tuple[int, int]] = deque()
         self._bytes = 0
 

@@ -41,7 +41,7 @@ class ConfigurationError(BftkitError):
 
     def __init__(self, message: str, problems: Sequence[Any] = ()) -> None:
         super().__init__(message)
-        self.problems = tuple(problems)
+        self.problems: tuple[Any, ...] = tuple(problems)
         """The single findings, if there are several."""
 
 

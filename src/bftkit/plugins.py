@@ -20,8 +20,8 @@ ENTRY_POINT_GROUP = "bftkit"
 POLICY_GROUP = "bftkit.policies"
 """Entry-point group of policies."""
 
-hookspec = pluggy.HookspecMarker("bftkit")
-hookimpl = pluggy.HookimplMarker("bftkit")
+hookspec: pluggy.HookspecMarker = pluggy.HookspecMarker("bftkit")
+hookimpl: pluggy.HookimplMarker = pluggy.HookimplMarker("bftkit")
 """Decorator for the function of a plugin that returns its engine or policy."""
 
 

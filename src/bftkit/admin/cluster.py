@@ -53,7 +53,7 @@ class Cluster(Openable, TypedCalls):
         self.adapt: CustomizeComponents | None = None
         """Replaces a node's components each time that it is started; see `in_memory`."""
         self.genesis = genesis
-        self.network = MemoryNetwork()
+        self.network: MemoryNetwork = MemoryNetwork()
         self.nodes: list[Node] = []
         """The running nodes, in the order of their names."""
         self._options = options

@@ -101,7 +101,7 @@ class Operator:
     ) -> None:
         """Start from the genesis of the first epoch; `connects_as` is the public key of the client."""
         self.first = genesis
-        self.genesis = genesis
+        self.genesis: Genesis = genesis
         """The genesis of the newest known epoch."""
         self.links: tuple[EpochTransition, ...] = ()
         """The verified transitions from the first epoch to that one."""

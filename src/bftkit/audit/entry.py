@@ -194,7 +194,7 @@ class AuditChain:
     def __init__(self) -> None:
         self.last: ChainedEntry | None = None
         """The newest valid entry."""
-        self.sequence = 0
+        self.sequence: int = 0
         """Number of the newest line. Lines of a damaged file keep their numbers although they are not valid."""
 
     def link(self, entry: AuditEntry, unique_id: str) -> tuple[bytes, ChainedEntry]:

@@ -14,7 +14,7 @@ class Throttle:
 
     def __init__(self) -> None:
         self._recorded: OrderedDict[Hashable, int] = OrderedDict()
-        self.left_out = 0
+        self.left_out: int = 0
         """Events that were not recorded. The caller adds the number to the next entry, and resets it."""
 
     def allows(self, event: Hashable, now_ms: int) -> bool:

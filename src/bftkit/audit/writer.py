@@ -21,7 +21,7 @@ class AuditWriter:
     def __init__(self, file: AuditFile) -> None:
         self.file = file
         """The log. Other parts may read from it, but not write."""
-        self.missed = 0
+        self.missed: int = 0
         """Entries dropped since the last one that was queued."""
         self._waiting: deque[AuditEntry] = deque()
         self._wake = anyio.Event()

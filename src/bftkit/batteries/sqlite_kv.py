@@ -22,7 +22,7 @@ class SqliteKeyValue:
 
     def __init__(self, path: str | Path = ":memory:") -> None:
         # The node calls from several threads, one at a time.
-        self.database = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        self.database: sqlite3.Connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
         self.database.executescript(SCHEMA)
         self.database.execute("BEGIN")
 

@@ -9,7 +9,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import Decorator, emit, json_option
 
 if TYPE_CHECKING:
     from bftkit.audit.entry import AuditEntry
@@ -25,7 +25,9 @@ def audit() -> None:
     """Show and verify the audit logs of nodes."""
 
 
-paths_argument = click.argument("paths", nargs=-1, required=True, type=click.Path(path_type=Path, exists=True))
+paths_argument: Decorator = click.argument(
+    "paths", nargs=-1, required=True, type=click.Path(path_type=Path, exists=True)
+)
 
 
 # --- `audit verify` -------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import rich_click as click
 
@@ -40,6 +40,14 @@ _NUMBER = re.compile(r"[-+]?\d[\d.,]*\D{0,2}|-|")
 
 
 # --- Options --------------------------------------------------------------------------------------------------------
+
+
+class Decorator(Protocol):
+    """An option or argument that several verbs share."""
+
+    def __call__(self, function: F, /) -> F:
+        """Add it to the function of a verb."""
+        ...
 
 
 def json_option(function: F) -> F:

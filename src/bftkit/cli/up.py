@@ -10,7 +10,7 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE
-from bftkit.cli.options import emit, json_option, print_progress
+from bftkit.cli.options import Decorator, emit, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ STOP_TIMEOUT_S = 5.0
 WATCH_S = 0.2
 """Pause between two checks of the nodes and the genesis file."""
 
-directory_argument = click.argument("directory", type=click.Path(path_type=Path, exists=True), default="net")
+directory_argument: Decorator = click.argument("directory", type=click.Path(path_type=Path, exists=True), default="net")
 
 
 @click.command()

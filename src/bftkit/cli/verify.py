@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import Decorator, emit, json_option
 
 if TYPE_CHECKING:
     from bftkit.admin.proof_file import ProofVerdict
     from bftkit.config.chain_file import ChainVerdict
 
 
-genesis_option = click.option(
+genesis_option: Decorator = click.option(
     "--genesis",
     "genesis_file",
     default=None,

@@ -51,12 +51,12 @@ class Watcher:
         self._started = time.monotonic()
         self.known: dict[str, NodeStatus | SilentNode] = {}
         """The last status of each replica."""
-        self.height = 0
+        self.height: int = 0
         """The highest height of any replica."""
         self.events: list[dict[str, Any]] = []
         self._failed_views: dict[str, int] = {}
         """The highest number of failed views that each replica has had."""
-        self.has_replies = False
+        self.has_replies: bool = False
         """Whether any replica has ever replied."""
 
     async def follow(self, cluster: ClusterLocation, seconds: float | None, events: int | None) -> None:

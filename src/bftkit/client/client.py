@@ -47,7 +47,7 @@ class Client(Openable, TypedCalls):
         settings: ClientSettings | None = None,
     ) -> None:
         """Prepare; `domain` is that of `client_domain`. `Client.open` does this from files."""
-        self.public_key = key.public_key
+        self.public_key: bytes = key.public_key
         """The key that `caller()` returns in the commands of this client."""
         self._runtime = ClientRuntime(key, domain, quorum, connector, settings or ClientSettings())
         self._task: BackgroundTask | None = None

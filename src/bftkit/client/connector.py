@@ -76,7 +76,7 @@ class Reachability:
     """Which replicas a client is connected to, and why it cannot reach the others."""
 
     def __init__(self, names: Sequence[str]) -> None:
-        self.names = tuple(names)
+        self.names: tuple[str, ...] = tuple(names)
         """Names of the replicas, by index."""
         self.connected: set[int] = set()
         """The replicas that are connected now."""

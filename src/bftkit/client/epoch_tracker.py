@@ -53,7 +53,7 @@ class EpochTracker:
         self._on_members = on_members
         self.genesis = genesis
         """Genesis of the first epoch; None if the client cannot follow epochs."""
-        self.links = list(links)
+        self.links: list[EpochTransition] = list(links)
         """All known epoch transitions since then, verified."""
         self._newest = links[-1].genesis() if links else genesis
         epochs = [genesis, *(link.genesis() for link in links)] if genesis is not None else []
@@ -67,7 +67,7 @@ class EpochTracker:
         self._unresponsive: set[int] = set()
         """Members for which a read has waited in vain; the next read does not wait for them."""
         self._changed = anyio.Event()
-        self.quorum = self._thresholds()
+        self.quorum: Quorum = self._thresholds()
         """The thresholds for replies."""
 
     def _thresholds(self) -> Quorum:

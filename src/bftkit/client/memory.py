@@ -18,7 +18,7 @@ class ClientMemory:
 
     def __init__(self, limit: int) -> None:
         """Prepare to store at most `limit` bytes."""
-        self.used = 0
+        self.used: int = 0
         """Bytes that are taken now."""
         self._limit = limit
         self._timed_out: dict[CommandId, tuple[CommandRun, int]] = {}

@@ -10,6 +10,7 @@ from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.session import ClientSession, CommandRun
 from bftkit.core.epoch import Genesis
 from bftkit.errors import OutcomeUnknown, Rejected
+from bftkit.execution.requests import SessionId
 from bftkit.typed.calls import TypedCalls
 
 
@@ -28,13 +29,15 @@ def require_session_in_backup(first: Genesis | None, command_id: CommandId) -> N
 class EarlierSession(ClientSession):
     """A session that another client with the same key has opened; it only repeats commands."""
 
+    id: SessionId
+
     def repeat(self, command_id: CommandId, command: bytes) -> CommandRun:
         """Queue a command under its old id, and return its run; Rejected if it is under way already."""
         self.id, sequence = command_id
         self.is_open = True
         if any(run.first == sequence for run in self.unfinished()):
             raise Rejected("this command is being repeated already: `resubmit` waits for it")
-        self.acknowledged = max(self.acknowledged, sequence - self._policy.window)
+        self.acknowledged: int = max(self.acknowledged, sequence - self._policy.window)
         # As a part: its first envelope may have held more commands, so a refusal does not show that it has no effect.
         run = CommandRun(self, sequence, [command], len(command), is_part=True)
         self._queue.append(run)

@@ -42,13 +42,13 @@ class ClientRuntime:
         self._replicas = Reachability(settings.names or [f"replica {index}" for index in range(quorum.members)])
         self._sessions = SessionPool(key, domain, quorum, settings, self._replicas)
         self._memory = ClientMemory(settings.max_pending_bytes)
-        self.commands = ClientCommands(self._sessions, settings, self._memory)
+        self.commands: ClientCommands = ClientCommands(self._sessions, settings, self._memory)
         """Submits commands."""
         self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_reads)
         self._queries = AdminQueries(quorum, self._replicas.names, self._sessions.avoided.unavailable)
         proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
-        self.admin = ClientAdmin(
+        self.admin: ClientAdmin = ClientAdmin(
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self._reads, self.require_open
         )
         """Sends the requests of tools."""

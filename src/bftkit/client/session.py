@@ -157,16 +157,16 @@ class ClientSession:
         """
         self.id: SessionId = (0, 0)
         self.nonce = nonce
-        self.is_open = False
-        self.lost = ""
+        self.is_open: bool = False
+        self.lost: str = ""
         """Why the session has ended; empty while it is usable."""
-        self.refusal = ""
+        self.refusal: str = ""
         """Why replicas have refused the last request that one of them refused."""
-        self.acknowledged = 0
+        self.acknowledged: int = 0
         """Every sequence up to this one has its outcome."""
         self.finished: list[CommandRun] = []
         """Runs whose outcome has come since the last `take_finished`."""
-        self.congested_until = 0
+        self.congested_until: int = 0
         """Until then all reachable replicas are expected to refuse new commands."""
         self._key = key
         self._domain = domain

@@ -31,7 +31,7 @@ class SessionPool:
         self._quorum = quorum
         self._settings = settings
         self._reachability = reachability
-        self.avoided = AvoidedReplicas()
+        self.avoided: AvoidedReplicas = AvoidedReplicas()
         """The replicas that all sessions avoid; call `on_availability` after a change of the unavailable ones."""
         self._sessions = [self._new_session(place) for place in range(settings.sessions)]
         self._open: dict[SessionId, ClientSession] = {}

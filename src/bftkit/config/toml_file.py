@@ -24,8 +24,8 @@ class ConfigFile:
         self.path = path
         self.problems = problems
         self.content: Values = {}
-        self.positions = TomlPositions("")
-        self.is_readable = False
+        self.positions: TomlPositions = TomlPositions("")
+        self.is_readable: bool = False
         try:
             text = path.read_bytes().decode("utf-8")
         except (OSError, UnicodeDecodeError) as error:

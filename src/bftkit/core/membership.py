@@ -40,12 +40,12 @@ class Membership:
     __slots__ = ("_index_of_name", "fault_model", "members", "quorum", "replicas")
 
     def __init__(self, members: tuple[Member, ...], fault_model: FaultModel, learners: tuple[Member, ...] = ()) -> None:
-        self.members = sorted_by_name(members)
+        self.members: tuple[Member, ...] = sorted_by_name(members)
         # Learners come last. So the index of a member is also its bit in certificates, and a new learner changes the
         # index of no member.
-        self.replicas = self.members + sorted_by_name(learners)
-        self.fault_model = fault_model
-        self.quorum = Quorum.of(fault_model, len(self.members))
+        self.replicas: tuple[Member, ...] = self.members + sorted_by_name(learners)
+        self.fault_model: FaultModel = fault_model
+        self.quorum: Quorum = Quorum.of(fault_model, len(self.members))
         self._index_of_name = {member.name: index for index, member in enumerate(self.replicas)}
         if len(self._index_of_name) != len(self.replicas):
             raise ValueError("two members have one name")

@@ -64,7 +64,9 @@ class MerkleTree:
             # The slice at the end holds the unpaired last node. It is empty if the number of nodes is even.
             levels.append(tuple(parent_node(left, right) for left, right in pairs) + below[len(below) & ~1 :])
         self._levels = levels
-        self.head = MerkleRoot(size, chunk_bytes, data_root(levels[-1][0] if digests else b"", size, chunk_bytes))
+        self.head: MerkleRoot = MerkleRoot(
+            size, chunk_bytes, data_root(levels[-1][0] if digests else b"", size, chunk_bytes)
+        )
         """Identity of the data, which peers use to request it."""
 
     def path(self, number: int) -> tuple[bytes, ...]:

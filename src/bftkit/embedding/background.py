@@ -14,7 +14,7 @@ from typing import Any
 import anyio
 from anyio.abc import TaskStatus
 
-asyncio_loop = asyncio._get_running_loop
+asyncio_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop
 """Returns the running event loop of asyncio; None outside it."""
 
 
@@ -39,7 +39,7 @@ class BackgroundTask:
         """Prepare; `function` takes the keyword argument `task_status`, and calls its `started` once."""
         self.failure: BaseException | None = None
         """What the function has raised, except for a cancellation."""
-        self.ended = anyio.Event()
+        self.ended: anyio.Event = anyio.Event()
         """Set when the function has ended; to wait for it can be cancelled, other than `wait`."""
         self._function = function
         self._scope = anyio.CancelScope()

@@ -109,23 +109,23 @@ class Executor:
         self.application = application
         """The user's state machine. No other part of the node calls it during `execute`."""
         self._limits = genesis.config.limits
-        self.runner = CommandRunner(application, skip, report)
+        self.runner: CommandRunner = CommandRunner(application, skip, report)
         """Executes the commands."""
         self._observer = observer
         self._domain = client_domain(first or genesis)
         self._verify = verify
-        self.sessions = SessionTable(self._limits)
-        self.changes = ChangeStateMachine(ChangeState.at_start(genesis.config))
+        self.sessions: SessionTable = SessionTable(self._limits)
+        self.changes: ChangeStateMachine = ChangeStateMachine(ChangeState.at_start(genesis.config))
         """Pending reconfigurations, as the log defines them. The replica runs the same state machine over the same
         log."""
-        self.height = 0
+        self.height: int = 0
         """Height of the last executed batch."""
-        self.applied = 0
+        self.applied: int = 0
         """Commands that the application has executed since the start. A batch may claim more."""
         self.is_unverified = False
         """True while a snapshot from a peer is being verified. Its sessions may be made up, so no client may be told
         of them."""
-        self.durable = (
+        self.durable: DurableState | None = (
             DurableState(self, application, genesis.digest()) if isinstance(application, DurableStateMachine) else None
         )
         """The executor's own data in the application's database, if the application is a `DurableStateMachine`."""

@@ -80,9 +80,9 @@ class Authenticator:
         """Returns the current identity of this side."""
         self.members = members
         """The members that may connect as peers: name to public key. Assign a new mapping when the epoch changes."""
-        self.tuning = tuning or NetworkTuning()
+        self.tuning: NetworkTuning = tuning or NetworkTuning()
         """Limits and deadlines."""
-        self.clock = clock or SystemClock()
+        self.clock: Clock | SystemClock = clock or SystemClock()
         """The clock for the deadlines of connections."""
         self._accepted_roles = accepted_roles
         self._checks_members = checks_members

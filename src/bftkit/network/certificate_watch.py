@@ -29,7 +29,7 @@ class CertificateWatch:
         self, files: CredentialFiles, users: Sequence[Callable[[CredentialFiles], None]], clock: Clock
     ) -> None:
         """`files` are in use now; each of `users` is called with renewed ones."""
-        self.files = files
+        self.files: CredentialFiles = files
         """The credentials in use."""
         self._users = users
         self._clock = clock

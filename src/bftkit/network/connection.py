@@ -85,7 +85,7 @@ class FramedConnection:
         """Its network address, for messages."""
         self.reason: str | None = None
         """Why the connection has ended; None while it is open."""
-        self.outbox = Outbox(tuning.outbox_bytes, tuning.outbox_messages, tuning.write_bytes)
+        self.outbox: Outbox = Outbox(tuning.outbox_bytes, tuning.outbox_messages, tuning.write_bytes)
         """The send queue; call `flush` after a `push`."""
         self._stream = stream
         self._decoder = decoder

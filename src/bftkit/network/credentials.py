@@ -58,11 +58,11 @@ class Authority:
     __slots__ = ("certificate", "cluster_id", "key")
 
     def __init__(self, cluster_id: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-        self.cluster_id = cluster_id
+        self.cluster_id: str = cluster_id
         """The cluster that it issues certificates for."""
-        self.certificate = certificate
+        self.certificate: x509.Certificate = certificate
         """Its self-signed certificate."""
-        self.key = key
+        self.key: ec.EllipticCurvePrivateKey = key
         """The private key that signs certificates."""
 
     def __repr__(self) -> str:
@@ -75,11 +75,11 @@ class Credentials:
     __slots__ = ("authority_pem", "certificate_pem", "key_pem")
 
     def __init__(self, certificate_pem: bytes, key_pem: bytes, authority_pem: bytes) -> None:
-        self.certificate_pem = certificate_pem
+        self.certificate_pem: bytes = certificate_pem
         """The certificate."""
-        self.key_pem = key_pem
+        self.key_pem: bytes = key_pem
         """The private key."""
-        self.authority_pem = authority_pem
+        self.authority_pem: bytes = authority_pem
         """The certificate of the authority that issued it."""
 
     def __repr__(self) -> str:

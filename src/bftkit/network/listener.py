@@ -55,7 +55,7 @@ class Refusals:
 
     def __init__(self) -> None:
         self._kept: OrderedDict[tuple[str, str], ConnectionRefusal] = OrderedDict()
-        self.total = 0
+        self.total: int = 0
         """Number of all failures so far."""
 
     def note(self, address: str, reason: str) -> None:
@@ -126,7 +126,7 @@ class Listener:
         self._unauthenticated = UnauthenticatedConnections(endpoint.tuning, endpoint.clock)
         self._port = AsyncExitStack()
         self._listeners: Sequence[SocketListener] = ()
-        self.address = listen_address
+        self.address: str = listen_address
         """The listening address; with the real port once it listens."""
 
     async def open(self) -> None:

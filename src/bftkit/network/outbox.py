@@ -62,9 +62,9 @@ class Outbox:
         self._full_writes = 0
         self._wakeup: anyio.Event | None = None
         self._gathers = False
-        self.closed = False
+        self.closed: bool = False
         """Whether the connection has ended; further messages are dropped."""
-        self.statistics = statistics if statistics is not None else LinkStatistics()
+        self.statistics: LinkStatistics = statistics if statistics is not None else LinkStatistics()
         """Counters; all outboxes of one link may share them."""
 
     @property

@@ -102,7 +102,7 @@ class PriorityChannel(Generic[T]):
         self._wakeup: anyio.Event | None = None
         self._busy = False
         self._closed = False
-        self.times = StageTimes()
+        self.times: StageTimes = StageTimes()
         """How long items wait, and how long the consumer works between two calls of `receive`."""
 
     def send_nowait(self, priority: int, item: T) -> bool:

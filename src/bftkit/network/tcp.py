@@ -55,9 +55,9 @@ class TcpTransport:
         `addresses` knows where the others are, and `members` maps all names to public keys. Without
         `credentials` there is no TLS: for tests, or on an explicit insecure setting.
         """
-        self.name = hello().name
+        self.name: str = hello().name
         """Name of this member."""
-        self.refusals = Refusals()
+        self.refusals: Refusals = Refusals()
         """Latest failures to connect, in both directions."""
         self._endpoint = Authenticator(hello, members, credentials=credentials, tuning=tuning, clock=clock)
         self._listener = Listener(listen_address, self._endpoint, self.refusals)

@@ -95,12 +95,12 @@ class ApplyLoop:
         """Position of the newest snapshot written or installed since the start."""
         self._worker = BlockingWorker(may_block=may_block, progress=lambda: executor.applied)
         self._stopped = False
-        self.is_replaying = False
+        self.is_replaying: bool = False
         """Whether it still executes the commands that were in the log at the start."""
-        self.commands = 0
+        self.commands: int = 0
         """Commands executed since the start."""
         self.answered_at_once = ANSWERED_AT_ONCE
-        self.times = StageTimes()
+        self.times: StageTimes = StageTimes()
         """Time that jobs wait, and time spent on them."""
         self._roots: tuple[int, bytes, bytes] | None = None
         """Cached result of `roots`."""

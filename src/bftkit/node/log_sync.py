@@ -45,7 +45,7 @@ class LogSync:
         self._durable = durable
         self._disk_filled = disk_filled
         self._hit = hit
-        self.disk_is_full = False
+        self.disk_is_full: bool = False
         """Whether the last attempt has found no space."""
         self.running: int | None = None
         """Number of the sync that is in progress; any thread may read it."""

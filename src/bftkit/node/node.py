@@ -34,7 +34,7 @@ class Node(Openable, TypedCalls):
         require_machine(machine)
         parts = config.components() if isinstance(config, NodeSetup) else config
         self._runtime = NodeRuntime(machine, parts)
-        self.name = parts.settings.name
+        self.name: str = parts.settings.name
         """The name of this member."""
         self._home: Home | None = None
         self._task: BackgroundTask | None = None

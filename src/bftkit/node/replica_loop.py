@@ -121,7 +121,7 @@ class ReplicaLoop:
         """Prepare; `application` executes decided batches."""
         self.replica = replica
         self.inbox: PriorityChannel[Any] = PriorityChannel(INBOX_CAPACITY)
-        self.counters = ReplicaLoopCounters()
+        self.counters: ReplicaLoopCounters = ReplicaLoopCounters()
         self._application = application
         self._callbacks = callbacks or LoopCallbacks()
         self._made: OrderedDict[bytes, int] = OrderedDict()
@@ -130,7 +130,7 @@ class ReplicaLoop:
         self._log, self._payloads, self._snapshots = disk.log, disk.bodies, disk.snapshots
         self._chunks = ChunkWorker()
         self._transport, self._clock = transport, clock
-        self.deferred = DeferredSends(transport.flush)
+        self.deferred: DeferredSends = DeferredSends(transport.flush)
         # Members must draw different jitter, or they would time out together again and again.
         self._random = random.Random(secrets.randbits(64))
         self._epoch_settings = replica.settings

@@ -59,6 +59,7 @@ from bftkit.replica.inputs import LinkDown, LinkUp, Submission, Submitted
 from bftkit.replica.message_validation import validate_requests
 from bftkit.replica.outputs import AwaitTime, EnterEpoch, LoadEngine, Refuse, Report
 from bftkit.replica.recovery import LoggedRecord
+from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import ProgressMark
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.formats import check_formats
@@ -75,10 +76,10 @@ class NodeRuntime:
     """Assembles and runs one node. Programs use `bftkit.Node`, which runs this in a task of its own."""
 
     def __init__(self, application: StateMachine, parts: NodeComponents) -> None:
-        self.name = parts.settings.name
+        self.name: str = parts.settings.name
         self.failure: BaseException | None = None
         """Why the node has stopped by itself, or has frozen."""
-        self.damage = ""
+        self.damage: str = ""
         """Damage that was found on the disk at the start, and how it is repaired; empty if there was none."""
         self._application = application
         parts.present_program(partial(describe_commands, application))
@@ -89,9 +90,9 @@ class NodeRuntime:
         self._stopped = anyio.Event()
         self._reason = "its program has stopped it"
         """Why the node stops, unless it fails."""
-        self.ended = anyio.Event()
+        self.ended: anyio.Event = anyio.Event()
         """Set when `run` has ended; `failure` is final then."""
-        self.is_running = False
+        self.is_running: bool = False
         """Whether the node is started and not stopped."""
 
     # -- start and stop ---------------------------------------------------------------------------
@@ -154,7 +155,8 @@ class NodeRuntime:
         recovered = recover_replica(
             settings, executor, snapshots, records, log.next_index, parts.find_engine, parts.links, parts.start_file
         )
-        self.replica, self._uncommitted = recovered.replica, recovered.uncommitted
+        self.replica: Replica = recovered.replica
+        self._uncommitted = recovered.uncommitted
         refuse_rolled_back(self.replica)
         for digest, index in self.replica.bodies.indices():
             payloads.recovered(digest, index)
@@ -168,33 +170,29 @@ class NodeRuntime:
         executor, disk = self._recover(log, verifier)
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
-        self.metrics = NodeMetrics(settings.genesis.config.group, settings.spec.name)
-        self.limits = RateLimiter(clock, lambda: replica.settings, self._backlog, verifier)
-        self.apply_loop = ApplyLoop(
+        self.metrics: NodeMetrics = NodeMetrics(settings.genesis.config.group, settings.spec.name)
+        self.limits: RateLimiter = RateLimiter(clock, lambda: replica.settings, self._backlog, verifier)
+        self.apply_loop: ApplyLoop = ApplyLoop(
             executor, disk.bodies, disk.snapshots, clock, self._on_applied, parts.hit, may_block=parts.may_block
         )
-        self.replica_loop = ReplicaLoop(
-            replica,
-            parts.key,
-            disk,
-            parts.transport,
-            clock,
-            self.apply_loop,
-            LoopCallbacks(
-                on_output=self._on_output,
-                on_final=self.metrics.note_final,
-                on_answer=self.limits.charge,
-                on_failure=self._fail,
-                hit=parts.hit,
-            ),
+        callbacks = LoopCallbacks(
+            on_output=self._on_output,
+            on_final=self.metrics.note_final,
+            on_answer=self.limits.charge,
+            on_failure=self._fail,
+            hit=parts.hit,
         )
-        self.audit = AuditRecorder(parts, replica, executor)
-        self.freezer = Freezer(parts, replica, self.apply_loop, disk)
-        self.reads = LocalReads(self.apply_loop, clock, self.replica_loop.handle, self.replica_loop.readable_to)
-        self.prover = Prover(replica, disk.bodies)
-        self.changes = Changes(parts, replica, self.replica_loop.handle, self.audit, verifier.verify)
-        self.workers = SignatureWorkers(verifier, parts.workers)
-        self.request_handler = RequestHandler(
+        self.replica_loop: ReplicaLoop = ReplicaLoop(
+            replica, parts.key, disk, parts.transport, clock, self.apply_loop, callbacks
+        )
+        self.audit: AuditRecorder = AuditRecorder(parts, replica, executor)
+        self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
+        handle = self.replica_loop.handle
+        self.reads: LocalReads = LocalReads(self.apply_loop, clock, handle, self.replica_loop.readable_to)
+        self.prover: Prover = Prover(replica, disk.bodies)
+        self.changes: Changes = Changes(parts, replica, handle, self.audit, verifier.verify)
+        self.workers: SignatureWorkers = SignatureWorkers(verifier, parts.workers)
+        self.request_handler: RequestHandler = RequestHandler(
             parts.first_genesis,
             verifier,
             self._submit,
@@ -204,7 +202,7 @@ class NodeRuntime:
             overload_ms=self.replica_loop.retry_after_ms,
             on_admin=self.take_admin,
         )
-        self.pipeline = VerifyPipeline(
+        self.pipeline: VerifyPipeline = VerifyPipeline(
             settings,
             verifier,
             clock,
@@ -224,7 +222,7 @@ class NodeRuntime:
                 is_redundant=replica.is_redundant,
             ),
         )
-        self.local = LocalClient(replica, self.request_handler, self.reads)
+        self.local: LocalClient = LocalClient(replica, self.request_handler, self.reads)
         self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view, self.metrics)
         if settings.epoch:

@@ -44,7 +44,7 @@ class ChunkWorker:
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
         self._wake = anyio.Event()
         self._worker = BlockingWorker()
-        self.is_full = False
+        self.is_full: bool = False
         """Whether further chunks should be dropped for now."""
 
     def put(self, work: Callable[[], T], then: Callable[[T], None]) -> None:

@@ -38,22 +38,22 @@ class Survey:
     """The answers of all members to one request for their status."""
 
     def __init__(self, statuses: Sequence[NodeStatus | SilentNode]) -> None:
-        self.names = [status.id for status in statuses]
-        self.silent = [status for status in statuses if isinstance(status, SilentNode)]
-        self.answering = [status for status in statuses if isinstance(status, NodeStatus)]
-        self.running = {status.id: status for status in self.answering if status.frozen is None}
+        self.names: list[str] = [status.id for status in statuses]
+        self.silent: list[SilentNode] = [status for status in statuses if isinstance(status, SilentNode)]
+        self.answering: list[NodeStatus] = [status for status in statuses if isinstance(status, NodeStatus)]
+        self.running: dict[str, NodeStatus] = {status.id: status for status in self.answering if status.frozen is None}
         """The members that answer and are not frozen."""
-        self.stalls = {name: status.stall for name, status in self.running.items() if status.stall}
+        self.stalls: dict[str, str] = {name: status.stall for name, status in self.running.items() if status.stall}
         """Why members are stalled. A member whose event loop is blocked sends that in place of its status."""
         self.stalls |= {status.id: status.error for status in self.silent if is_stall(status.error)}
         heard = {peer for status in self.running.values() for peer in set(status.peers) - set(status.silent_peers)}
-        self.heard = {each.id for each in self.silent if each.id in heard and each.id not in self.stalls}
+        self.heard: set[str] = {each.id for each in self.silent if each.id in heard and each.id not in self.stalls}
         """Members that do not answer the client, although other members hear them."""
         undialled = {each.id for each in self.silent if each.error.startswith(_NOT_DIALLED)}
-        self.hidden = self.heard & undialled
+        self.hidden: set[str] = self.heard & undialled
         """Those of them that the client cannot dial, as behind NAT. They vote; the others may have just hung."""
         # The most frequent value: a single faulty member must not set it.
-        self.quorum = mode(status.quorum for status in self.answering) if self.answering else len(statuses)
+        self.quorum: int = mode(status.quorum for status in self.answering) if self.answering else len(statuses)
 
     def reaches_quorum(self, status: NodeStatus, among: Iterable[str]) -> bool:
         """Return whether a member and the peers that it hears, counting only those `among` these, are a quorum."""

@@ -25,7 +25,7 @@ class CounterMetric:
     """Metric type in Prometheus."""
 
     def __init__(self) -> None:
-        self.value = 0
+        self.value: int = 0
         """Add to it directly."""
 
     def samples(self) -> Iterator[tuple[str, Labels, int]]:
@@ -56,11 +56,11 @@ class Histogram:
     def __init__(self, bounds: Sequence[int]) -> None:
         if not bounds or any(lower >= upper for lower, upper in pairwise(bounds)):
             raise ConfigurationError(f"the bounds of a histogram must rise, unlike {list(bounds)}")
-        self.bounds = tuple(bounds)
+        self.bounds: tuple[int, ...] = tuple(bounds)
         """Greatest value of each bucket; one more bucket counts the values above."""
-        self.counts = [0] * (len(bounds) + 1)
+        self.counts: list[int] = [0] * (len(bounds) + 1)
         """Values per bucket, not cumulated."""
-        self.total = 0
+        self.total: int = 0
         """Sum of all values."""
 
     @property
@@ -99,15 +99,15 @@ class LogLinearHistogram:
     def __init__(self, precision_bits: int = 8) -> None:
         if not 1 <= precision_bits <= 14:
             raise ConfigurationError(f"the precision of a histogram is 1 to 14 bits, not {precision_bits}")
-        self.precision_bits = precision_bits
+        self.precision_bits: int = precision_bits
         self._counts: list[int] = []
-        self.count = 0
+        self.count: int = 0
         """How many values were recorded."""
-        self.total = 0
+        self.total: int = 0
         """Sum of all values, exact."""
-        self.least = 0
+        self.least: int = 0
         """The least value, exact; 0 if there is none."""
-        self.greatest = 0
+        self.greatest: int = 0
         """The greatest value, exact; 0 if there is none."""
 
     def record(self, value: int, times: int = 1) -> None:

@@ -12,16 +12,16 @@ class StageTimes:
     __slots__ = ("_at_work", "_oldest", "_taken", "items", "lists", "waited_ns", "worked_ns")
 
     def __init__(self) -> None:
-        self.items = 0
+        self.items: int = 0
         """Items taken."""
-        self.lists = 0
+        self.lists: int = 0
         """Lists taken."""
-        self.waited_ns = 0
+        self.waited_ns: int = 0
         """Time for which the first item of each list has waited; an upper bound if it came while the stage worked.
 
         Items that a full list leaves behind count from then on, so this never grows faster than the clock.
         """
-        self.worked_ns = 0
+        self.worked_ns: int = 0
         """Time for which the stage was at work and could take nothing else."""
         self._oldest = self._taken = perf_counter_ns()
         self._at_work = False

@@ -231,7 +231,7 @@ class ChangeStateMachine:
 
     def restart(self, state: ChangeState) -> None:
         """Continue from the start of an epoch, or from the state of a snapshot."""
-        self.state = state
+        self.state: ChangeState = state
 
     @property
     def open(self) -> OpenChange | None:

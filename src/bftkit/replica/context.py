@@ -41,17 +41,17 @@ class ReplicaContext:
         first: EpochConfig,
     ) -> None:
         """`first` is the configuration of this replica's first epoch."""
-        self.settings = settings
+        self.settings: ReplicaSettings = settings
         """This replica in the current epoch."""
-        self.transitions = transitions
+        self.transitions: tuple[EpochTransition, ...] = transitions
         """Every epoch transition since the first epoch of the group."""
-        self.now = 0
+        self.now: int = 0
         """The monotonic clock in milliseconds."""
-        self.halted = ""
+        self.halted: str = ""
         """Why this replica has stopped for good; empty while it runs."""
-        self.next_index = next_index
+        self.next_index: int = next_index
         """Log index of the next record."""
-        self.step_index = step_index
+        self.step_index: int = step_index
         """Log index of the oldest record that the engine needs."""
         self._first = first
         self._incarnations = incarnations

@@ -71,7 +71,7 @@ class EngineHost:
     def __post_init__(self) -> None:
         self._inputs: deque[EngineInput] = deque()
         self._was_paused = False
-        self.is_pending = False
+        self.is_pending: bool = False
         """Whether the engine starts once enough members have returned this replica's marks."""
         self._view, self._awaits_leader = -1, False
         """The last view that was reported to the operator, and whether it had no leader yet."""

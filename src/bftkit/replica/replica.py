@@ -98,52 +98,46 @@ class Replica:
         self.checkpoints = checkpoints
         self.changes = changes
         """Pending reconfigurations, up to the last position that was given to the application."""
-        self.mempool = Mempool(settings)
-        self.pending_snapshots = PendingSnapshots()
-        self.stall = StallDetector(len(settings.membership), settings.tuning.progress_ms)
+        self.mempool: Mempool = Mempool(settings)
+        self.pending_snapshots: PendingSnapshots = PendingSnapshots()
+        self.stall: StallDetector = StallDetector(len(settings.membership), settings.tuning.progress_ms)
         self._places: list[ReplicaIndex | None] = []
         """For each replica of the previous epoch its index in this one, or None."""
         requests = self._request_handlers()
         # Each part uses only parts that are built before it.
-        self.host = host = EngineHost(context, engine, guard, incarnations, self.stall, commits, bodies, requests)
-        self.log_budget = budget = LogBudget(context, commits)
-        self.peers = Peers(context, host, commits, checkpoints, incarnations)
-        self.serving = SyncServer(context, commits, bodies, self.peers)
-        self.dissemination = Dissemination(context, host, commits, bodies, self.mempool, self.serving, budget)
-        self.readiness = Readiness(context, host, changes, bodies, self.mempool, self.dissemination)
-        self.epoch_end = EpochEnd(
+        host = EngineHost(context, engine, guard, incarnations, self.stall, commits, bodies, requests)
+        self.host: EngineHost = host
+        budget = LogBudget(context, commits)
+        self.log_budget: LogBudget = budget
+        self.peers: Peers = Peers(context, host, commits, checkpoints, incarnations)
+        self.serving: SyncServer = SyncServer(context, commits, bodies, self.peers)
+        self.dissemination: Dissemination = Dissemination(
+            context, host, commits, bodies, self.mempool, self.serving, budget
+        )
+        self.readiness: Readiness = Readiness(context, host, changes, bodies, self.mempool, self.dissemination)
+        self.epoch_end: EpochEnd = EpochEnd(
             context, host, commits, bodies, changes, self.readiness, self.dissemination, self.serving
         )
-        self.decisions = Decisions(
+        self.decisions: Decisions = Decisions(
             context, commits, bodies, self.dissemination, self.epoch_end, self.pending_snapshots, budget
         )
-        self.checkpointing = Checkpointing(
+        self.checkpointing: Checkpointing = Checkpointing(
             context, host, commits, checkpoints, self.pending_snapshots, self.peers, self.serving, self.dissemination
         )
-        self.state_transfer = StateTransfer(context, self.peers, commits, bodies, self.mempool)
-        self.catch_up = CatchUp(
-            context,
-            host,
-            commits,
-            self.peers,
-            self.dissemination,
-            self.state_transfer,
-            self.epoch_end,
-            self.decisions,
+        self.state_transfer: StateTransfer = StateTransfer(context, self.peers, commits, bodies, self.mempool)
+        self.catch_up: CatchUp = CatchUp(
+            context, host, commits, self.peers, self.dissemination, self.state_transfer, self.epoch_end, self.decisions
         )
-        self.fallback = EpochFallback(context, host, commits, self.mempool, self.stall)
-        self.next_epoch = NextEpoch(
-            context,
-            host,
-            commits,
-            checkpoints,
-            self.epoch_end,
-            self.readiness,
-            self.fallback,
-            self._start_epoch,
+        self.fallback: EpochFallback = EpochFallback(context, host, commits, self.mempool, self.stall)
+        self.next_epoch: NextEpoch = NextEpoch(
+            context, host, commits, checkpoints, self.epoch_end, self.readiness, self.fallback, self._start_epoch
         )
-        self.epoch_sync = EpochSync(context, self.peers, self.state_transfer, self.epoch_end, self.next_epoch)
-        self.detector = RollbackDetector(context, host, incarnations, checkpoints, self.peers, self.next_epoch)
+        self.epoch_sync: EpochSync = EpochSync(
+            context, self.peers, self.state_transfer, self.epoch_end, self.next_epoch
+        )
+        self.detector: RollbackDetector = RollbackDetector(
+            context, host, incarnations, checkpoints, self.peers, self.next_epoch
+        )
         self._handlers = self._input_handlers()
         self._messages = self._message_handlers()
         self._timers = self._timer_handlers()

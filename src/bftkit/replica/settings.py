@@ -8,7 +8,7 @@ import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineContext, EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.replica.epochs.learner import LearnerEngine
@@ -86,29 +86,29 @@ class ReplicaSettings:
         self.own = own
         self.spec = spec
         self.genesis = genesis
-        self.tuning = tuning or ReplicaTuning()
+        self.tuning: ReplicaTuning = tuning or ReplicaTuning()
         self.application = application
         """None until it is known: then it counts as able to run every epoch."""
         self.membership: Membership = genesis.config.membership()
         problem = self._application_problem() or spec.leaders_problem(self.membership, options)
         if problem is not None:
             raise ValueError(problem)
-        self.limits = genesis.config.limits
-        self.domain = genesis.domain()
-        self.epoch = genesis.config.epoch
-        self.context = EngineContext(
+        self.limits: Limits = genesis.config.limits
+        self.domain: bytes = genesis.domain()
+        self.epoch: int = genesis.config.epoch
+        self.context: EngineContext = EngineContext(
             own, self.membership, options, self.limits, start=genesis.start, domain=self.domain
         )
         problem = spec.window_problem(self.context)
         if problem is not None:
             raise ValueError(problem)
-        self.window = spec.window(self.context)
+        self.window: int = spec.window(self.context)
         """Number of positions above the newest stable checkpoint that the engine may vote for."""
-        self.others = tuple(index for index in range(len(self.membership.replicas)) if index != own)
+        self.others: tuple[int, ...] = tuple(index for index in range(len(self.membership.replicas)) if index != own)
         """Indices of all other replicas."""
-        self.other_members = tuple(index for index in self.others if self.membership.has_vote(index))
+        self.other_members: tuple[int, ...] = tuple(index for index in self.others if self.membership.has_vote(index))
         """Indices of the other replicas that have a vote."""
-        self.has_vote = self.membership.has_vote(own)
+        self.has_vote: bool = self.membership.has_vote(own)
         """Whether this replica is a member, not a learner."""
 
     @property

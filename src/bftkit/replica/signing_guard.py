@@ -40,11 +40,11 @@ class SigningGuard:
         # The replica's own kinds come last, so that no engine can redefine them.
         self._rules = {**rules, **_REPLICA_KINDS}
         self._slots: dict[tuple[str, int, int], bytes] = {}
-        self.min_view = 0
+        self.min_view: int = 0
         """Guarded statements below this view are refused."""
-        self.low_watermark = 0
+        self.low_watermark: int = 0
         """Statements at or below this position are refused."""
-        self.epoch_closed = False
+        self.epoch_closed: bool = False
         """Whether the epoch has ended. Only the statement that ends it may still be signed."""
 
     def close_epoch(self) -> None:

@@ -43,7 +43,7 @@ class FileStorage:
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         """Open the directory `root`, created with its parents if missing."""
-        self.root = os.path.abspath(os.fspath(root))
+        self.root: str = os.path.abspath(os.fspath(root))
         """Absolute path of the directory."""
         self._poisoned: set[str] = set()
         """Paths of files of which a sync has failed, see `AppendFile.sync`. They must not be opened again."""

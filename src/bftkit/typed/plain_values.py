@@ -5,7 +5,7 @@ Msgspec alone does not ensure that: it encodes a set in the order of the hash se
 bytes, lists and dictionaries.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from datetime import datetime
 from functools import cache
@@ -38,7 +38,7 @@ def decode_extension(code: int, data: memoryview) -> int:
     return int.from_bytes(data, "big", signed=True)
 
 
-decode_plain = msgspec.msgpack.Decoder(ext_hook=decode_extension).decode
+decode_plain: Callable[[bytes], Any] = msgspec.msgpack.Decoder(ext_hook=decode_extension).decode
 """Decode a value without a type; raises msgspec.DecodeError."""
 
 

@@ -61,13 +61,13 @@ class Procedure:
     def __init__(self, method: Callable[..., Any], mark: _Mark) -> None:
         """Raise ConfigurationError if arguments or result cannot travel."""
         self.method = method
-        self.name = method.__name__
-        self.is_query = mark.kind == "query"
-        self.since = mark.since
+        self.name: str = method.__name__
+        self.is_query: bool = mark.kind == "query"
+        self.since: int = mark.since
         self._title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
             raise ConfigurationError(f"{self._title} must be an ordinary method: no `async def`, no `yield`")
-        self.signature = inspect.signature(method)
+        self.signature: inspect.Signature = inspect.signature(method)
         parameters = list(self.signature.parameters.values())[1:]
         hints = type_hints(method, self._title)
         self._by_name = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
@@ -77,7 +77,7 @@ class Procedure:
                 raise ConfigurationError(f"{self._title} takes `{parameter}`: give it a parameter for each argument")
             field = parameter.name, hints.get(parameter.name, Any)
             fields.append(field if parameter.default is parameter.empty else (*field, parameter.default))
-        self.result = hints.get("return", Any)
+        self.result: Any = hints.get("return", Any)
         for name, annotation in (*((field[0], field[1]) for field in fields), ("its result", self.result)):
             require_encodable(annotation, f"{self._title}: {name}")
         # Required fields come first, as only a keyword-only parameter may follow an optional one.
@@ -89,9 +89,9 @@ class Procedure:
         except TypeError:
             raise ConfigurationError(f"{self._title}: a default list or dict must be empty; use None") from None
         self._count = len(fields)
-        self.may_hide_parts = any(may_hide_parts(field[1]) for field in fields)
+        self.may_hide_parts: bool = any(may_hide_parts(field[1]) for field in fields)
         """Whether arguments may have parts that their types ignore, or of any type."""
-        self.decode = msgspec.msgpack.Decoder(self.arguments).decode
+        self.decode: Callable[[bytes], msgspec.Struct] = msgspec.msgpack.Decoder(self.arguments).decode
         self._decode_result = msgspec.msgpack.Decoder(self.result, ext_hook=decode_extension).decode
 
     def outline(self) -> tuple[str, int, tuple[str, ...]]:

@@ -127,7 +127,7 @@ class _Calls:
     """Decodes calls of some procedures of a class."""
 
     def __init__(self, owner: type, procedures: list[Procedure], kind: str) -> None:
-        self.problem = f"{owner.__name__} has no such {kind}, or it takes other arguments"
+        self.problem: str = f"{owner.__name__} has no such {kind}, or it takes other arguments"
         """Why a call is refused. Every replica gives the same reason, with any version of Python and msgspec."""
         self._procedures = {procedure.arguments: procedure for procedure in procedures}
         union: Any = None
@@ -163,15 +163,15 @@ class Interface:
         for field in owner.__struct_fields__:
             require_encodable(hints[field], f"{name}.{field}")
         procedures = list(procedures_of(owner))
-        self.procedures = {procedure.name: procedure for procedure in procedures}
+        self.procedures: dict[str, Procedure] = {procedure.name: procedure for procedure in procedures}
         """Commands and queries by name."""
         commands = [procedure for procedure in procedures if not procedure.is_query]
         if not commands:
             raise ConfigurationError(f"{name} has no @command, so its state could never change")
-        self.commands = _Calls(owner, commands, "command")
-        self.queries = _Calls(owner, [procedure for procedure in procedures if procedure.is_query], "query")
-        self.version = max(procedure.since for procedure in commands)
-        self.state = StateCodec(owner, hints)
+        self.commands: _Calls = _Calls(owner, commands, "command")
+        self.queries: _Calls = _Calls(owner, [procedure for procedure in procedures if procedure.is_query], "query")
+        self.version: int = max(procedure.since for procedure in commands)
+        self.state: StateCodec = StateCodec(owner, hints)
 
     def returns_nothing(self, call: bytes) -> bool:
         """Return whether a call has no result by its annotation."""

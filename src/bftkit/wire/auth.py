@@ -6,7 +6,7 @@ ed25519-zebra, by the rules of ZIP-215: S < L, points may have non-canonical enc
 cofactor. `STATEMENT_VERSION` stands for these rules, too.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from hashlib import sha256
 from time import perf_counter_ns
 from typing import Final, NoReturn
@@ -33,7 +33,7 @@ class SigningKey:
         self.public_key: bytes = self._key.public_key().public_bytes_raw()
         """The 32 bytes of the public key."""
         # The method of the library itself, which saves a call for each signature.
-        self.sign = self._key.sign
+        self.sign: Callable[[bytes], bytes] = self._key.sign
         """Return the 64-byte signature of some bytes (40 microseconds)."""
 
     @classmethod
@@ -71,11 +71,11 @@ class SignatureVerifier:
         self._young: set[SignedBytes] = set()
         self._old: set[SignedBytes] = set()
         self._young_limit = max(1, capacity // 2)
-        self.hits = 0
+        self.hits: int = 0
         """Number of claims found in the cache."""
-        self.misses = 0
+        self.misses: int = 0
         """Number of claims that had to be verified."""
-        self.average_us = 50.0
+        self.average_us: float = 50.0
         """How long the last few hundred valid ones took on average, in microseconds. It grows if other threads or
         processes take the processor."""
 

@@ -4,7 +4,7 @@ All replicas must agree on which bytes are a valid message, and hash the same by
 encoded again and compared with the input (about 0.1 microseconds for a vote).
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -32,7 +32,7 @@ class Codec(Generic[M]):
         fault = next(_faults(inspect.type_info(union_type), []), None)
         if fault is not None:
             raise ConfigurationError(f"{union_type} cannot be a message: {fault}")
-        self.encode = msgspec.msgpack.Encoder(order="deterministic").encode
+        self.encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order="deterministic").encode
         """Return the canonical encoding of a message."""
         self._decode = msgspec.msgpack.Decoder(union_type).decode
 

@@ -129,7 +129,7 @@ class Site:
                 f"{cluster} has no {NODE_FILE} and no {CLIENT_FILE}: name the folder of a node, or of a cluster"
             )
         self.cluster = cluster
-        self.folders = (
+        self.folders: list[LocalNode] = (
             [LocalNode(file.parent, False) for file in sorted(cluster.glob(f"*/{NODE_FILE}"))] if cluster else []
         )
         """The nodes in the cluster's folder."""

@@ -156,7 +156,7 @@ class NodeProcess:
     ) -> None:
         """Prepare to run a program's `main` with some arguments: by default, the node of the folder."""
         self.folder = folder
-        self.name = folder.name
+        self.name: str = folder.name
         self._place = _writable_place(folder)
         self._detached = detached
         self._program = program
@@ -247,7 +247,7 @@ class LocalCluster:
         """Prepare to start the given processes, or by default one per node."""
         self.directory = directory
         chosen = processes if processes is not None else [NodeProcess(folder) for folder in node_folders(directory)]
-        self.nodes = {process.name: process for process in chosen}
+        self.nodes: dict[str, NodeProcess] = {process.name: process for process in chosen}
 
     def __enter__(self) -> "LocalCluster":
         for node in self.nodes.values():

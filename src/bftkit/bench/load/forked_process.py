@@ -35,7 +35,7 @@ class ForkedProcess:
         sys.stderr.flush()
         parent = os.getpid()
         self._code: int | None = None
-        self.pid = os.fork()
+        self.pid: int = os.fork()
         """The child's id."""
         if self.pid == 0:
             _run_child(function, parent, stdout, stderr)

@@ -106,11 +106,11 @@ class Window:
     """Replies within a period of time."""
 
     def __init__(self) -> None:
-        self.latency_us = LogLinearHistogram()
+        self.latency_us: LogLinearHistogram = LogLinearHistogram()
         self.commands = 0
         self.refused = 0
         """Those of the commands whose result is a refusal or an exception."""
-        self.began = time.monotonic()
+        self.began: float = time.monotonic()
 
     def summary(self, ended: float) -> dict[str, Any]:
         """Return throughput and latency quantiles in milliseconds; None without any reply."""
@@ -128,12 +128,12 @@ class LoadGenerator:
         self.config = config
         single = config.submit == "single"
         fitting = max(1, SessionPolicy().run_bytes // config.payload_bytes)
-        self.envelope = 1 if single else min(config.envelope_commands, fitting, config.outstanding)
+        self.envelope: int = 1 if single else min(config.envelope_commands, fitting, config.outstanding)
         self._own = OwnCommands(Path(config.commands_file)) if config.commands_file else None
         payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # the lanes' are not sent then
-        self.lanes = make_lanes(max(1, config.outstanding // self.envelope), payload_bytes, self.envelope)
+        self.lanes: list[Lane] = make_lanes(max(1, config.outstanding // self.envelope), payload_bytes, self.envelope)
         self.unknown: set[int] = set()
-        self.acknowledged = 0
+        self.acknowledged: int = 0
         self.replies_ms: list[int] = []
         """Each millisecond of the monotonic clock in which a reply arrived."""
         self.acknowledged_by: list[int] = []

@@ -22,12 +22,14 @@ class Lane:
     __slots__ = ("commands", "executed", "keys", "number")
 
     def __init__(self, number: int, payload_bytes: int, envelope_commands: int) -> None:
-        self.number = number
-        self.executed = 0
+        self.number: int = number
+        self.executed: int = 0
         """Envelopes that got a reply."""
-        self.keys = [number.to_bytes(4, "big") + place.to_bytes(4, "big") for place in range(envelope_commands)]
+        self.keys: list[bytes] = [
+            number.to_bytes(4, "big") + place.to_bytes(4, "big") for place in range(envelope_commands)
+        ]
         """The key of each command."""
-        self.commands = [key.ljust(payload_bytes, b".") for key in self.keys]
+        self.commands: list[bytes] = [key.ljust(payload_bytes, b".") for key in self.keys]
         """The commands of each envelope."""
 
 

@@ -120,8 +120,8 @@ class LogScale:
     """A logarithmic scale from the power of ten below all values to the one above them."""
 
     def __init__(self, values: Sequence[float]) -> None:
-        self.first = floor(log10(min(values)))
-        self.last = max(self.first + 1, ceil(log10(max(values))))
+        self.first: int = floor(log10(min(values)))
+        self.last: int = max(self.first + 1, ceil(log10(max(values))))
 
     def at(self, value: float) -> str:
         """Return the position of a value, from 0 to 100 %."""

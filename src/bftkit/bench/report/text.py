@@ -21,7 +21,7 @@ SWAP_PHASES = ("hand over", "first decision", "replies")
 replies."""
 SLOWEST_SWAPS = 3
 """How many of the slowest swaps get a row of their own."""
-NOISE_MARKS = {True: " ", False: "~", None: "?"}
+NOISE_MARKS: dict[bool | None, str] = {True: " ", False: "~", None: "?"}
 """What follows the ratio of an ablation, by `beyond_noise`."""
 VERDICT_WORDS: dict[Verdict, str] = {
     "better": "better",

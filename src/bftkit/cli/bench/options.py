@@ -6,6 +6,8 @@ from typing import Any
 
 import rich_click as click
 
+from bftkit.cli.options import Decorator
+
 
 def numbers(_: click.Context, __: click.Parameter, value: str) -> list[int]:
     """Parse integers separated by commas; a callback for click."""
@@ -38,16 +40,16 @@ def payloads_of(context: click.Context, parameter: click.Parameter, value: str) 
 
 
 # Options of the verbs that measure one cluster. `bench run` accepts several values for most of them.
-replicas_option = click.option(
+replicas_option: Decorator = click.option(
     "--replicas", default=4, show_default=True, type=click.IntRange(1, 100), help="Number of nodes."
 )
-payload_option = click.option(
+payload_option: Decorator = click.option(
     "--payload", default=128, show_default=True, callback=payload_of, help="Length of a command in bytes."
 )
-outstanding_option = click.option(
+outstanding_option: Decorator = click.option(
     "--outstanding", default=6400, show_default=True, type=click.IntRange(1), help="Commands in flight."
 )
-directory_option = click.option(
+directory_option: Decorator = click.option(
     "--dir",
     "directory",
     default=None,

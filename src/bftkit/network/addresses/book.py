@@ -32,7 +32,7 @@ class AddressBook:
         """
         self.cluster = cluster
         """The digest that records are signed for."""
-        self.peers = dict(peers or {})
+        self.peers: dict[str, str] = dict(peers or {})
         """The addresses that an operator has written into `[peers]`, by name."""
         self.worked: dict[str, str] = {}
         """For each member, the address at which it last answered."""

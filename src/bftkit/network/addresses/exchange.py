@@ -52,6 +52,8 @@ class AddressExchange:
         self.book = book
         self.name = name
         # With port 0 the system chooses one: there is nothing to announce.
+        self.address: str
+        self.client_address: str
         self.address, self.client_address = ("" if reachable_address_rule(each) else each for each in addresses)
         self._key = key
         self._storage = storage

@@ -113,6 +113,7 @@ class BackupFile:
         """
         self.path = path
         try:
+            self.manifest: BackupManifest
             self.manifest, self._state_at = self._read_manifest()
             deque(self.chunks(), maxlen=0)
             problem = self.manifest.chain_problem() or self.manifest.snapshot_problem()
@@ -121,6 +122,8 @@ class BackupFile:
         if problem is not None:
             raise self._unusable(problem)
         try:
+            self.header: SnapshotHeader
+            self.sessions: SessionTable
             self.header, self.sessions = self.manifest.library_state(self.chunks())
         except StorageError as error:
             raise self._unusable(str(error)) from error

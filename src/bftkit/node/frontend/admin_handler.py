@@ -39,7 +39,7 @@ class AdminHandler:
     def __init__(self, node: NodeView, metrics: NodeMetrics) -> None:
         self._node = node
         self._metrics = metrics
-        self.profiling = Profiler(node.replica, node.audit)
+        self.profiling: Profiler = Profiler(node.replica, node.audit)
 
     async def take(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle a request; `asker` is None if it comes from the program that the node runs in.

@@ -41,13 +41,13 @@ class ClientConnection:
 
     def __init__(self, connection: FramedConnection) -> None:
         self._connection = connection
-        self.role = connection.peer.role
+        self.role: str = connection.peer.role
         """"client" or "admin"."""
-        self.name = connection.peer.name
+        self.name: str = connection.peer.name
         """The name in the certificate; on an insecure port, only what the client claims."""
-        self.public_key = connection.peer.public_key
+        self.public_key: bytes = connection.peer.public_key
         """The key that the client has proved to hold."""
-        self.address = connection.address
+        self.address: str = connection.address
         """The client's network address, for log lines."""
 
     @property
@@ -110,7 +110,7 @@ class ClientListener:
         Without `credentials` there is no TLS, and the name of a client is not verified: for tests, or with the setting
         `insecure`. Clients receive the records of `addresses`.
         """
-        self.refusals = Refusals()
+        self.refusals: Refusals = Refusals()
         """The latest refused connections."""
         self.connections: list[ClientConnection] = []
         """The open connections."""

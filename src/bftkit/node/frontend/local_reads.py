@@ -86,7 +86,7 @@ class LocalReads:
         self._due: list[_Reader] = []
         self._wake = anyio.Event()
         self._closed = ""
-        self.count = 0
+        self.count: int = 0
         """Reads answered since the start."""
 
     def read(self, request: bytes, done: Done, client: bytes = b"") -> None:

@@ -134,7 +134,7 @@ class RequestHandler:
         accepted now.
         """
         self._limits = genesis.config.limits
-        self.domain = client_domain(genesis)
+        self.domain: bytes = client_domain(genesis)
         """What the signatures of clients are bound to."""
         self._verifier = verifier
         self._workers = workers or SignatureWorkers(verifier, 0)
@@ -149,10 +149,10 @@ class RequestHandler:
         self._replies: Codec[Any] = Codec(AnyReply)
         self._asks: Codec[AdminRequest] = Codec(AdminRequest)
         self._answers: Codec[AdminResponse] = Codec(AdminResponse)
-        self.counters = RequestCounters()
-        self.times = StageTimes()
+        self.counters: RequestCounters = RequestCounters()
+        self.times: StageTimes = StageTimes()
         """Time that requests wait for their turn, and time spent on requests and replies."""
-        self.depth = 0
+        self.depth: int = 0
         """Requests that wait for their turn."""
         self._turns = anyio.Semaphore(CLIENTS_AT_ONCE, fast_acquire=True)
         self.closed = ""

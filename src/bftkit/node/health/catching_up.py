@@ -17,7 +17,7 @@ class CatchingUp:
     """Follows the lag of one replica; call `check` at regular intervals."""
 
     def __init__(self) -> None:
-        self.is_behind = False
+        self.is_behind: bool = False
         """Whether the replica has lagged, and has not been in step for long enough since."""
         self._targets: deque[int] = deque(maxlen=BEHIND_CHECKS)
         """The group's position at the last checks, the oldest first."""

@@ -37,7 +37,7 @@ class HealthMonitor:
         self._port = parts.port
         self._may_block = parts.may_block
         self._events = events
-        self.stalls = StallSampler(lambda: loop.running_sync, lambda: application.executor.runner.running)
+        self.stalls: StallSampler = StallSampler(lambda: loop.running_sync, lambda: application.executor.runner.running)
         """The work of this node that does not end."""
         self.silent_peers: tuple[str, ...] = ()
         """Connected members that owe this node their status."""

@@ -35,9 +35,9 @@ class StallSampler:
         self._sync, self._command = sync, command
         self._of_sync, self._of_command, self._of_loop = Duration(), Duration(), Duration()
         self._lock = threading.Lock()
-        self.reason = ""
+        self.reason: str = ""
         """What was stalled at the last sample, in words; empty if nothing was."""
-        self.disk_hangs = False
+        self.disk_hangs: bool = False
         """Whether a sync was stalled at the last sample."""
 
     def sample(self, now_s: float, blocked_in: str | None = None) -> str:

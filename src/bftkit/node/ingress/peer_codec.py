@@ -42,8 +42,8 @@ class PeerCodec:
         self._epoch = settings.epoch
         self._lane_key = settings.spec.lane_key
         self._references, self._proposals = settings.spec.references, settings.spec.proposals
-        self.engine = _codec_of(settings.spec.messages)
-        self.replica = _codec_of(AnyReplicaMessage)
+        self.engine: Codec[Any] = _codec_of(settings.spec.messages)
+        self.replica: Codec[Any] = _codec_of(AnyReplicaMessage)
         self._replica_types = AnyReplicaMessage.__args__
 
     def encode(self, message: Any) -> Encoded:

@@ -134,13 +134,13 @@ class VerifyPipeline:
         self._workers = workers or SignatureWorkers(verifier, 0)
         self._router = ShardRouter(lanes)
         self._lanes: list[PriorityChannel[tuple[str, Frame]]] = [PriorityChannel(LANE_CAPACITY) for _ in range(lanes)]
-        self.rejections = [0] * len(settings.membership.replicas)
+        self.rejections: list[int] = [0] * len(settings.membership.replicas)
         """Rejected messages by sender."""
         self._queued_bytes = Counter[str]()
         """Length of each member's waiting frames."""
         self._has_taken = anyio.Event()
         """Set when frames are taken from a lane; then replaced."""
-        self.counters = PipelineCounters()
+        self.counters: PipelineCounters = PipelineCounters()
         self._callbacks = callbacks or PipelineCallbacks()
         self._proved = 0
         """Last position of the decisions that were passed on; the replica may not have handled them yet."""

@@ -122,7 +122,7 @@ class RateLimiter:
         self._offered = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
         self._contended_at: defaultdict[str, int] = defaultdict(int)
         """For each member, when a batch of others was last seen waiting."""
-        self.dropped = 0
+        self.dropped: int = 0
         """Votes and requests dropped because their sender was in debt."""
 
     def charge(self, peer: str, us: int) -> None:

@@ -44,7 +44,7 @@ class ShardRouter:
     def __init__(self, lanes: int) -> None:
         if not 1 <= lanes <= 1 << 16 or lanes & (lanes - 1):
             raise ConfigurationError(f"the number of lanes must be a power of two from 1 to 65536, not {lanes}")
-        self.lanes = lanes
+        self.lanes: int = lanes
         """Number of lanes."""
         self._lane = lru_cache(maxsize=CACHED_LANES)(lane_of)
 

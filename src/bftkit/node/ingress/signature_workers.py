@@ -62,15 +62,15 @@ class SignatureWorkers:
     def __init__(self, verifier: SignatureVerifier, count: int) -> None:
         self.count = count
         """Most workers; with 0, `preverify` returns at once."""
-        self.ready = 0
+        self.ready: int = 0
         """Running workers."""
-        self.endings = 0
+        self.endings: int = 0
         """Workers that have ended by themselves."""
-        self.verified = 0
+        self.verified: int = 0
         """Signatures that workers have checked."""
-        self.chunks = 0
+        self.chunks: int = 0
         """Requests that workers have answered."""
-        self.worked_ns = 0
+        self.worked_ns: int = 0
         """Total time from request to answer."""
         self._verifier = verifier
         self._wanted = anyio.Event()

@@ -54,7 +54,7 @@ class AuditRecorder:
         self._throttles: dict[tuple[AuditAction, Result], Throttle] = {}
         """One throttle for each kind of event, so that a flood of refusals cannot hide other events."""
         self._executed = self._recorded = 0
-        self.refusals = 0
+        self.refusals: int = 0
         """Connections that either side has refused since the start."""
         file = AuditFile(parts.audit.storage, keep_files=parts.audit.keep_files)
         last = file.last.entry if file.last is not None else None

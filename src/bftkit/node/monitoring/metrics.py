@@ -75,9 +75,9 @@ class NodeMetrics:
 
     def enter(self, group: int, engine: str) -> None:
         """Start the metrics of an epoch."""
-        self.registry = Registry()
+        self.registry: Registry = Registry()
         self._labels = {"group": str(group), "engine": engine}
-        self.consensus = ConsensusMetrics(
+        self.consensus: ConsensusMetrics = ConsensusMetrics(
             self.registry.counter("consensus_committed_blocks_total", "Batches committed.", **self._labels),
             self.registry.gauge("consensus_current_round", "Term, view or round of the engine.", **self._labels),
             self.registry.histogram(

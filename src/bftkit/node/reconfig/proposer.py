@@ -38,8 +38,8 @@ class Proposer:
     def __init__(self, changes: Changes, audit: AuditRecorder, *, has_key: bool) -> None:
         """Prepare; `has_key` says whether the node holds an operator's key."""
         self.changes = changes
-        self.replica = changes.replica
-        self.name = self.replica.settings.name
+        self.replica: Replica = changes.replica
+        self.name: str = self.replica.settings.name
         self.has_key = has_key
         self._audit = audit
         self._recorded: EngineProposal | None = None

@@ -64,7 +64,7 @@ class Changes:
         self._parts = parts
         self._handle = handle
         self._audit = audit
-        self.time_of_day = TimeOfDay(parts.clock, handle)
+        self.time_of_day: TimeOfDay = TimeOfDay(parts.clock, handle)
         """Wakes the replica at the time that a change waits for."""
         self._verify = verify
         self._engines_to_load: list[str] = []

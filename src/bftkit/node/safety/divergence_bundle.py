@@ -177,7 +177,7 @@ class Bundle:
             version = msgspec.json.decode(text, type=_Version).format
             if version != FORMAT:
                 raise UnsupportedFormat(f"the bundle has format {version}, and this version reads {FORMAT}", path)
-            self.report = msgspec.json.decode(text, type=DivergenceReport)
+            self.report: DivergenceReport = msgspec.json.decode(text, type=DivergenceReport)
         except msgspec.DecodeError as error:
             raise ConfigurationError(f"{REPORT} cannot be read: {error}") from error
         for name, digest in self.report.files.items():

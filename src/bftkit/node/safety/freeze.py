@@ -55,15 +55,15 @@ class Freezer:
         self._parts = parts
         self._storage = parts.evidence or parts.storage
         self._disk = disk
-        self.begun = anyio.Event()
+        self.begun: anyio.Event = anyio.Event()
         """Set when the node freezes."""
         self.states: DivergedState | None = None
         """The own and the certified checkpoint, if the state has diverged."""
         self.forgot: ProgressMark | None = None
         """The progress mark that the log lacks, if the disk was rolled back."""
-        self.bundle = ""
+        self.bundle: str = ""
         """Path of the complete evidence."""
-        self.problem = ""
+        self.problem: str = ""
         """Why there is no evidence."""
         self.difference: FirstDifference | None = None
         """Result of executing the commands again."""

@@ -217,5 +217,5 @@ async def find_first_difference(bundle: str) -> FirstDifference:
 
 if __name__ == "__main__":
     with redirect_stdout(sys.stderr):  # standard output is for the result, and the application may print
-        answer = first_difference(Path(sys.argv[1]))
-    sys.stdout.write(msgspec.json.encode(answer).decode())
+        _answer = first_difference(Path(sys.argv[1]))
+    sys.stdout.write(msgspec.json.encode(_answer).decode())

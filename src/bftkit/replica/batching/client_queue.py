@@ -34,7 +34,7 @@ class RequestQueue:
     def __init__(self) -> None:
         self._queues: OrderedDict[bytes, _ClientQueue] = OrderedDict()
         self._count = 0
-        self.size = 0
+        self.size: int = 0
         """Length of all requests in bytes."""
 
     def __len__(self) -> int:

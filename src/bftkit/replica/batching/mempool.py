@@ -55,7 +55,7 @@ class Mempool:
         self._bytes_of_member = [0] * members
         self._rejected = [False] * members
         """For each member, whether its last batch was rejected because of its quota; limits reports to one."""
-        self.newest = b""
+        self.newest: bytes = b""
         """Digest of the last own batch."""
         self.evicted: list[int] = []
         """Tokens of requests that were evicted for those of others; the caller refuses them and empties this."""

@@ -44,7 +44,7 @@ class EpochFallback:
     _stall: StallDetector
 
     def __post_init__(self) -> None:
-        self.has_signed = False
+        self.has_signed: bool = False
         """Whether this replica has signed that the epoch ends where it began."""
 
     def enter_epoch(self) -> None:

@@ -48,14 +48,14 @@ class Readiness:
     _dissemination: Dissemination
 
     def __post_init__(self) -> None:
-        self.engines = {self._context.settings.spec.name: self._context.settings.spec}
+        self.engines: dict[str, EngineSpec] = {self._context.settings.spec.name: self._context.settings.spec}
         """Engines that the shell has loaded, by name."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
         """Forget the votes and the change of the last epoch."""
         membership = self._context.settings.membership
-        self.problem = ""
+        self.problem: str = ""
         """Why this replica could not run the requested epoch; empty if it could."""
         self._buildable_change = b""
         """Digest of the change whose engines were built successfully, so that they are not built for every vote."""

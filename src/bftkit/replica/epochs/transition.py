@@ -76,7 +76,7 @@ class NextEpoch:
         self._context.disarm(EPOCH_TIMER)
         self.genesis: Genesis | None = None
         """Start of the next epoch; None until this epoch is executed to its end."""
-        self.votes = VoteTally(len(self._context.settings.membership))
+        self.votes: VoteTally = VoteTally(len(self._context.settings.membership))
         """Members' votes for a genesis."""
         self._learner_votes: dict[ReplicaIndex, TransitionVote] = {}
         """Learners' votes for it: they count if the learner becomes a member."""

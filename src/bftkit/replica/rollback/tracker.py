@@ -52,23 +52,23 @@ class IncarnationTracker:
         record = record or IncarnationsRecord()
         self.index = index
         """Log index of the newest `IncarnationsRecord`."""
-        self.earlier = record.incarnations
+        self.earlier: tuple[Incarnation, ...] = record.incarnations
         """Previous runs, the newest one last."""
         self.current: Incarnation | None = None
         """This run; None if rollback detection is off."""
-        self.peer_marks = dict(record.peer_marks)
+        self.peer_marks: dict[str, ProgressMark] = dict(record.peer_marks)
         """The newest mark of each other replica, by name."""
         self.lost_mark: ProgressMark | None = record.lost_mark
         """A mark of this replica that its log does not cover: proof that the disk was rolled back."""
-        self.log = record.log
+        self.log: bytes = record.log
         """Identity of this replica's log; empty until a run has begun it."""
-        self.is_witnessed = record.is_witnessed
+        self.is_witnessed: bool = record.is_witnessed
         """Whether enough members have stored a mark of this log. Until then the replica has never voted."""
-        self.last_barrier = 0
+        self.last_barrier: int = 0
         """Log index of the newest record in this run that had to be durable before a message left."""
         self._confirmed_by: dict[str, None] = {}
         """Names of the members that returned their mark of this replica in this run."""
-        self.awaits_marks = False
+        self.awaits_marks: bool = False
         """Whether this replica may not vote yet, because too few members have returned its mark."""
         self._is_recorded = False
         self._has_news = False

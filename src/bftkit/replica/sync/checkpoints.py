@@ -31,11 +31,11 @@ class Checkpoints:
         self._members = len(settings.membership)
         self._quorum = settings.membership.quorum.quorum
         self._interval = settings.limits.checkpoint_interval
-        self.stable = stable
+        self.stable: CheckpointCertificate = stable
         """Newest certificate for a position that this replica has executed."""
         self.ahead: CheckpointCertificate | None = None
         """Newest certificate for a position that it has not executed yet."""
-        self.divergence = ""
+        self.divergence: str = ""
         """Why the replica takes no commands: so many members have different states that no state can get a quorum.
         Empty again once a later checkpoint is stable."""
         self._tallies: dict[int, VoteTally] = {}

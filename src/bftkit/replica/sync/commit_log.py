@@ -59,14 +59,14 @@ class CommitLog:
 
     def __init__(self, base: Checkpoint, checkpoint_interval: int) -> None:
         self.interval = checkpoint_interval
-        self.base = base.position
+        self.base: int = base.position
         """Entries up to here are discarded: the snapshot contains their effect."""
-        self.position = base.position
-        self.height = base.height
-        self.log_root = base.log_root
-        self.executing = base.position
+        self.position: int = base.position
+        self.height: int = base.height
+        self.log_root: bytes = base.log_root
+        self.executing: int = base.position
         """Last position that the application has received."""
-        self.executed = base.position
+        self.executed: int = base.position
         """Last position that the application has confirmed."""
         self._entries: deque[CommitEntry] = deque()
         self._record_index: dict[int, int] = {}
@@ -74,17 +74,17 @@ class CommitLog:
         self._unreported = _NONE_UNREPORTED
         self._roots: dict[int, tuple[int, bytes]] = {base.position: (base.height, base.log_root)}
         """Height and log root at checkpoint positions, by position."""
-        self.bytes_since_snapshot = 0
+        self.bytes_since_snapshot: int = 0
         """Size of the bodies committed since the last snapshot was scheduled."""
         self._last_snapshot = base.position
         self._snapshot_height = base.height
         """Height of the last snapshot that was scheduled."""
         self._wanted_height = 0
         """The first checkpoint from this height on takes a snapshot, for a backup."""
-        self.state_bytes = 0
+        self.state_bytes: int = 0
         """Size of the last durable snapshot: the next one waits until a comparable amount was committed."""
         self._snapshot_at_every_checkpoint = False
-        self.keep_final_state = False
+        self.keep_final_state: bool = False
         """Whether the application must keep the state at the end of the epoch, for replicas that have to fetch it."""
 
     def note_snapshot(self, size: int) -> None:

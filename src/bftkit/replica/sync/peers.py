@@ -28,8 +28,8 @@ class Peers:
         members = len(self._context.settings.membership.replicas)
         self.status: list[PeerStatus | None] = [None] * members
         """Last status of each peer; unproven, so it only selects whom to ask."""
-        self.connected = [False] * members
-        self.epochs = [0] * members
+        self.connected: list[bool] = [False] * members
+        self.epochs: list[int] = [0] * members
         """Epoch of each peer's last message."""
         self._last_broadcast: PeerStatus | None = None
         """Status that all peers were sent last."""

@@ -54,11 +54,11 @@ class Download:
         kept: int = 0,
         late: Iterable[ReplicaIndex] = (),
     ) -> None:
-        self.certificate = certificate
-        self.head = head
-        self.source = source
+        self.certificate: CheckpointCertificate = certificate
+        self.head: MerkleRoot = head
+        self.source: ReplicaIndex = source
         """The member whose offer started the download."""
-        self.stored = kept
+        self.stored: int = kept
         """Number of chunks on the disk, from the first on."""
         self._early: dict[int, SnapshotChunk] = {}
         """Chunks received before their predecessors, by number."""
@@ -67,17 +67,17 @@ class Download:
         self._first_requested_at: dict[int, int] = {}
         """For each outstanding chunk, the tick of its first request."""
         self._ticks = 0
-        self.retry_ticks = 1
+        self.retry_ticks: int = 1
         """Ticks to wait for a chunk before another member is asked; adapts to the time that the last one took."""
-        self.sources = {source}
+        self.sources: set[ReplicaIndex] = {source}
         """Members known to have the snapshot: they offered it, or have sent a chunk."""
-        self.late = set(late)
+        self.late: set[ReplicaIndex] = set(late)
         """Members that kept a chunk waiting for too long, in this download or an earlier one."""
-        self.excluded = set(late)
+        self.excluded: set[ReplicaIndex] = set(late)
         """Members that get no requests: they lack the snapshot, are disconnected, or were too slow."""
-        self.received_at_last_tick = -1
+        self.received_at_last_tick: int = -1
         """Chunks received before the last tick."""
-        self.idle_ticks = 0
+        self.idle_ticks: int = 0
         """Ticks in a row without a new chunk."""
 
     @property

@@ -80,17 +80,17 @@ class StateTransfer:
         """The snapshot that is being fetched."""
         self.installing: Download | None = None
         """The complete snapshot that the application is installing."""
-        self.last_failure = [0] * members
+        self.last_failure: list[int] = [0] * members
         """For each member, the number of its last failed download; 0 if it has succeeded since."""
         self.late: set[ReplicaIndex] = set()
         """Members that kept a chunk of the last download waiting for too long."""
-        self.failures = 0
+        self.failures: int = 0
         """Number of failed downloads."""
-        self.untrusted_until = [0] * members
+        self.untrusted_until: list[int] = [0] * members
         """Position up to which a member's offers are ignored: its snapshot did not match the certificate."""
-        self.lost_chunks = 0
+        self.lost_chunks: int = 0
         """Attempts in a row whose chunks could not be kept on the disk."""
-        self.retry_at = 0
+        self.retry_at: int = 0
         """No download starts before this time: if the disk is full, the next attempt would fail like the last."""
 
     def enter_epoch(self) -> None:

@@ -4,15 +4,15 @@ The name of the file holds the height and the Merkle root of the snapshot, so a 
 Nothing is synced before the end. If a loss of power damages the file, the chunks do not match the root in the end.
 """
 
+import hashlib
 from collections.abc import Iterator
-from hashlib import sha256
 from typing import NamedTuple
 
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import StorageError
 from bftkit.storage.atomic_write import join
 from bftkit.storage.file_header import PREAMBLE_BYTES, encode_preamble
-from bftkit.storage.interface import Storage
+from bftkit.storage.interface import AppendFile, Storage
 from bftkit.storage.snapshots.file import MAGIC, VERSION
 
 SUFFIX = ".incoming"
@@ -35,16 +35,16 @@ class IncomingSnapshot:
         """Open the file of a snapshot; continue after the chunks that a previous run has received."""
         self.height = height
         self.head = head
-        self.path = incoming_path(directory, height, head)
+        self.path: str = incoming_path(directory, height, head)
         self._storage = storage
-        self.file = storage.open_append(self.path)
+        self.file: AppendFile = storage.open_append(self.path)
         # The last chunk may be shorter. Any other incomplete chunk is received again.
         arrived = storage.size(self.path) - PREAMBLE_BYTES
-        self.chunks = head.chunks if arrived >= head.size else max(arrived, 0) // head.chunk_bytes
+        self.chunks: int = head.chunks if arrived >= head.size else max(arrived, 0) // head.chunk_bytes
         """Number of received chunks; they are the first ones."""
         self.digests: list[bytes] = []
         """SHA-256 digests of the chunks that `read` has yielded."""
-        self.digest = sha256()
+        self.digest: hashlib._Hash = hashlib.sha256()
         """SHA-256 state of these chunks together."""
 
     def is_of(self, height: int, head: MerkleRoot) -> bool:
@@ -74,12 +74,12 @@ class IncomingSnapshot:
     def read(self) -> Iterator[bytes]:
         """Yield all chunks in order. Call `is_sound` afterwards to verify them."""
         self.digests.clear()
-        self.digest = sha256()
+        self.digest = hashlib.sha256()
         for number in range(self.chunks):
             start = number * self.head.chunk_bytes
             length = min(self.head.chunk_bytes, self.head.size - start)
             chunk = self._storage.read(self.path, PREAMBLE_BYTES + start, length)
-            self.digests.append(sha256(chunk).digest())
+            self.digests.append(hashlib.sha256(chunk).digest())
             self.digest.update(chunk)
             yield chunk
 

@@ -48,7 +48,7 @@ class DurableMark:
             self._sequence, self.value, self._newest = max(valid)
         elif present:
             raise CorruptLog(f"both slots of {join(directory, name)} are damaged", self._paths[0])
-        self.damaged = len(present) - len(valid)
+        self.damaged: int = len(present) - len(valid)
         """Number of slots that were torn or damaged when they were read: 0 or 1."""
         self._is_durable = not valid
         """False until the slot that was read is known to be on the disk, and not only in the page cache."""

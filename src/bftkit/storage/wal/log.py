@@ -88,7 +88,7 @@ class Log:
         self._file_lock = lock
         self._kinds = kinds
         self._buffer_bytes = limits[1]
-        self.segment_bytes = limits[0]
+        self.segment_bytes: int = limits[0]
         """Length from which on the next flush begins another segment; may be changed at any time."""
         self._io = threading.Lock()
         """Held while files change, so for as long as a sync takes."""
@@ -107,7 +107,7 @@ class Log:
         self._next_index = recovered.next_index
         self._durable_index = recovered.next_index - 1
         self._mark = recovered.mark
-        self.cut_bytes = recovered.cut_bytes
+        self.cut_bytes: int = recovered.cut_bytes
         """Length of the torn tail that was cut when the log was opened, in bytes."""
         self.damaged: set[int] = set()
         """Indexes of the records that `records` has left out because their payload is damaged, all of replaceable

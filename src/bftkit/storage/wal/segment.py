@@ -103,21 +103,21 @@ class SegmentReader:
 
     def __init__(self, storage: Storage, directory: str, first_index: int, identity: bytes) -> None:
         """Read the header. Raises as `read_segment_header`, and `CorruptLog` if the file has the wrong name."""
-        self.path = join(directory, segment_name(first_index))
+        self.path: str = join(directory, segment_name(first_index))
         self._storage = storage
-        self.header = read_segment_header(storage, self.path, identity)
+        self.header: SegmentHeader = read_segment_header(storage, self.path, identity)
         if self.header.first_index != first_index:
             raise CorruptLog(f"segment {self.path} says that it starts at index {self.header.first_index}", self.path)
-        self.codec = RecordCodec(self.header.salt)
-        self.size = storage.size(self.path)
+        self.codec: RecordCodec = RecordCodec(self.header.salt)
+        self.size: int = storage.size(self.path)
         """Length of the file when it was opened, in bytes."""
-        self.next_index = first_index
+        self.next_index: int = first_index
         """Index after the last valid record so far."""
-        self.chain = self.header.previous
+        self.chain: bytes = self.header.previous
         """Check of the last valid record so far."""
-        self.end = SEGMENT_HEADER_BYTES
+        self.end: int = SEGMENT_HEADER_BYTES
         """Offset after the last valid record so far."""
-        self.fault = ""
+        self.fault: str = ""
         """Why the next record is not valid; empty if the file ends there."""
         self._window = b""
         self._window_start = 0

@@ -90,14 +90,14 @@ class ByzantineMember:
     def __init__(self, spec: EngineSpec, own: ReplicaIndex, members: int, random: Random) -> None:
         self.spec = spec
         self.own = own
-        self.others = [index for index in range(members) if index != own]
+        self.others: list[int] = [index for index in range(members) if index != own]
         self.random = random
         order = random.sample(self.others, len(self.others))
-        self.half = frozenset(order[: (len(order) + 1) // 2])
+        self.half: frozenset[int] = frozenset(order[: (len(order) + 1) // 2])
         """Members that receive different messages from the rest."""
-        self.one = order[0]
+        self.one: int = order[0]
         """The member that is treated differently from all others."""
-        self.victim = random.randrange(members)
+        self.victim: int = random.randrange(members)
         """The member whose batches are censored."""
         self.held: list[tuple[ReplicaIndex, Any]] = []
         self.before: dict[type, Any] = {}
@@ -119,8 +119,8 @@ class ByzantineMember:
         """Digests of batches that were fabricated from others."""
         self.endless_snapshots: dict[ReplicaIndex, UniformState] = {}
         """For each lagging member, the endless snapshot that it is sent."""
-        self.current_behaviour = ""
-        self.messages = 0
+        self.current_behaviour: str = ""
+        self.messages: int = 0
 
     def note(self, message: Any) -> None:
         """Store a message before it is changed."""

@@ -80,7 +80,7 @@ class UniformState:
 
     def __init__(self, position: int, chunk_bytes: int) -> None:
         self.position = position
-        self.number = 0
+        self.number: int = 0
         """The number of the next chunk."""
         self._data = bytes(chunk_bytes)
         node, path = sha256(self._data).digest(), []
@@ -90,7 +90,7 @@ class UniformState:
             node = parent_node(node, node)
         self._path = tuple(path)
         size = chunk_bytes << len(path)
-        self.head = MerkleRoot(size, chunk_bytes, data_root(node, size, chunk_bytes))
+        self.head: MerkleRoot = MerkleRoot(size, chunk_bytes, data_root(node, size, chunk_bytes))
 
     def next_chunks(self, count: int) -> Iterator[SnapshotChunk]:
         """Yield the next chunks."""

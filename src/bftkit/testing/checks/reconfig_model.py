@@ -164,10 +164,10 @@ class ChangeModel:
     """Follows a chain of epochs. Members in `doubtful` may do and sign anything; the trace has no steps of theirs."""
 
     def __init__(self, log: Sequence[Command], group: Group, doubtful: Iterable[int] = ()) -> None:
-        self.log = read_log(log)
-        self.epochs = [_Epoch(self.log[0], group, "")]
+        self.log: list[EpochInLog] = read_log(log)
+        self.epochs: list[_Epoch] = [_Epoch(self.log[0], group, "")]
         self.members: dict[int, _Member] = {}
-        self.doubtful = frozenset(doubtful)
+        self.doubtful: frozenset[int] = frozenset(doubtful)
         self._rules = {
             "prepares": self._prepares,
             "drops": self._drops,

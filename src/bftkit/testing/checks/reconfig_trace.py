@@ -144,7 +144,7 @@ class TracingCheckers(Checkers):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.trace = ChangeTrace()
+        self.trace: ChangeTrace = ChangeTrace()
 
     def refusal(self) -> str | None:
         """Return what the reference model objects to, or None."""

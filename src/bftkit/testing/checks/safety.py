@@ -56,8 +56,9 @@ class Checkers:
         verify: Callable[[bytes, bytes, bytes], bool] | None = None,
         changes: ChangeWatch | None = None,
     ) -> None:
-        self.reference = beside if beside is None or isinstance(beside, ReferenceMachine) else ReferenceMachine(beside)
-        self.known_height = 0
+        reference = beside if beside is None or isinstance(beside, ReferenceMachine) else ReferenceMachine(beside)
+        self.reference: ReferenceMachine | None = reference
+        self.known_height: int = 0
         """The highest height that a client knows to be committed."""
         self._watch = EpochWatch(settings, invariants, changes)
         self._settings = settings
@@ -75,8 +76,7 @@ class Checkers:
         """The result of `check` for the commands of each request; empty if they were accepted."""
         self._refused: set[bytes] = set()
         """Commands that were refused for good, by a reply to their client."""
-        self._nonces: set[bytes] = set()
-        """Nonces of the sessions that clients have requested."""
+        self._requested_nonces: set[bytes] = set()
         self._sessions: dict[SessionId, bytes] = {}
         """For each opened session, its nonce."""
         self._positions: dict[int, tuple[int, tuple[BatchRef, ...]]] = {}
@@ -101,9 +101,9 @@ class Checkers:
         self._saved: dict[ReplicaIndex, int] = {}
         """For each member, the height of the newest snapshot on its disk."""
         self._steps = 0
-        self.commits = 0
+        self.commits: int = 0
         """Decided positions that contain batches."""
-        self.commands = 0
+        self.commands: int = 0
         """Executed commands, each counted once."""
 
     # -- clients ----------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class Checkers:
 
     def asks_for_session(self, nonce: bytes) -> None:
         """Note that a client requests a session."""
-        self._nonces.add(nonce)
+        self._requested_nonces.add(nonce)
 
     def answered(self, member: ReplicaIndex, reply: AnyReply) -> None:
         """Check that all members send the same reply to the same request."""
@@ -145,7 +145,7 @@ class Checkers:
 
     def _compare_session(self, member: ReplicaIndex, reply: SessionOpened) -> None:
         """Check that the session was requested, and opened only once. Members may disagree after it was evicted."""
-        if reply.nonce not in self._nonces:
+        if reply.nonce not in self._requested_nonces:
             raise Violation(f"n{member} opens session {reply.session}, which no client has requested")
         nonce = self._sessions.setdefault(reply.session, reply.nonce)
         if nonce != reply.nonce:

@@ -4,6 +4,7 @@ Checkers must distinguish commands of any user's state machine, so each simulate
 which is removed before the machine receives it.
 """
 
+from collections.abc import Callable, Iterable
 from hashlib import sha256
 
 from bftkit.errors import ApplicationError
@@ -28,18 +29,20 @@ class TaggedMachine:
         self.machine = machine
         """The wrapped machine."""
         self._must_answer = must_answer
-        self.snapshot = machine.snapshot
-        self.restore = machine.restore
+        self.snapshot: Callable[[], bytes] = machine.snapshot
+        self.restore: Callable[[bytes], None] = machine.restore
         if isinstance(machine, LargeStateMachine):
-            self.snapshot_parts = machine.snapshot_parts
-            self.restore_parts = machine.restore_parts
+            self.snapshot_parts: Callable[[], Iterable[bytes]] = machine.snapshot_parts
+            self.restore_parts: Callable[[Iterable[bytes]], None] = machine.restore_parts
         for optional in ("state_root", "settle", "application_version"):
             if hasattr(machine, optional):
                 setattr(self, optional, getattr(machine, optional))
         if hasattr(machine, "check"):
-            self.check = lambda command: machine.check(command[TAG_BYTES:])
+            self.check: Callable[[bytes], object] = lambda command: machine.check(command[TAG_BYTES:])
         if hasattr(machine, "apply_batch"):
-            self.apply_batch = lambda commands: machine.apply_batch([command[TAG_BYTES:] for command in commands])
+            self.apply_batch: Callable[[Iterable[bytes]], Iterable[bytes]] = lambda commands: machine.apply_batch(
+                [command[TAG_BYTES:] for command in commands]
+            )
 
     def apply(self, command: bytes) -> bytes:
         """Execute a command without its tag."""

@@ -78,13 +78,13 @@ class Trial:
         self.members = members
         self.seed = seed
         self.settings = settings
-        self.bound_ms = settings.bound_ms
-        self.interpreters = settings.interpreters
-        self.quorum = Quorum.of(spec.fault_model, members)
-        self.random = Random(f"{tried.name}/{members}/{seed}")
+        self.bound_ms: int = settings.bound_ms
+        self.interpreters: tuple[str, ...] = settings.interpreters
+        self.quorum: Quorum = Quorum.of(spec.fault_model, members)
+        self.random: Random = Random(f"{tried.name}/{members}/{seed}")
         """Random choices of the promise's test."""
         self.traced = False
-        self.steps = 0
+        self.steps: int = 0
         """Inputs that engines have handled."""
         self.group: EngineGroup | None = None
         """The group of the last scenario."""
@@ -154,7 +154,7 @@ class NotConforming(Violation):
 
     def __init__(self, failures: Sequence[Failure]) -> None:
         super().__init__("\n\n".join(map(str, failures)))
-        self.failures = tuple(failures)
+        self.failures: tuple[Failure, ...] = tuple(failures)
         """The failures, one for each broken promise."""
 
 

@@ -14,6 +14,7 @@ import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.engine import ConsensusEngine, EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received
 from bftkit.core.log import CommitEntry
@@ -45,7 +46,7 @@ class Recording:
         self.refs: dict[bytes, BatchRef] = {}
         self.stables: dict[int, CheckpointCertificate] = {}
         self.timers: dict[str, None] = {}
-        self.group = trial.play(self._watch)
+        self.group: EngineGroup = trial.play(self._watch)
 
     def _watch(self, group: EngineGroup) -> None:
         self.inputs = {instance.number: [] for instance in group.instances}
@@ -91,12 +92,12 @@ class Sandbox:
     def __init__(self, group: EngineGroup, number: int) -> None:
         instance = group.instances[number]
         self._group = group
-        self.context = instance.context
-        self.engine = group.spec.build(instance.context, group.genesis, START, ())
-        self.now = group.settings.begin_ms
-        self.position = 0
+        self.context: EngineContext = instance.context
+        self.engine: ConsensusEngine[Any] = group.spec.build(instance.context, group.genesis, START, ())
+        self.now: int = group.settings.begin_ms
+        self.position: int = 0
         """The last position that it has decided or caught up to."""
-        self.stable = 0
+        self.stable: int = 0
         """The highest stable checkpoint that it knows."""
         self.own_messages: deque[Any] = deque()
         self._note(self.engine.start(self.now))

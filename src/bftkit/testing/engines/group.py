@@ -20,10 +20,12 @@ import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.engine import EngineContext, EngineSpec
+from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, EngineInput, Received, TimerFired
 from bftkit.core.leader_schedule import RoundRobin
 from bftkit.core.log import CommitEntry
+from bftkit.core.membership import Membership
 from bftkit.core.outputs import (
     Broadcast,
     CancelTimer,
@@ -39,9 +41,10 @@ from bftkit.core.outputs import (
     SetTimer,
     StartCatchUp,
 )
+from bftkit.core.quorum import Quorum
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.byzantine.message_kinds import describe_batches, describe_message
-from bftkit.testing.checks.engine_invariants import JudgesProofs, RemembersRecords, load_invariants
+from bftkit.testing.checks.engine_invariants import EngineInvariants, JudgesProofs, RemembersRecords, load_invariants
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.hosting import GroupHosting
 from bftkit.testing.engines.instance import NEVER, START, GroupSettings, Instance, Rewrite, genesis_of, membership_of
@@ -86,25 +89,25 @@ class EngineGroup:
         settings: GroupSettings | None = None,
     ) -> None:
         self.spec = spec
-        self.settings = settings or GroupSettings()
+        self.settings: GroupSettings = settings or GroupSettings()
         self.members = members
-        self.random = random.Random(seed)
-        self.options = spec.options_type() if self.settings.options is None else self.settings.options
-        self.membership = membership_of(spec, members)
-        self.quorum = self.membership.quorum
-        self.genesis = genesis_of(spec, self.membership, self.options, self.settings.interval)
-        self.now = self.settings.begin_ms
-        self.steps = 0
+        self.random: random.Random = random.Random(seed)
+        self.options: Any = spec.options_type() if self.settings.options is None else self.settings.options
+        self.membership: Membership = membership_of(spec, members)
+        self.quorum: Quorum = self.membership.quorum
+        self.genesis: Genesis = genesis_of(spec, self.membership, self.options, self.settings.interval)
+        self.now: int = self.settings.begin_ms
+        self.steps: int = 0
         """Inputs that engines have handled."""
-        self.sent = 0
+        self.sent: int = 0
         """Messages given to the network, one for each receiver."""
-        self.refused = 0
+        self.refused: int = 0
         """Messages of Byzantine members that failed the engine's `check`, or carried a forged signature."""
-        self.loss = 0.0
+        self.loss: float = 0.0
         """The fraction of everything sent between instances that is lost."""
-        self.repeat = 0.0
+        self.repeat: float = 0.0
         """The fraction of messages between instances that arrive twice."""
-        self.delay_ms = (1, 1)
+        self.delay_ms: tuple[int, int] = (1, 1)
         """The shortest and the longest delay of anything sent."""
         self.deliverable: Deliverable | None = None
         """Decides at the time of sending what may pass between two instances; None lets everything pass."""
@@ -112,7 +115,7 @@ class EngineGroup:
         """Called after each step, once its outputs have been performed, or those before a crash."""
         self.on_commit: Callable[[Instance, CommitEntry], None] | None = None
         """Called for each position that an engine decides, just before it is appended to the log."""
-        self.traced = self.settings.traced
+        self.traced: bool = self.settings.traced
         self.trace: list[str] = []
         self.names: dict[bytes, str] = {}
         """Names of batches in traces."""
@@ -120,18 +123,20 @@ class EngineGroup:
         self.rejected: list[tuple[Instance, Reject]] = []
         self.behind: list[tuple[Instance, StartCatchUp]] = []
         self.reads: list[tuple[Instance, ReadIndexReady]] = []
-        self.watch = load_invariants(spec.name, members) if self.settings.invariants else None
+        self.watch: EngineInvariants | None = load_invariants(spec.name, members) if self.settings.invariants else None
         """The invariants of the engine's own package."""
         self._remembering = self.watch if isinstance(self.watch, RemembersRecords) else None
         self._judging = self.watch if isinstance(self.watch, JudgesProofs) else None
-        self.signing = GroupSigning(spec, self.membership, self.watch)
-        self.hosting = GroupHosting(self)
+        self.signing: GroupSigning = GroupSigning(spec, self.membership, self.watch)
+        self.hosting: GroupHosting = GroupHosting(self)
         identities = tuple(range(members)) if identity is None else tuple(identity)
-        self.instances = [
+        self.instances: list[Instance] = [
             Instance(spec, number, who, self.make_context(number, who), honest=identities.count(who) == 1)
             for number, who in enumerate(identities)
         ]
-        self.of_identity = [[one for one in self.instances if one.identity == who] for who in range(members)]
+        self.of_identity: list[list[Instance]] = [
+            [one for one in self.instances if one.identity == who] for who in range(members)
+        ]
         """For each member, its instances."""
         self._events: list[tuple[int, int, Handler, Instance, int, Any]] = []
         self._planned = 0

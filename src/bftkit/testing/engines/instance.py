@@ -59,19 +59,19 @@ class Instance:
     def __init__(
         self, spec: EngineSpec, number: int, identity: ReplicaIndex, context: EngineContext, *, honest: bool
     ) -> None:
-        self.spec = spec
-        self.number = number
-        self.name = f"n{number}"
+        self.spec: EngineSpec = spec
+        self.number: int = number
+        self.name: str = f"n{number}"
         """Its name in traces and violations."""
-        self.identity = identity
-        self.context = context
-        self.honest = honest
+        self.identity: ReplicaIndex = identity
+        self.context: EngineContext = context
+        self.honest: bool = honest
         """Whether its decisions are checked: it has no twin and follows the protocol. It may crash."""
         self.engine: Any = None
-        self.alive = True
-        self.life = 0
+        self.alive: bool = True
+        self.life: int = 0
         """How often it has crashed."""
-        self.crash_after = NEVER
+        self.crash_after: int = NEVER
         """The number of outputs that are still performed before it crashes."""
         self.timers: dict[str, int] = {}
         self.asked: dict[bytes, BatchRef] = {}
@@ -82,14 +82,14 @@ class Instance:
     def forget(self) -> None:
         """Start with an empty disk."""
         self.records: Sequence[Any] = ()
-        self.stable = START
+        self.stable: CheckpointCertificate = START
         self.bodies: dict[bytes, BatchRef] = {}
         self.log: list[CommitEntry] = []
         self.decided: dict[bytes, int] = {}
         """For each batch in the log, its position."""
-        self.height = 0
-        self.log_root = ZERO_DIGEST
-        self.guard = SigningGuard(self.spec.signing)
+        self.height: int = 0
+        self.log_root: bytes = ZERO_DIGEST
+        self.guard: SigningGuard = SigningGuard(self.spec.signing)
 
     @property
     def position(self) -> int:

@@ -72,9 +72,10 @@ class DividedWorld(World):
         options = scripted_options(spec, short_timeouts(spec)) if options is None else options
         twins = dict.fromkeys(range(scenario.twins), TWINS)
         super().__init__(0, LOAD, engine=spec, replicas=scenario.members, options=options, byzantine=twins)
-        self.scenario, self.whole = scenario, False
+        self.scenario: TwinsScenario = scenario
+        self.whole: bool = False
         honest = tuple(range(scenario.twins, scenario.members)) or tuple(range(scenario.members))
-        self.leaders = _Leaders(tuple(view.leader for view in scenario.views), honest)
+        self.leaders: _Leaders = _Leaders(tuple(view.leader for view in scenario.views), honest)
         for node in self.nodes:
             node.first.context = msgspec.structs.replace(node.first.context, leaders=self.leaders)
         self.ready: list[tuple[int, int, Any]] = []

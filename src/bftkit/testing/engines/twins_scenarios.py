@@ -134,7 +134,7 @@ class ScenarioSpace:
         self._fixed = [sum(image == number for number, image in enumerate(images)) for images in self._images]
         self._known: dict[tuple[tuple[int, ...], int], _Branches] = {}
         self._all = tuple(range(len(self._images)))
-        self.size = self._count(self._all, views)
+        self.size: int = self._count(self._all, views)
         """The number of scenarios."""
 
     def _permuted(self) -> list[list[int]]:

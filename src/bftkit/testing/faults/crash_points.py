@@ -28,7 +28,7 @@ class CrashPlan:
         """The fault behind these crashes: it decides what is left on disk, and the downtime."""
         self.fault: Fault | None = None
         """The fault behind the current crash; None if it was not planned."""
-        self.counts_outputs = False
+        self.counts_outputs: bool = False
         """Whether `performing` must be called before each output."""
         self._outputs_left = -1
         self._at_output: Fault | None = None

@@ -48,20 +48,20 @@ class SimulatedDisk:
         self._dead = False
         self._before: Hook | None = None
         self._after: Hook | None = None
-        self.generation = 0
+        self.generation: int = 0
         """Number of crashes so far. File handles from before the last one are refused."""
-        self.operations = 0
+        self.operations: int = 0
         """Number of operations so far, for choosing crash points."""
-        self.watched = False
+        self.watched: bool = False
         """Whether a fault or hook may affect the next operation.
 
         The only check that operations make in a run without faults.
         """
-        self.misdirected = 0
+        self.misdirected: int = 0
         """Number of operations that were misdirected."""
-        self.latency_us = 0
+        self.latency_us: int = 0
         """How long the operations since the last `take_latency_us` took."""
-        self.failed = False
+        self.failed: bool = False
         """Whether an injected error has struck since the last crash."""
         self.capacity_bytes: int | None = None
         """Size limit of all files together; None for no limit. A full disk also refuses new files."""

@@ -61,7 +61,7 @@ class FileOnDisk:
     __slots__ = ("_has_lost", "_operations", "content")
 
     def __init__(self) -> None:
-        self.content = bytearray()
+        self.content: bytearray = bytearray()
         """Modified directly only by silent corruption."""
         self._operations: list[_Operation] = []
         self._has_lost = False

@@ -27,8 +27,8 @@ class Stream:
     __slots__ = ("name", "random")
 
     def __init__(self, name: str, random: Random) -> None:
-        self.name = name
-        self.random = random
+        self.name: str = name
+        self.random: Random = random
         """The source of the decisions."""
 
     def chance(self, what: str, where: int, rate: float) -> bool:
@@ -124,19 +124,19 @@ class Choices:
     )
 
     def __init__(self, seed: int, *, record: bool = False, decisions: Mapping[Name, int] | None = None) -> None:
-        self.seed = seed
+        self.seed: int = seed
         self.recorded: Decisions | None = {} if record else None
         """The decisions so far, if they are recorded."""
-        self.network = self._stream("network", decisions)
-        self.links = self._stream("links", decisions)
-        self.disk = self._stream("disk", decisions)
-        self.crash = self._stream("crash", decisions)
-        self.clock = self._stream("clock", decisions)
-        self.client = self._stream("client", decisions)
-        self.byzantine = self._stream("byzantine", decisions)
-        self.order = self._stream("order", decisions)
-        self.backup = self._stream("backup", decisions)
-        self.lead = self._stream("lead", decisions)
+        self.network: Stream = self._stream("network", decisions)
+        self.links: Stream = self._stream("links", decisions)
+        self.disk: Stream = self._stream("disk", decisions)
+        self.crash: Stream = self._stream("crash", decisions)
+        self.clock: Stream = self._stream("clock", decisions)
+        self.client: Stream = self._stream("client", decisions)
+        self.byzantine: Stream = self._stream("byzantine", decisions)
+        self.order: Stream = self._stream("order", decisions)
+        self.backup: Stream = self._stream("backup", decisions)
+        self.lead: Stream = self._stream("lead", decisions)
 
     def _stream(self, name: str, decisions: Mapping[Name, int] | None) -> Stream:
         random = self.random(name)

@@ -54,7 +54,7 @@ class AdversarialHeap(EventHeap):
         """For each source, how long it lets all others go first."""
         self._latest_due_us = 0
         self._over = False
-        self.changes = 0
+        self.changes: int = 0
         """How often a source dropped to the lowest priority."""
 
     def due(self, kind: str, where: int, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:

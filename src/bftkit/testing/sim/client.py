@@ -95,7 +95,7 @@ class SimulatedClient:
         envelopes: int,
     ) -> None:
         self.name = name
-        self.public_key = key.public_key
+        self.public_key: bytes = key.public_key
         self._key = key
         self._context = context
         self._links = links
@@ -119,10 +119,10 @@ class SimulatedClient:
         self._epoch, self._quorum = 0, settings.membership.quorum
         self._broken: set[ReplicaIndex] = set()
         """Members that run, and that this client cannot reach."""
-        self.reader = SimulatedReader(context, links, settings, requests, key, self._number)
+        self.reader: SimulatedReader = SimulatedReader(context, links, settings, requests, key, self._number)
         """Sends this client's reads."""
-        self.acknowledged_commands = 0
-        self.height = 0
+        self.acknowledged_commands: int = 0
+        self.height: int = 0
         """The highest height in a reply."""
         self.latencies_us: list[int] = []
         """For each request, the virtual time until its reply was accepted."""

@@ -19,9 +19,9 @@ class EventHeap:
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = 0
-        self.now_us = 0
+        self.now_us: int = 0
         """Virtual time."""
-        self.taken = 0
+        self.taken: int = 0
         """Events that have run."""
 
     def __len__(self) -> int:

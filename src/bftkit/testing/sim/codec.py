@@ -97,7 +97,7 @@ class VerificationRecord:
     __slots__ = ("claims", "member")
 
     def __init__(self, member: VerifySignature) -> None:
-        self.member = member
+        self.member: VerifySignature = member
         """Verifies a signature at the member's cost."""
         self.claims: list[SignedBytes] = []
 

@@ -31,7 +31,7 @@ class EpochContext:
         record = VerificationRecord(verify)
         self._stage = VerifyStage(settings, record.verify, is_redundant, hash_bodies=hash_bodies)
         self._codec = FrameCodec(settings, record.verify, is_redundant) if frames else None
-        self.frames = self._codec or FrameCodec(settings, verify)
+        self.frames: FrameCodec = self._codec or FrameCodec(settings, verify)
         """Tests whether a message can be encoded, also if messages travel by reference."""
         opening = self._codec.open if self._codec is not None else self._open_reference
         of_engine = frozenset(get_args(settings.spec.messages) or (settings.spec.messages,))

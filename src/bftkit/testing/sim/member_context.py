@@ -35,15 +35,15 @@ class MemberContext(ABC):
         """The member whose key this instance holds."""
         self.instance = instance
         """The instance's number in the network. It is all that distinguishes twins."""
-        self.honest = True
+        self.honest: bool = True
         """Whether the checkers hold this instance to the protocol."""
-        self.disk_damaged = False
+        self.disk_damaged: bool = False
         """Whether its disk was damaged, so that it may stop for good."""
-        self.log_unreliable = False
+        self.log_unreliable: bool = False
         """Whether its log was damaged or rolled back, so that it may have forgotten what it signed."""
-        self.left = False
+        self.left: bool = False
         """Whether the group has continued without this member."""
-        self.stopped = ""
+        self.stopped: str = ""
         """Why it has stopped for good; empty while it may still be restarted."""
         self.rewrite: Rewrite | None = None
         """Changes the replica's outputs before they are performed, for faulty members."""
@@ -51,12 +51,12 @@ class MemberContext(ABC):
         """Changes each message before it is signed and sent, for Byzantine members."""
         self.alive = False
         self.incarnation = 0
-        self.crash_plan = CrashPlan(context.hits)
-        self.wall_clock = WallClock(context.events, context.choices.random("wall clock", instance))
-        self.disk = SimulatedDisk(context.choices.random("disk", instance))
-        self.trimmed_below = 0
+        self.crash_plan: CrashPlan = CrashPlan(context.hits)
+        self.wall_clock: WallClock = WallClock(context.events, context.choices.random("wall clock", instance))
+        self.disk: SimulatedDisk = SimulatedDisk(context.choices.random("disk", instance))
+        self.trimmed_below: int = 0
         """The index below which its log was last trimmed."""
-        self.paused_until_us = 0
+        self.paused_until_us: int = 0
 
     def turn_faulty(self, behaviour: "Behaviour | None" = None, rewrite: Rewrite | None = None) -> None:
         """Exempt this instance from all checks. `behaviour` changes its messages, `rewrite` its replica's outputs."""

@@ -54,7 +54,7 @@ class SimulatedMembers:
         self.instances = instances
         self.opened: OpenedMessages = {}
         """Messages that one member has verified already; see `SharedOpening`."""
-        self.hash_bodies = False
+        self.hash_bodies: bool = False
         """Whether batch bodies are checked against their digest. Needed only if some member is Byzantine."""
 
     def distrust(self, member: ReplicaIndex, why: str, behaviour: "Behaviour | None" = None) -> None:

@@ -86,8 +86,8 @@ class Network:
         self._busy_until = [0] * links
         self._archive: list[tuple[int, int, Any]] = []
         """Old messages, with sender and receiver."""
-        self.sent = 0
-        self.lost = 0
+        self.sent: int = 0
+        self.lost: int = 0
         """Messages that did not arrive, for any reason."""
 
     # -- messages ---------------------------------------------------------------------------------

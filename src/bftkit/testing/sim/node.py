@@ -50,6 +50,7 @@ from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import RUN_BYTES
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.snapshots.store import SnapshotStore
+from bftkit.storage.wal.log import Log
 from bftkit.testing.checks.durability import DurabilityAudit
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine
@@ -109,7 +110,7 @@ class SimulatedNode(MemberContext):
         self._workload = workload
         self.first = settings
         """The member's settings in the first epoch."""
-        self.steps = 0
+        self.steps: int = 0
         """Inputs that its replica has handled, over all incarnations."""
         self._sender = MessageSender(self, signatures, members)
         self._clock_rate = context.choices.clock.among("rate", instance, context.profile.clock_rates)
@@ -123,7 +124,7 @@ class SimulatedNode(MemberContext):
     def start(self) -> None:
         """Start the member from what its disk holds."""
         self.incarnation += 1
-        self.alive = True
+        self.alive: bool = True
         self.crash_plan.starting(self.disk)
         if self.crash_plan.armed:
             self.watch_disk()
@@ -134,19 +135,20 @@ class SimulatedNode(MemberContext):
         if self.honest:
             context.checkers.lost_memory(self.index)
         offset_ms = 10_000 * context.choices.clock.below("offset", self.instance, 1_000)
-        self.clock = VirtualClock(context.events, offset_ms, self._clock_rate)
-        self.timers = SimulatedTimers(self, self.clock, len(members.nodes), context.profile.late_timers, self._fire)
-        self.processor = SimulatedProcessor(self._signatures.verify)
+        self.clock: VirtualClock = VirtualClock(context.events, offset_ms, self._clock_rate)
+        late = context.profile.late_timers
+        self.timers: SimulatedTimers = SimulatedTimers(self, self.clock, len(members.nodes), late, self._fire)
+        self.processor: SimulatedProcessor = SimulatedProcessor(self._signatures.verify)
         self._local: deque[Any] = deque()
         self._syncing, self._trim_below = False, 0
         # A real node recovers in the same order: log, snapshot, replica, then its first outputs.
         identity = identity_of(settings.genesis, settings.membership.name(self.index))
-        self.log = open_log(self.disk, LOG_DIRECTORY, identity, None, segment_bytes=context.profile.segment_bytes)
+        self.log: Log = open_log(self.disk, LOG_DIRECTORY, identity, None, segment_bytes=context.profile.segment_bytes)
         if self.log.durable_index < self._promised:
             members.lost_records(self, f"n{self.index} lost records up to {self._promised}, which were durable")
         self._snapshots = SnapshotStore(self.disk, SNAPSHOT_DIRECTORY, self.first.tuning.snapshot_chunk_bytes)
-        workload, genesis = self._workload, settings.genesis
-        self.machine = TaggedMachine(workload.make_machine(), must_answer=workload.make_query is not None)
+        genesis, has_queries = settings.genesis, self._workload.make_query is not None
+        self.machine: TaggedMachine = TaggedMachine(self._workload.make_machine(), must_answer=has_queries)
         observer = MemberObserver(context.checkers, self.index) if self.honest else None
         self.executor = Executor(self.machine, genesis, self.processor.verify, first=genesis, observer=observer)
         self._payloads = BodyCache(self.log, MEMORY_BYTES)
@@ -165,9 +167,9 @@ class SimulatedNode(MemberContext):
         stage = ApplyLoop(
             self.executor, self._payloads, self._snapshots, self.clock, lambda outcome: None, self.crash_plan.reached
         )
-        verify, domain = self.processor.verify, client_domain(genesis)
-        self.frontend = SimulatedFrontend(self, self.links, self.replica, self.executor, self.machine, verify, domain)
-        self.application = SimulatedApplyLoop(self, self.links, stage, self.frontend)
+        parts = (self.links, self.replica, self.executor, self.machine, self.processor.verify, client_domain(genesis))
+        self.frontend: SimulatedFrontend = SimulatedFrontend(self, *parts)
+        self.application: SimulatedApplyLoop = SimulatedApplyLoop(self, self.links, stage, self.frontend)
         self._output_handlers = self._handlers()
         self.gate = DurabilityGate(self._append, self.log.durable_index)
         self._audit = DurabilityAudit(self.index, self.log.durable_index)
@@ -188,7 +190,7 @@ class SimulatedNode(MemberContext):
         """Stop, and keep only what the disk keeps. Return whether unsynced writes were lost."""
         self.alive = False
         self.incarnation += 1
-        self.paused_until_us = 0
+        self.paused_until_us: int = 0
         self.crash_plan.crashed()
         self.disk.before = self.disk.after = None
         return self.disk.crash(mode, self.context.choices.random("crash", self.instance, self.incarnation))
@@ -370,7 +372,7 @@ class SimulatedNode(MemberContext):
             if below:
                 self.crash_plan.reached("shard.before_trim")
                 self.log.trim(below)
-                self.trimmed_below = below
+                self.trimmed_below: int = below
         except StorageFull:
             self.context.counters["disk full"] += 1
             return None
@@ -468,7 +470,7 @@ class SimulatedNode(MemberContext):
 
     def _use_epoch(self, settings: ReplicaSettings) -> None:
         """Send and accept messages of the epoch with these settings."""
-        self.epoch_context = EpochContext(
+        self.epoch_context: EpochContext = EpochContext(
             settings,
             self.processor.verify,
             self.members.opened,

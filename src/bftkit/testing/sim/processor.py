@@ -25,7 +25,7 @@ class SimulatedProcessor:
         self._bytes = 0
         """Bytes received in the current event."""
         self._free_at_us = 0
-        self.busy_until_us = 0
+        self.busy_until_us: int = 0
         """Until when the next events have to wait, in virtual time; 0 if they need not."""
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:

@@ -22,15 +22,15 @@ class RunContext:
         self.checkers = checkers
         self.drawn = profile
         """The profile of the whole run."""
-        self.profile = profile
+        self.profile: Profile = profile
         """The profile in force: `drawn`, and `CALM` once the faults are over."""
-        self.healed = False
+        self.healed: bool = False
         """Whether the faults are over."""
         self.hits: Tally[str] = Tally()
         """How often each class of fault struck, counted when it did, not when it was planned."""
         self.counters: Tally[str] = Tally()
         """What members reported and did, by name."""
-        self.events = EventHeap()
+        self.events: EventHeap = EventHeap()
         if profile.adversarial:
             self.events = AdversarialHeap(choices.order, profile.duration_ms * 1_000, self.hits)
         self.journal = journal

@@ -26,7 +26,7 @@ class Sum:
     """Adds numbers in decimal. Each result is the sum so far, so it depends on all commands before."""
 
     def __init__(self) -> None:
-        self.total = 0
+        self.total: int = 0
 
     def apply(self, command: bytes) -> bytes:
         """Add a number; return the sum."""

@@ -8,6 +8,7 @@ Nothing reads a real clock, and every random decision comes from `Choices`, so t
 `bftkit.testing.simulation` drives a world through its phases and judges it; `sim/node.py` holds one member.
 """
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -16,6 +17,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import ConfigurationError
 from bftkit.execution.state_machine import supported_version
+from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.byzantine.members import (
     TWINS,
     ByzantineMembers,
@@ -37,12 +39,13 @@ from bftkit.testing.faults.injector import FaultInjector
 from bftkit.testing.faults.leadership_transfers import plan_leadership_transfers
 from bftkit.testing.faults.link_faults import LinkFaults
 from bftkit.testing.faults.member_faults import MemberFaults
-from bftkit.testing.faults.plan import chosen_faults, draw_faults, waits_for_first_start
+from bftkit.testing.faults.plan import Fault, chosen_faults, draw_faults, waits_for_first_start
 from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.faults.random_choices import Choices, Name
 from bftkit.testing.faults.reconfigurations import SimulatedOperators
 from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.client_links import ClientLinks
+from bftkit.testing.sim.clock import EventHeap
 from bftkit.testing.sim.cluster_settings import every_settings
 from bftkit.testing.sim.codec import FrameCodec
 from bftkit.testing.sim.members import SimulatedMembers
@@ -107,34 +110,41 @@ class World:
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
         workload = workload or Workload()
         member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures)
-        self.settings = member_settings[0]
-        self.tolerated = tolerated_byzantine(self.settings)
+        self.settings: ReplicaSettings = member_settings[0]
+        self.tolerated: int = tolerated_byzantine(self.settings)
         """How many Byzantine members the engine tolerates."""
-        self.checkers = self._make_checkers(workload, seed)
+        self.checkers: Checkers = self._make_checkers(workload, seed)
         if journal is not None:
             journal.peek = FrameCodec(self.settings, self.signatures.verify).peek
-        self.context = context = RunContext(choices, profile, self.checkers, journal)
-        self.choices, self.events, self.hits, self.counters = choices, context.events, context.hits, context.counters
+        context = RunContext(choices, profile, self.checkers, journal)
+        self.context: RunContext = context
+        self.choices: Choices = choices
+        self.events: EventHeap = context.events
+        self.hits: Counter[str] = context.hits
+        self.counters: Counter[str] = context.counters
         byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices)
         # Each member has one instance; twins have another one, after all first ones.
         owners = [*range(replicas), *(index for index, how in byzantine.items() if how == TWINS)]
         self.nodes = []
-        self.instances = [
-            tuple(instance for instance, owner in enumerate(owners) if owner == index) for index in range(replicas)
-        ]
+        self.instances = [tuple(at for at, owner in enumerate(owners) if owner == index) for index in range(replicas)]
         altering = [index for index, how in byzantine.items() if how != TWINS]
-        self.network = Network(context, len(owners), self._deliver, self._channel_changed, altering)
-        self.links = ClientLinks(context, self.nodes, self.instances)
-        self.clients = self.links.clients
-        self.members = SimulatedMembers(context, self.network, self.links, self.nodes, self.instances, self.send)
+        self.network: Network = Network(context, len(owners), self._deliver, self._channel_changed, altering)
+        self.links: ClientLinks = ClientLinks(context, self.nodes, self.instances)
+        self.clients: list[SimulatedClient] = self.links.clients
+        self.members: SimulatedMembers = SimulatedMembers(
+            context, self.network, self.links, self.nodes, self.instances, self.send
+        )
         parts = (context, self.members, self.links, self.signatures, workload, engine_finder(engine))
         self.nodes += [SimulatedNode(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():
             make_byzantine(context, self.members, index, how)
-        self._requests = RequestSource(workload, choices.random("commands"))
+        self._make_clients(workload, profile)
+        self._make_faults(workload, engine)
+
+    def _make_clients(self, workload: Workload, profile: Profile) -> None:
+        self._requests = RequestSource(workload, self.choices.random("commands"))
         for number in range(profile.clients):
             self._make_client(f"client {number}", profile.envelopes)
-        self._make_faults(workload, engine)
 
     def _make_faults(self, workload: Workload, engine: str | EngineSpec) -> None:
         context, choices, profile, members = self.context, self.choices, self.context.drawn, len(self.instances)
@@ -142,11 +152,17 @@ class World:
             members, self.tolerated, choices.random("atlas"), spare=profile.spare, faulty=self.checkers.suspects
         )
         of_members = MemberFaults(context, self.members, self.atlas).handlers()
-        self.injector = FaultInjector(context, of_members | LinkFaults(context, self.network, self.clients).handlers())
-        self.faults = chosen_faults(draw_faults(profile, members, choices.random("plan")), choices.crash)
-        self.rollbacks = DiskRollbacks(context, self.members, self.network, self.atlas.victims, self.tolerated)
+        self.injector: FaultInjector = FaultInjector(
+            context, of_members | LinkFaults(context, self.network, self.clients).handlers()
+        )
+        self.faults: tuple[Fault, ...] = chosen_faults(
+            draw_faults(profile, members, choices.random("plan")), choices.crash
+        )
+        self.rollbacks: DiskRollbacks = DiskRollbacks(
+            context, self.members, self.network, self.atlas.victims, self.tolerated
+        )
         version = supported_version(workload.make_machine())
-        self.operators = SimulatedOperators(
+        self.operators: SimulatedOperators = SimulatedOperators(
             context, self.nodes, self.signatures, self.settings, engine, version, self.tolerated
         )
         """Requests reconfigurations during the run."""
@@ -155,7 +171,9 @@ class World:
         settings = self.settings
         invariants = load_invariants(settings.spec.name, len(settings.membership))
         must_answer = workload.make_query is not None
-        self.reference = ReferenceMachine(workload.make_machine(), workload.make_machine, must_answer=must_answer)
+        self.reference: ReferenceMachine = ReferenceMachine(
+            workload.make_machine(), workload.make_machine, must_answer=must_answer
+        )
         # Recording a trace for the reference model is slow, so only some seeds do it.
         kind = TracingCheckers if seed % EVERY == 0 else Checkers
         changes = ChangeWatch(self._observe_log, self._is_time_reached)
