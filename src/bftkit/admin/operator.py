@@ -213,10 +213,11 @@ class Operator:
         await self.refresh()
         # The signature binds the client's key, so that no other client can repeat the order.
         order = ProfileOrder(node, seconds).signed(self.genesis, self._connects_as, self._signing_keys()[0])
-        answers = await self._replicas.ask("profile", ORDERS.encode(order), timeout=seconds + PROFILE_KNOWN_S)
-        if node not in answers:
-            raise Rejected(f"there is no replica {node!r}; there are {', '.join(answers)}")
-        answer = answers[node]
+        if node not in self._replicas.names:
+            raise Rejected(f"there is no replica {node!r}; there are {', '.join(self._replicas.names)}")
+        # Not `ask`: the other replicas would refuse at once, and their quorum would end the wait.
+        deadline = anyio.current_time() + seconds + PROFILE_KNOWN_S
+        answer = (await self._replicas.ask_patiently((node,), "profile", ORDERS.encode(order), deadline))[node]
         if not answer.ok:
             reason = f"{node}: {answer.body.decode('utf-8', 'replace')}"
             raise NotReady(reason) if answer.retry else Rejected(reason)

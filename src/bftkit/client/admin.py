@@ -73,7 +73,7 @@ class ClientAdmin:
         answers = await self.ask("status", timeout=timeout)
         first = Survey(status_reports(answers))
         if late := [each.id for each in first.silent if each.id in first.heard and each.error == NO_ANSWER]:
-            answers |= await self._ask_patiently(late, "status", b"", deadline)
+            answers |= await self.ask_patiently(late, "status", b"", deadline)
             # What the others have said about those replicas is old by now.
             answers |= await self._ask_some([each.id for each in first.answering], "status", b"", LAST_REPLIES_S)
         reports = status_reports(answers)
@@ -124,12 +124,15 @@ class ClientAdmin:
         responses = await self._queries.ask_all(verb, self._send, timeout, body)
         answers = {name: each or self._failed(name) for name, each in zip(self.names, responses, strict=True)}
         late = [name for name, each in zip(self.names, responses, strict=True) if each is None and name in expected]
-        return answers | await self._ask_patiently(late, verb, body, deadline)
+        return answers | await self.ask_patiently(late, verb, body, deadline)
 
-    async def _ask_patiently(
+    async def ask_patiently(
         self, names: Collection[str], verb: str, body: bytes, deadline: float
     ) -> dict[str, AdminResponse]:
-        """Ask these replicas until each has responded or proved unreachable; their handshakes may be under way."""
+        """Ask these replicas until each has responded or proved unreachable; their handshakes may be under way.
+
+        `deadline` is a time of `anyio.current_time`. A replica without a response gets a failed one, with the reason.
+        """
         answers: dict[str, AdminResponse] = {}
         while (left_s := deadline - anyio.current_time()) > 0:
             missing = [name for name in names if name not in answers and self._problem_of(name) == NO_ANSWER]

@@ -149,7 +149,7 @@ async def test_file_changes_and_refusals_are_recorded_with_their_actor(tmp_path)
 
 
 async def test_a_profile_is_recorded_with_the_operator(monkeypatch, tmp_path):
-    stand_in(monkeypatch, tmp_path, WRITES)
+    stand_in(monkeypatch, tmp_path, f"sleep 1; {WRITES}")  # longer than a client waits for the last replica
     async with loopback_net(tmp_path / "net") as net, Operator.open(net.folder) as operator:
         assert (await operator.profile("n1", 1)).samples == 7
         for node, seconds, reason in (("n1", 61, "1 to 60 seconds"), ("n9", 1, "there is no replica 'n9'")):
