@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.quorum import FaultModel
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
@@ -19,6 +20,7 @@ def replica(name: str, **fields: Any) -> NodeStatus:
         kind = getattr(field.type, "__name__", None) or str(getattr(field.type, "__origin__", ""))
         values[field.name] = _EMPTY.get(kind.partition("[")[0])
     known = {"id": name, "engine": "pbft", "leader": "n0", "height": 5, "state_root": "ab" * 32, "quorum": 3}
+    known["fault_model"] = FaultModel.BYZANTINE
     others = tuple(other for other in ("n0", "n1", "n2", "n3") if other != name)
     return NodeStatus(**{**values, "peers": others, "versions": own_versions(), **known, **fields})
 

@@ -2,9 +2,12 @@
 
 import pytest
 
+from bftkit.core.quorum import FaultModel
 from bftkit.observability.causes import diagnose, not_joined, refused_connections
 from bftkit.observability.node_status import Freeze, MissingLink, SilentNode
 from bftkit.observability.stall_reasons import command_stall, disk_stall
+from bftkit.plugins import load_engine
+from bftkit.testing.engines.group import EngineGroup
 from tests.cli.node_statuses import replica, silent
 
 NAMES = ("n0", "n1", "n2", "n3")
@@ -25,6 +28,15 @@ def n3_is_refused():
     refusal = {"n3": MissingLink(SETTING, refused=True)}
     others = [replica(name, peers=tuple({*NAMES[:3]} - {name}), unconnected=refusal) for name in NAMES[:3]]
     return [*others, replica("n3", peers=(), unconnected={"n0": MissingLink("an older reason", refused=False)})]
+
+
+def linked(links, fault_model=FaultModel.BYZANTINE):
+    """Return four members with only these connections: "01" is the one between n0 and n1."""
+    pairs = [{f"n{end}" for end in link} for link in links.split()]
+    return [
+        replica(name, fault_model=fault_model, peers=tuple(other for other in NAMES if {name, other} in pairs))
+        for name in NAMES
+    ]
 
 
 FROZEN = replica("n2", peers=(), waiting_for="an operator", frozen=Freeze(height=4))
@@ -54,10 +66,7 @@ FROZEN = replica("n2", peers=(), waiting_for="an operator", frozen=Freeze(height
         (four(n0=replica("n0", silent_peers=("n2", "n3"))), "n0 does not hear n2 and n3"),
         (n3_is_refused(), f"n3 is refused (n0 to n3: {SETTING}); nothing is pending"),
         (four(n0=replica("n0", quorum=4)), "nothing is pending"),
-        (
-            [replica("n0"), *(replica(name, peers=("n0",)) for name in NAMES[1:])],
-            "n1, n2 and n3 are cut off (there is no connection to n2 and n3)",
-        ),
+        (linked("01 02 03", FaultModel.CRASH), "n1, n2 and n3 are cut off (there is no connection to n2 and n3)"),
     ],
 )
 def test_a_cluster_that_can_decide(statuses, summary):
@@ -93,6 +102,20 @@ def test_a_cluster_that_cannot_decide_names_the_cause_first(statuses, summary):
     diagnosis = diagnose(statuses)
     assert not diagnosis.can_decide
     assert diagnosis.summary.startswith(summary)
+
+
+@pytest.mark.parametrize(
+    "links", ["01 02 03", "20 21 23", "01 12 23", "01 12 23 30", "01 12 23 13", "01 13 03", "01 23"]
+)
+@pytest.mark.parametrize(("engine", "fault_model"), [("raft", FaultModel.CRASH), ("pbft", FaultModel.BYZANTINE)])
+def test_the_verdict_on_a_partition_is_what_the_engine_does(engine, fault_model, links):
+    group = EngineGroup(load_engine(engine), 4).start()
+    pairs = [set(map(int, link)) for link in links.split()]
+    group.deliverable = lambda sender, receiver, _: sender == receiver or {sender, receiver} in pairs
+    group.submit("a")
+    group.run(60_000)
+    decides = any(entry.refs for instance in group.instances for entry in instance.log)
+    assert diagnose(linked(links, fault_model)).can_decide == decides
 
 
 def test_members_that_have_not_joined():

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import mode
 from typing import NamedTuple, TypeVar
 
+from bftkit.core.quorum import FaultModel
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.observability.stall_reasons import is_stall, stalled_command
 
@@ -69,13 +70,13 @@ def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
     causes += tuple(_unconfirmed(survey, causes))
     unable = {name for cause in causes for name in cause.members}
     able = {name: status for name, status in survey.running.items() if name not in unable}
-    can_decide = any(survey.reaches_quorum(status, {*able, *survey.hidden}) for status in able.values())
+    can_decide = _is_connected_enough(survey, list(able.values()))
     if can_decide:
         end = _pending(list(able.values()))
     elif not survey.answering:
         end = "nothing can be decided" if survey.stalls else "no replica is left to ask"
     elif (left := len(able) + len(survey.hidden)) >= survey.quorum:
-        end = f"no quorum is connected: no replica reaches {survey.quorum} that can vote"
+        end = f"no quorum is connected: too few replicas reach {survey.quorum} that can vote"
     else:
         end = f"{left} of {len(statuses)} replicas are left, and {survey.quorum} are needed to decide anything"
     return Diagnosis(can_decide, causes, "; ".join([*(cause.text for cause in causes), end]) + ".")
@@ -229,6 +230,20 @@ FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (
 
 
 # -- parts --------------------------------------------------------------------------------------------
+
+
+def _is_connected_enough(survey: Survey, able: Sequence[NodeStatus]) -> bool:
+    """Return whether the members that can vote have the connections for a decision.
+
+    With crash faults, one leader that hears a quorum decides. With Byzantine faults, each member of that quorum must
+    itself hear a quorum (PBFT §4.2), so a star decides nothing. An engine that relays messages may need less.
+    """
+    voters = {*(status.id for status in able), *survey.hidden}
+    hubs = [status for status in able if survey.reaches_quorum(status, voters)]
+    if not hubs or mode(status.fault_model for status in survey.answering) is FaultModel.CRASH:
+        return bool(hubs)
+    voters = {*(status.id for status in hubs), *survey.hidden}
+    return any(survey.reaches_quorum(status, voters) for status in hubs)
 
 
 def _frozen_ones(survey: Survey) -> list[NodeStatus]:

@@ -4,6 +4,8 @@ from typing import Literal
 
 import msgspec
 
+from bftkit.core.quorum import FaultModel
+
 Outcome = Literal["certified", "frozen", "other"]
 """The state that a second execution ends in: the certified one, that of the frozen node, or another one."""
 
@@ -182,6 +184,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The work that has not ended for seconds: a sync or a command. The roots are empty if they wait for it."""
     silent_peers: tuple[str, ...] = ()
     """Connected members that have not answered for seconds."""
+    fault_model: FaultModel = FaultModel.BYZANTINE
+    """The faults that the engine tolerates."""
 
 
 class SilentNode(msgspec.Struct, frozen=True):
