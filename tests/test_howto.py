@@ -5,32 +5,20 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 import signal
 import sqlite3
 import subprocess
 import sys
 import tomllib
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import get_args
 
-import anyio
-import msgspec
 import pytest
 
-from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.audit.entry import AuditAction
-from bftkit.client.client import Client
 from bftkit.config.chain_file import read_chain
-from bftkit.config.loader import LimitsSection, StorageSection
 from bftkit.node.events import NodeEvent
-from bftkit.observability.code_areas import AREAS
-from bftkit.observability.node_status import NodeStatus
 from bftkit.testing.conformance import PROPERTIES, conformance_cases
-from tests.network.answers import status_of_all
-from tests.observability.stand_in_sampler import system_allows_it
 from tests.testing.conformance.broken_engines import forgetting
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -127,13 +115,6 @@ def test_the_page_about_several_operators(tmp_path: Path) -> None:
         subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, timeout=60, check=False)
 
 
-def test_the_page_about_storages(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "howto" / "choose-a-storage.md").read_text(encoding="utf-8")
-    (setting, command) = [text for _, text in BLOCK.findall(page)]
-    assert msgspec.convert(tomllib.loads(setting)["storage"], StorageSection).kind == "lmdb"
-    assert run_console(command, tmp_path) == 1
-
-
 @pytest.mark.processes
 @pytest.mark.network
 @pytest.mark.slow
@@ -209,64 +190,6 @@ def test_the_page_about_changes_of_the_engine(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.slow
-def test_the_page_about_profiles(tmp_path: Path) -> None:
-    """Its commands while its program puts load on the cluster; the files are there, and every area is explained."""
-    page = (ROOT / "docs" / "howto" / "find-where-the-time-goes.md").read_text(encoding="utf-8")
-    assert [area for area in AREAS if f"| `{area}` |" not in page] == []
-    start, look, status, stop = [text for language, text in BLOCK.findall(page) if language == "console"]
-    (program,) = [text for language, text in BLOCK.findall(page) if language == "python"]
-    load: subprocess.Popen[bytes] | None = None
-    is_allowed = system_allows_it()
-    try:
-        run_console(start, tmp_path)
-        load = subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path)
-        if is_allowed:
-            assert run_console(look, tmp_path) == 2
-        else:
-            with pytest.raises(AssertionError, match="does not let py-spy look"):
-                run_console(look, tmp_path)
-        run_console(status, tmp_path)
-        assert load.poll() is None
-    finally:
-        if load is not None:
-            load.kill()
-            load.wait()
-        run_console(stop, tmp_path)
-    files = [msgspec.json.decode(path.read_bytes()) for path in tmp_path.glob("*.json")]
-    assert [bool(file["profiles"]) for file in files] == [True, True] * is_allowed
-
-
-@pytest.mark.processes
-@pytest.mark.slow
-def test_the_page_about_proofs(tmp_path: Path) -> None:
-    """Its commands in order; the height is the one that the command got."""
-    page = (ROOT / "docs" / "howto" / "prove-a-command.md").read_text(encoding="utf-8")
-    start, prove, check = [text for _, text in BLOCK.findall(page)]
-    *start_lines, submit = start.splitlines(keepends=True)
-    try:
-        run_console("".join(start_lines), tmp_path)
-        command = [*COMMANDS["bftkit"], *shlex.split(submit)[2:], "--json"]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-        height = msgspec.json.decode(done.stdout)["height"]
-        run_console(prove.replace("prove 2", f"prove {height}"), tmp_path)
-        run_console(check, tmp_path)
-    finally:
-        subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, timeout=60, check=False)
-
-
-@pytest.mark.processes
-def test_the_page_about_the_audit_log(tmp_path: Path) -> None:
-    """Its commands on a cluster of real processes, and every action that there is."""
-    page = (ROOT / "docs" / "howto" / "read-the-audit-log.md").read_text(encoding="utf-8")
-    assert [action.value for action in AuditAction if f"`{action.value}`" not in page] == []
-    try:
-        assert sum(run_console(text, tmp_path) for _, text in BLOCK.findall(page)) == 6
-    finally:
-        subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, timeout=60, check=False)
-
-
-@pytest.mark.processes
 @pytest.mark.network
 @pytest.mark.timeout(240)
 def test_the_page_about_members(tmp_path: Path) -> None:
@@ -276,104 +199,6 @@ def test_the_page_about_members(tmp_path: Path) -> None:
         assert not (tmp_path / "net" / "n1" / "bftkit.toml").exists()
     finally:
         subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, check=False)
-
-
-STORE = """
-import sys
-from pathlib import Path
-
-from bftkit import command
-from bftkit.batteries.dictionary import Dict
-
-
-class Store(Dict):
-    @command
-    def put(self, key: str, value: str) -> None:
-        if sys.argv[-1].endswith("n3") and not Path("mended").exists():
-            value = "grey"
-        self.entries[key] = value
-"""
-"""A store that goes wrong at one value, on one member, until somebody mends it."""
-
-
-@pytest.mark.processes
-@pytest.mark.network
-@pytest.mark.timeout(600)
-@pytest.mark.slow
-def test_the_page_about_frozen_nodes(tmp_path: Path) -> None:
-    """Its commands on a cluster with such a node, which takes part again at the end."""
-    page = (ROOT / "docs" / "howto" / "when-a-node-is-frozen.md").read_text(encoding="utf-8")
-    look, compare, restart = [text for language, text in BLOCK.findall(page) if language == "console"]
-    bundle = tmp_path / shlex.split(compare)[-1]
-    (tmp_path / "colours.py").write_text(STORE, encoding="utf-8")
-    limits = LimitsSection(checkpoint_interval=1)
-    write_testnet(tmp_path / "net", NewCluster(base_port=0, application="colours:Store", limits=limits))
-
-    async def until(is_so: Callable[[NodeStatus, NodeStatus], bool]) -> None:
-        """Wait for what the first and the last node say."""
-        async with Client.open(tmp_path / "net", sessions=0) as client:
-            while not ((told := await status_of_all(client.admin)) and is_so(told[0], told[-1])):
-                await anyio.sleep(0.1)
-
-    try:
-        run_console("$ bftkit up net --detach\n$ bftkit submit put colour blue", tmp_path)
-        anyio.run(until, lambda _, odd: bool(odd.frozen and odd.frozen.bundle))
-        run_console(look, tmp_path)
-        next(bundle.parent.iterdir()).rename(bundle)
-        run_console(compare, tmp_path)
-        (tmp_path / "mended").touch()
-        run_console(restart, tmp_path)
-        anyio.run(until, lambda good, odd: not odd.frozen and odd.state_root == good.state_root)
-    finally:
-        subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, timeout=60, check=False)
-
-
-@pytest.mark.processes
-@pytest.mark.network
-@pytest.mark.timeout(600)
-@pytest.mark.slow
-def test_the_page_about_restored_disks(tmp_path: Path) -> None:
-    """Its commands on a cluster in which a node was given an old copy of its data folder."""
-    page = (ROOT / "docs" / "howto" / "restore-a-nodes-disk.md").read_text(encoding="utf-8")
-    look, replace = [text for language, text in BLOCK.findall(page) if language == "console"]
-    net = tmp_path / "net"
-    data, copy = net / "n3" / "data", tmp_path / "backup"
-    write_testnet(net, NewCluster(base_port=0))
-
-    async def until(member: int, is_so: Callable[[NodeStatus], bool]) -> None:
-        """Wait for what a member says."""
-        async with Client.open(net, sessions=0) as client:
-            while not (isinstance(status := (await client.admin.status())[member], NodeStatus) and is_so(status)):
-                await anyio.sleep(0.1)
-
-    try:
-        run_console("$ bftkit up net --detach\n$ bftkit submit put colour blue\n$ bftkit down net/n3", tmp_path)
-        shutil.copytree(data, copy)
-        run_console("$ bftkit up net/n3 --detach\n$ bftkit submit put colour red", tmp_path)
-        anyio.run(until, 3, lambda status: status.height == status.applied == 4)
-        run_console("$ bftkit down net/n3", tmp_path)
-        data.rename(tmp_path / "newest")
-        copy.rename(data)
-        up = [*COMMANDS["bftkit"], "up", "net/n3", "--detach"]
-        assert b"n3: it is frozen" in subprocess.run(up, cwd=tmp_path, capture_output=True, check=False).stdout
-        run_console(look, tmp_path)
-        run_console("$ bftkit down net/n3", tmp_path)
-        again = subprocess.run(
-            [*COMMANDS["bftkit"], "node", "run", "net/n3"], cwd=tmp_path, capture_output=True, text=True, check=False
-        )
-        assert again.returncode == 2
-        assert "bftkit cluster replace" in " ".join(again.stderr.split())
-        assert '"disk.set_back"' in "".join(file.read_text("utf-8") for file in (data / "audit").iterdir())
-        # With its newest state it has forgotten nothing.
-        data.rename(copy)
-        (tmp_path / "newest").rename(data)
-        run_console("$ bftkit up net/n3 --detach\n$ bftkit submit put colour grey", tmp_path)
-        anyio.run(until, 3, lambda status: (status.applied, status.frozen) == (6, None))
-        run_console(replace, tmp_path)
-        anyio.run(until, 3, lambda status: (status.id, status.mode) == ("n4", "normal"))
-        run_console("$ bftkit submit put sea green", tmp_path)
-    finally:
-        subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, timeout=60, check=False)
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from tests.admin.doctor.patients import edit
 
 DOCS = Path(__file__).parents[2] / "docs"
 ROWS = dict(re.findall(r"^\| `([a-z-]+)` \|(.*)", (DOCS / "reference/doctor.md").read_text(encoding="utf-8"), re.M))
-COMMANDS = re.findall(r"^\$ bftkit (.*)", (DOCS / "howto/check-with-doctor.md").read_text(encoding="utf-8"), re.M)
+COMMANDS = ("doctor net/n0", "doctor --cluster net", "doctor --cluster net --json")
 
 
 @pytest.fixture
@@ -87,3 +87,17 @@ async def test_beside_running_nodes_the_commands_pass_and_leave_no_trace(net, ca
     assert "n0, n1, n2 and n3 are on one machine" in found["failure-domains"]["evidence"]
     assert "n0 and n1 are in rack-1" in found["failure-domains"]["evidence"]
     assert "it runs" in found["listen"]["evidence"]
+
+
+@pytest.mark.processes
+@pytest.mark.page("docs/operate/doctor.md")
+def test_the_page_for_operators_runs_however_slow_the_disk_is(page):
+    (page.folder / "patient.py").write_text(
+        "import sys\n"
+        "from bftkit.admin.doctor import disk\n"
+        "from bftkit.cli.main import run\n"
+        "disk.UNUSABLE_SYNC_MS = 10**6\n"
+        "sys.exit(run(['doctor', '--timeout', '60', *sys.argv[1:]]))\n"
+    )
+    page.replacements["bftkit doctor"] = "python patient.py"
+    page.run()

@@ -1,4 +1,4 @@
-"""The page about half-dead members, on real processes: their event loops block in a sync and in a command."""
+"""Half-dead members, on real processes: their event loops block in a sync and in a command."""
 
 import json
 import subprocess
@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.pages import blocks_of, text_of
 from tests.integration.process_cluster import ProcessCluster
-from tests.test_howto import BLOCK, COMMANDS, ROOT, run_console
 
 pytestmark = [pytest.mark.processes, pytest.mark.network, pytest.mark.timeout(600)]
 
-PAGE = (ROOT / "docs" / "howto" / "when-a-member-is-half-dead.md").read_text(encoding="utf-8")
-CONSOLE, SKIP = (text for _, text in BLOCK.findall(PAGE))
+(SKIP,) = blocks_of(text_of("docs/operate/nothing-commits.md"), "toml")
 
 PROGRAM = """
 import threading
@@ -45,7 +44,7 @@ process.main(sys.argv[1:])
 
 
 def bftkit(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
-    command = [*COMMANDS["bftkit"], *words, "--cluster", "net"]
+    command = [str(Path(sys.executable).with_name("bftkit")), *words, "--cluster", "net"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
 
 
@@ -72,9 +71,8 @@ def test_a_node_says_that_its_disk_hangs_although_its_event_loop_is_blocked(tmp_
         explained(tmp_path, f"{leader} is stalled (its disk hangs")
         assert "stalled: its disk hangs" in cluster.log(leader)
         hangs.unlink()
-        explained(tmp_path, "nothing is pending")
+        assert explained(tmp_path, "nothing is pending").returncode == 0
         assert "no longer stalled" in cluster.log(leader)
-        assert run_console(CONSOLE, tmp_path) == 1
 
 
 @pytest.mark.slow

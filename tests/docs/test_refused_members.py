@@ -1,4 +1,4 @@
-"""What the page about refused members promises, and how `up` treats retired folders, with real processes."""
+"""How the commands name a refused member, and how `up` treats retired folders, with real processes."""
 
 import json
 import shutil
@@ -9,7 +9,6 @@ import pytest
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.load import joining
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
-from tests.test_howto import BLOCK, ROOT
 
 # `up --detach` leaves its children running on purpose.
 pytestmark = pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")
@@ -25,11 +24,8 @@ def net(tmp_path, monkeypatch):
     run(["down", "net"])
 
 
-def test_the_commands_of_the_page(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    page = (ROOT / "docs" / "howto" / "when-a-member-is-refused.md").read_text(encoding="utf-8")
-    lines = [line for language, text in BLOCK.findall(page) if language == "console" for line in text.splitlines()]
-    assert [run(line.split()[2:]) for line in lines] == [FINE] * 3
+def test_members_are_compared_before_their_first_start(net):
+    assert run(["config", "check", "net"]) == run(["config", "check", "net/n0", "net/n1"]) == FINE
 
 
 def test_a_folder_that_stands_alone_is_checked_and_says_how_to_start_it(net, capsys):

@@ -1,0 +1,60 @@
+"""The pages on the audit log, on proofs and on profiles."""
+
+import json
+import re
+from hashlib import sha256
+
+import pytest
+
+from bftkit.audit.entry import AuditAction
+from bftkit.observability.code_areas import AREAS
+from tests.docs.pages import text_of
+from tests.observability.stand_in_sampler import system_allows_it
+
+LOAD = """
+from bftkit.batteries.dictionary import Dict
+from bftkit.blocking import Client
+
+with Client.open("net") as client:
+    while True:
+        client.within(60).call(Dict.put, "colour", "red")
+"""
+
+
+def test_the_pages_name_every_action_and_every_area():
+    assert [each for each in AuditAction if f"`{each.value}`" not in text_of("docs/operate/audit-log.md")] == []
+    assert [area for area in AREAS if f"`{area}`" not in text_of("docs/operate/profile.md")] == []
+
+
+@pytest.mark.processes
+@pytest.mark.page("docs/operate/audit-log.md")
+def test_the_audit_log_is_verified_with_and_without_bftkit(page):
+    page.run()
+    line = min((page.folder / "net/n0/data/audit").iterdir()).read_bytes().splitlines()[0]
+    assert sha256(re.sub(rb',"digest":"\w+"(?=}$)', b"", line)).hexdigest() == json.loads(line)["digest"]
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.page("docs/operate/prove-a-command.md")
+def test_a_command_is_proved_at_the_height_that_it_got(page):
+    (height,) = re.findall(r"\(height (\d+)\)", page.run(before="engine swap"))
+    page.replacements["prove 2"] = f"prove {height}"
+    assert f"is at height {height}, place 0" in page.run()
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.page("docs/operate/profile.md")
+def test_a_node_under_load_is_profiled_if_the_system_allows_it(page):
+    page.run(before="debug profile")
+    (page.folder / "load.py").write_text(LOAD, encoding="utf-8")
+    page.shell("python load.py &")
+    if system_allows_it():
+        page.run(before="--stages")
+        page.shell("bftkit debug profile n2 --seconds 2 --out n2.json")
+        assert [bool(json.loads(file.read_bytes())["profiles"]) for file in page.folder.glob("*.json")] == [True, True]
+    else:
+        assert "does not let py-spy look" in page.shell(f"! {page.steps.popleft().line}")
+    page.run()
+    page.shell("kill $!")
