@@ -26,14 +26,16 @@ directory_argument: Decorator = click.argument("directory", type=click.Path(path
 
 @click.command()
 @directory_argument
+@click.option("--kill", is_flag=True, help="End them with SIGKILL, to try out a crash.")
 @json_option
-def down(directory: Path, as_json: bool) -> None:
+def down(directory: Path, kill: bool, as_json: bool) -> None:
     """Stop the nodes in DIRECTORY that `up` started on this machine."""
     from bftkit.bench.load.cluster import stop_recorded
 
-    stopped = stop_recorded(directory.absolute())
+    stopped = stop_recorded(directory.absolute(), kill=kill)
     none = "no node was running that `up` has started; one of `node run` stops on SIGTERM or Ctrl-C"
-    emit({"stopped": stopped}, f"stopped {', '.join(stopped)}" if stopped else none, as_json=as_json)
+    verb = "killed" if kill else "stopped"
+    emit({"stopped": stopped}, f"{verb} {', '.join(stopped)}" if stopped else none, as_json=as_json)
 
 
 @click.command()

@@ -49,10 +49,11 @@ def test_a_record_knows_its_process(sleeper, tmp_path):
     assert read_record(folder) is None
 
 
-def test_down_stops_the_recorded_processes(sleeper, tmp_path):
+@pytest.mark.parametrize(("kill", "number"), [(False, signal.SIGTERM), (True, signal.SIGKILL)])
+def test_down_stops_the_recorded_processes(sleeper, tmp_path, kill, number):
     folder = node_folder(tmp_path, record_of(sleeper.pid))
-    assert stop_recorded(tmp_path) == ["n0"]
-    assert sleeper.wait(5) == -signal.SIGTERM
+    assert stop_recorded(tmp_path, kill=kill) == ["n0"]
+    assert sleeper.wait(5) == -number
     assert not (folder / PID_FILE).exists()
 
 

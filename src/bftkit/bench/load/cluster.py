@@ -273,18 +273,18 @@ class LocalCluster:
                 node.wait(STOP_TIMEOUT_S)
 
 
-def stop_recorded(directory: Path) -> list[str]:
+def stop_recorded(directory: Path, *, kill: bool = False) -> list[str]:
     """Stop the nodes of a folder that `bftkit up` started, and return their names; ConfigurationError without any node.
 
     Folders are found by their process record: a member that was removed from the cluster has no configuration any more,
-    but may still run.
+    but may still run. With `kill` the nodes get SIGKILL at once, and no time to stop in order.
     """
     folders = [directory, *sorted(path for path in directory.glob("*") if path.is_dir())]
     running = [(folder, record) for folder in folders if (record := read_record(folder))]
     if not running:
         node_folders(directory)
     for _, record in running:
-        record.signal(signal.SIGTERM)
+        record.signal(signal.SIGKILL if kill else signal.SIGTERM)
     deadline = time.monotonic() + STOP_TIMEOUT_S
     for folder, record in running:
         while record.is_alive and time.monotonic() < deadline:
