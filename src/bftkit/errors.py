@@ -166,7 +166,9 @@ class CommandFailed(ClientError):
 class OutcomeUnknown(ClientError):
     """There is no result. The command may or may not have been executed."""
 
-    def __init__(self, command_id: object, reason: str = "no answer in time", *, is_final: bool = False) -> None:
+    def __init__(
+        self, command_id: tuple[tuple[int, int], int], reason: str = "no answer in time", *, is_final: bool = False
+    ) -> None:
         advice = (
             "check its effect before you submit it again"
             if is_final
