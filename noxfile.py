@@ -118,7 +118,7 @@ def examples(session: nox.Session) -> None:
     """Check the types of the example programs, and run them."""
     synchronize(session, "--group=examples")
     session.run("mypy", "--strict", "examples")
-    session.run("pytest", "-p", "no:asyncio", "tests/examples", *session.posargs)
+    session.run("pytest", "-n", "2", "-p", "no:asyncio", "tests/examples", *session.posargs, env=COMPILED_ONCE)
 
 
 @nox.session(reuse_venv=True)

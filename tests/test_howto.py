@@ -6,18 +6,14 @@ import os
 import re
 import shlex
 import signal
-import sqlite3
 import subprocess
 import sys
 import tomllib
-from contextlib import closing
 from pathlib import Path
-from typing import get_args
 
 import pytest
 
 from bftkit.config.chain_file import read_chain
-from bftkit.node.events import NodeEvent
 from bftkit.testing.conformance import PROPERTIES, conformance_cases
 from tests.testing.conformance.broken_engines import forgetting
 
@@ -76,14 +72,7 @@ def run_console(text: str, folder: Path) -> int:
     ("name", "commands"),
     [
         pytest.param("run-a-campaign", 7, marks=pytest.mark.slow),
-        ("simulate-your-state-machine", 1),
-        ("inject-faults", 0),
-        ("keep-a-large-state", 0),
-        ("change-the-engine-in-a-program", 0),
-        ("describe-a-node-in-code", 0),
-        ("follow-a-node", 0),
         ("let-a-policy-propose", 0),
-        ("use-a-cluster-in-a-program", 1),
     ],
 )
 def test_a_page_runs_from_its_beginning_to_its_end(name: str, commands: int, tmp_path: Path) -> None:
@@ -96,13 +85,6 @@ def test_a_page_runs_from_its_beginning_to_its_end(name: str, commands: int, tmp
     )
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip()
-
-
-def test_the_page_about_events_names_each_event() -> None:
-    page = (ROOT / "docs" / "howto" / "follow-a-node.md").read_text(encoding="utf-8")
-    table = re.findall(r"^\| (`[A-Z].*?) \|", page, re.MULTILINE)
-    named = [name for row in table for name in re.findall(r"`(\w+)`", row)]
-    assert sorted(named) == sorted(event.__name__ for event in get_args(NodeEvent))
 
 
 @pytest.mark.slow
@@ -122,19 +104,6 @@ def test_the_page_about_several_operators(tmp_path: Path) -> None:
 def test_the_page_about_measuring(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "howto" / "choose-what-to-measure.md").read_text(encoding="utf-8")
     assert sum(run_console(text, tmp_path) for _, text in BLOCK.findall(page) if "dask" not in text) == 5
-
-
-def test_the_page_about_a_database_of_ones_own(tmp_path: Path) -> None:
-    """Its state machine in a real node, whose database holds what the page says."""
-    page = (ROOT / "docs" / "howto" / "keep-state-in-your-own-database.md").read_text(encoding="utf-8")
-    (machine, commands) = [text for _, text in BLOCK.findall(page)]
-    assert machine == (ROOT / "src" / "bftkit" / "batteries" / "sqlite_kv.py").read_text("utf-8")
-    try:
-        assert run_console(commands, tmp_path) == 5
-    finally:
-        subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, timeout=60, check=False)
-    with closing(sqlite3.connect(tmp_path / "net" / "n0" / "data" / "state.sqlite")) as database:
-        assert database.execute("SELECT * FROM entries").fetchall() == [("alice", 12)]
 
 
 @pytest.mark.slow

@@ -12,7 +12,8 @@ PUBLIC = ("bftkit", "bftkit.admin", "bftkit.blocking", "bftkit.testing")
 ALSO = re.compile(r"bftkit\.(batteries|core)\.")
 """Ready state machines, and the vocabulary for authors of engines."""
 IMPORT = re.compile(r"^[\s\"]*(?:from (bftkit(?:\.\w+)*) import|import (bftkit\.[\w.]+))", re.MULTILINE)
-PATHS = [ROOT / "README.md", *(ROOT / "docs" / "howto").rglob("*.md"), *(ROOT / "examples").rglob("*.*")]
+GUIDES = [path for name in ("start", "library", "operate", "engines") for path in (ROOT / "docs" / name).glob("*.md")]
+PATHS = [ROOT / "README.md", *GUIDES, *(ROOT / "examples").rglob("*.*")]
 
 
 def test_documents_and_examples_import_from_public_packages():

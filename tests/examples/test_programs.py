@@ -1,30 +1,42 @@
-"""The programs in `examples/`, run as their first lines say, in a copy of the folder."""
+"""The programs in `examples/`, run as their first lines say, each in a folder of its own."""
 
+import ast
 import json
-import os
 import re
+import runpy
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
+from hashlib import sha256
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
+import anyio
 import pytest
+
+from bftkit import Client, encode_call
+from bftkit.admin.testnet import choose_ports
+from bftkit.batteries.counter import Counter
+from bftkit.bench.load.cluster import read_record
+from tests.docs.pages import ROOT, Page, text_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+EXAMPLES = ROOT / "examples"
+MOST_LINES = 80
+ONE_COUNTER = ("--replicas=1", "--engine=raft", "--base-port=0", "--application=bftkit.batteries.counter:Counter")
 HANGS_S = 60
 UNAVAILABLE = {503, 504}
 
 
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    return Path(shutil.copytree(EXAMPLES, tmp_path / "examples", ignore=shutil.ignore_patterns("__pycache__", "net")))
+def example(name: str, folder: Path) -> Path:
+    """Copy an example into a folder. A test looks for the calls of this function."""
+    return Path(shutil.copy(EXAMPLES / name, folder))
 
 
 def program(name: str) -> str:
@@ -41,12 +53,10 @@ def run(folder: Path, name: str, *arguments: str) -> str:
 
 
 @contextmanager
-def web_server(folder: Path, *command: str, **environment: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """Run a web server on a free port; yield its process and its address."""
+def web_server(folder: Path, *command: str) -> Iterator[str]:
+    """Run a web server on a free port; yield its address."""
     arguments = [program(command[0]), *command[1:], "--port", "0"]
-    with subprocess.Popen(
-        arguments, cwd=folder, env=os.environ | environment, stderr=subprocess.PIPE, text=True
-    ) as process:
+    with subprocess.Popen(arguments, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         try:
             lines: list[str] = []
@@ -55,7 +65,7 @@ def web_server(folder: Path, *command: str, **environment: str) -> Iterator[tupl
                 lines.append(process.stderr.readline())
                 assert lines[-1], "".join(lines)
                 address = re.search(r"running on (http://\S+)", lines[-1], re.IGNORECASE)
-            yield process, address[1]
+            yield address[1]
         finally:
             process.terminate()
 
@@ -76,50 +86,111 @@ def call_until_available(url: str) -> tuple[int, str]:
     return answer
 
 
-def test_the_shop_survives_a_killed_process(folder: Path) -> None:
-    run(folder, "bftkit", "testnet", "new", "net", "--replicas", "3", "--engine", "raft", "--base-port", "0",
-        "--application", "shop:Stock")  # fmt: skip
-
-    def service(number: int) -> AbstractContextManager[tuple[subprocess.Popen[str], str]]:
-        return web_server(folder, "uvicorn", "shop:app", REPLICA=f"net/n{number}")
-
-    with service(0) as (first, first_url), service(1) as (_, second_url), service(2) as (_, third_url):
-        assert call_until_available(f"{first_url}/apple") == (200, "0")
-        assert call(f"{first_url}/apple?by=5", post=True) == (200, "5")
-        assert call(f"{second_url}/apple?by=-7", post=True) == (409, '{"detail":"2 of apple are missing"}')
-        first.kill()
-        assert call_until_available(f"{second_url}/apple") == (200, "5")
-        assert call(f"{third_url}/apple?by=-2", post=True) == (200, "3")
-        with service(0) as (_, url):
-            assert call_until_available(f"{url}/apple") == (200, "3")
+def test_every_example_is_run_listed_and_short() -> None:
+    paths = [path for path in EXAMPLES.iterdir() if path.suffix in {".py", ".ipynb"}]
+    names = {path.name for path in paths}
+    assert set(re.findall(r'example\("(.+?)", ', Path(__file__).read_text("utf-8"))) == names
+    assert set(re.findall(r"\]\((.+?)\)", text_of("examples/README.md"))) == names
+    shown = set(re.findall(r"literalinclude} .*/(.+)", text_of("docs/library/examples.md")))
+    assert shown == names - {"shop.py", "shopping.ipynb"}
+    assert [path.name for path in paths if len(path.read_text("utf-8").splitlines()) > MOST_LINES] == []
 
 
-def test_the_poll_counts_votes_from_many_threads(folder: Path) -> None:
-    run(folder, "bftkit", "testnet", "new", "net", "--base-port", "0", "--application", "poll:Poll")
-    run(folder, "bftkit", "up", "net", "--detach")
+@pytest.mark.page("docs/start/fastapi-service.md")
+def test_the_tutorial_builds_the_shop_which_survives_a_killed_process(page: Page, tmp_path: Path) -> None:
+    page.run(before="testnet new")
+    written, kept = (ast.parse(path.read_bytes()) for path in (page.folder / "shop.py", example("shop.py", tmp_path)))
+    del kept.body[0]  # its docstring
+    assert ast.unparse(written) == ast.unparse(kept)
+    page.run(before="uvicorn")
+    for number, port in enumerate(choose_ports(0, 3)):
+        page.replacements |= {f"port 800{number}": f"port {port}", f":800{number}": f":{port}"}
+    page.run(before="kill $n0")
+    assert page.shell("curl -sX POST -o /dev/null -w '%{http_code}' '127.0.0.1:8001/apple?by=-4'") == "409"
+    page.run()
+
+
+def test_the_page_about_clients_gives_the_statuses_of_the_examples() -> None:
+    table = dict(re.findall(r"^\| `(\w+)` \| (\d+) \|", text_of("docs/library/use-a-cluster.md"), re.MULTILINE))
+    assert table.pop("CommandFailed") == "500"
+    for name in ("shop.py", "poll.py"):
+        (statuses,) = re.findall(r"^STATUS = {(.*)}$", text_of(f"examples/{name}"), re.MULTILINE)
+        assert dict(re.findall(r"(\w+): (\d+)", statuses)) == table
+
+
+def test_the_member_keeps_its_state_and_stops_on_a_signal(tmp_path: Path) -> None:
+    command = [program("python"), str(example("member.py", tmp_path)), "net/n0"]
+    run(tmp_path, "bftkit", "testnet", "new", "net", *ONE_COUNTER)
+    for starts, number in enumerate([signal.SIGTERM, signal.SIGINT], 1):
+        with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as member:
+            assert member.stdout is not None
+            try:
+                assert next(line for line in member.stdout if "starts" in line) == f"starts so far: {starts}\n"
+            finally:
+                member.send_signal(number)
+            assert "stopped" in member.stdout.read()
+        assert member.returncode == 0
+
+
+def test_the_client_executes_each_command_once_though_the_cluster_pauses(tmp_path: Path) -> None:
+    submit_once = runpy.run_path(str(example("client.py", tmp_path)))["submit_once"]
+
+    async def add_during_a_pause() -> int:
+        # So little memory that the second command is refused as `Overloaded`.
+        async with Client.open(tmp_path / "net", max_pending_bytes=1000) as client:
+            node = read_record(tmp_path / "net" / "n0")
+            node.signal(signal.SIGSTOP)
+            async with anyio.create_task_group() as tasks:
+                for _ in range(2):
+                    tasks.start_soon(submit_once, client, encode_call(Counter.add, 1))
+                await anyio.sleep(submit_once.__globals__["TIMEOUT_S"] + 0.5)
+                node.signal(signal.SIGCONT)
+            return await client.within(HANGS_S).call(Counter.value)
+
+    run(tmp_path, "bftkit", "testnet", "new", "net", *ONE_COUNTER)
     try:
-        with web_server(folder, "flask", "--app", "poll", "run") as (_, url), ThreadPoolExecutor(8) as threads:
+        run(tmp_path, "bftkit", "up", "net", "--detach")
+        assert run(tmp_path, "python", "client.py") == "100\n"
+        assert anyio.run(add_during_a_pause) == 102
+    finally:
+        run(tmp_path, "bftkit", "down", "net")
+
+
+def test_the_hash_chain_has_the_documents_in_order(tmp_path: Path) -> None:
+    head = bytes(32)
+    for document in (b"offer", b"contract", b"invoice"):
+        head = sha256(head + sha256(document).digest()).digest()
+    assert run(tmp_path, "python", example("hash_chain.py", tmp_path).name).endswith(f"head {head.hex()}\n")
+
+
+def test_the_poll_counts_votes_from_many_threads(tmp_path: Path) -> None:
+    example("poll.py", tmp_path)
+    run(tmp_path, "bftkit", "testnet", "new", "net", "--base-port", "0", "--application", "poll:Poll")
+    run(tmp_path, "bftkit", "up", "net", "--detach")
+    try:
+        with web_server(tmp_path, "flask", "--app", "poll", "run") as url, ThreadPoolExecutor(8) as threads:
             votes = [f"{url}/voter{number % 10}/{'yes' if number % 2 else 'no'}" for number in range(20)]
             assert call_until_available(url) == (200, "{}\n")
             answers = list(threads.map(lambda vote: call(vote, post=True), votes))
             assert sorted(status for status, _ in answers) == [200] * 10 + [409] * 10
             assert json.loads(call(url)[1]) == {"no": 5, "yes": 5}
     finally:
-        run(folder, "bftkit", "down", "net")
+        run(tmp_path, "bftkit", "down", "net")
 
 
-def test_the_auction_ends(folder: Path) -> None:
-    *_, winner = run(folder, "python", "auction.py").splitlines()
+def test_the_auction_ends(tmp_path: Path) -> None:
+    *_, winner = run(tmp_path, "python", example("auction.py", tmp_path).name).splitlines()
     assert re.fullmatch(r"(ann|bob) 20", winner)
 
 
-def test_the_notebook_shows_what_is_stored_in_it(folder: Path) -> None:
-    stored = json.loads((folder / "shopping.ipynb").read_text("utf-8"))
-    run(folder, "jupyter-execute", "--inplace", "shopping.ipynb")
-    executed = json.loads((folder / "shopping.ipynb").read_text("utf-8"))
+def test_the_notebook_shows_what_is_stored_in_it(tmp_path: Path) -> None:
+    stored = json.loads(example("shopping.ipynb", tmp_path).read_text("utf-8"))
+    run(tmp_path, "jupyter-execute", "--inplace", "shopping.ipynb")
+    executed = json.loads((tmp_path / "shopping.ipynb").read_text("utf-8"))
     outputs = [[cell.get("outputs") for cell in notebook["cells"]] for notebook in (stored, executed)]
     assert outputs[0] == outputs[1]
 
 
-def test_the_tests_pass(folder: Path) -> None:
-    assert "7 passed" in run(folder, "pytest", "-p", "no:cacheprovider", "test_shop.py")
+def test_the_tests_pass(tmp_path: Path) -> None:
+    example("shop.py", tmp_path)
+    assert "10 passed" in run(tmp_path, "pytest", "-p", "no:cacheprovider", example("test_shop.py", tmp_path).name)

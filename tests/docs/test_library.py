@@ -1,0 +1,69 @@
+"""The quick start and the pages for users of the library, where running them does not show all that they say."""
+
+import re
+import signal
+import sqlite3
+from contextlib import closing
+from importlib import import_module
+from threading import Timer
+from typing import Any, get_args
+
+import pytest
+
+from bftkit import NodeEvent, blocking
+from bftkit.batteries.dictionary import Dict
+from bftkit.bench.load.cluster import read_record
+from tests.docs.pages import BLOCK, Page, blocks_of, text_of
+
+
+@pytest.mark.processes
+@pytest.mark.page("docs/start/quickstart.md")
+def test_the_quick_start_runs(page: Page) -> None:
+    page.replacements["bftkit call "] = "bftkit call --timeout 60 "
+    page.run()
+
+
+@pytest.mark.page("docs/start/quickstart-zh.md")
+def test_the_chinese_quick_start_has_the_blocks_and_links_of_the_english_one() -> None:
+    english, chinese = text_of("docs/start/quickstart.md"), text_of("docs/start/quickstart-zh.md")
+    for part in (BLOCK, re.compile(r"\]\((.+?)\)")):
+        assert part.findall(chinese) == part.findall(english) != []
+
+
+@pytest.mark.processes
+@pytest.mark.page("docs/library/use-a-cluster.md")
+def test_the_retry_of_the_page_returns_the_result_of_the_first_attempt(page: Page, monkeypatch) -> None:
+    page.run(before="bftkit down")
+    monkeypatch.chdir(page.folder)
+    names: dict[str, Any] = {"blocking": blocking, "Dict": Dict}
+    exec(blocks_of(page.text, "python")[-1], names)
+    node = read_record(page.folder / "net" / "n0")
+    with blocking.Client.open("net") as client:
+        node.signal(signal.SIGSTOP)
+        Timer(1.5, node.signal, [signal.SIGCONT]).start()  # after the first attempt has timed out
+        assert names["delete"](client, "a") == "red"
+    page.run()
+
+
+def test_the_page_about_events_names_each_event_with_its_package() -> None:
+    tables = re.findall(r"^\| events in `(.+?)`(.*?)\n\n", text_of("docs/library/follow-a-node.md"), re.M | re.S)
+    named = [
+        getattr(import_module(package), name) for package, rows in tables for name in re.findall(r"`([A-Z]\w+)`", rows)
+    ]
+    assert sorted(named, key=str) == sorted(get_args(NodeEvent), key=str)
+
+
+@pytest.mark.processes
+@pytest.mark.page("docs/library/own-database.md")
+def test_the_database_holds_the_sum(page: Page) -> None:
+    page.run()
+    with closing(sqlite3.connect(page.folder / "net" / "n0" / "data" / "state.sqlite")) as database:
+        assert database.execute("SELECT * FROM entries").fetchall() == [("alice", 12)]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.page("docs/library/upgrade-an-application.md")
+def test_an_upgrade_needs_no_pause(page: Page) -> None:
+    page.replacements["bftkit call "] = "bftkit call --timeout 60 "
+    page.run()
