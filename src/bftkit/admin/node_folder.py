@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from bftkit.admin.deploy import write_unit
+from bftkit.config.addresses import is_loopback
 from bftkit.config.loader import (
     GENESIS_FILE,
     NODE_FILE,
@@ -98,7 +99,7 @@ def listen_for(address: str) -> str:
     The address may belong to a router, or to the host of a container. And it may change.
     """
     host, port = split_address(address)
-    if host in ("localhost", "::1") or host.startswith("127."):
+    if is_loopback(host):
         return ""
     return f"[::]:{port}" if ":" in host else f"0.0.0.0:{port}"
 

@@ -1,5 +1,6 @@
 """The addresses of a node and their defaults: where it is reached and where it listens, for members and clients."""
 
+import ipaddress
 from collections.abc import Mapping
 from typing import Any
 
@@ -79,3 +80,11 @@ def next_port(address: str) -> str:
     if port == "0":
         return address  # the system chooses both ports
     return f"{host}:{int(port) + 1}" if port.isdecimal() and int(port) < 65_535 else ""
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host stands for the machine that uses it."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from bftkit.admin.doctor.findings import CannotCheck, Observation
-from bftkit.admin.doctor.site import LocalNode, Site, is_loopback
-from bftkit.config.addresses import address_hints
+from bftkit.admin.doctor.site import LocalNode, Site
+from bftkit.config.addresses import address_hints, is_loopback
 from bftkit.config.loader import split_address
 from bftkit.node.safety.data_folder import WANTED
 

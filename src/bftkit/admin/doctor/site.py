@@ -1,6 +1,5 @@
 """What the checks examine: the folders on this machine, and the answers of running members."""
 
-import ipaddress
 import time
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -12,7 +11,7 @@ from bftkit.admin.doctor.findings import CannotCheck
 from bftkit.client.admin import read_answer
 from bftkit.client.client import Client
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, find_client_file, read_client_file
-from bftkit.config.addresses import OwnAddresses, own_addresses
+from bftkit.config.addresses import OwnAddresses, is_loopback, own_addresses
 from bftkit.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
 from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.node.from_files import LazyEngines
@@ -186,11 +185,3 @@ def _is_cluster(folder: Path) -> bool:
         return (folder / CLIENT_FILE).is_file() or (folder / CLIENT_FOLDER / CLIENT_FILE).is_file()
     except PermissionError:
         return False
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a host stands for the machine that uses it."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

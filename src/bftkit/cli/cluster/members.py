@@ -170,13 +170,18 @@ class _Joining(EpochChange):
         }
 
     def words(self, report: dict[str, Any]) -> str:
-        if report["folder"] is not None:
-            following = f"next: bftkit node run {report['folder']}"
-        else:
+        from bftkit.config.addresses import is_loopback
+        from bftkit.config.schema import split_address
+
+        if report["folder"] is None:
             following = (
                 "next: give its folder the chain that `bftkit engine history --export` writes, "
                 "set `address` in its bftkit.toml, and start it"
             )
+        elif report["peer_address"] and not is_loopback(host := split_address(report["peer_address"])[0]):
+            following = f"next: copy {report['folder']} to {host}, and there: bftkit node run {self.name}"
+        else:
+            following = f"next: bftkit node run {report['folder']}"
         if report["was_under_way"]:
             learns = f"{self.name} is a learner already, and a change is under way"
             return f"{learns}\n{following}\nif it is no member once that change is over, repeat this command"
