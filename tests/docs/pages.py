@@ -178,6 +178,10 @@ class Page:
             line = line.replace(old, new)
         if "--base-port" not in line:  # pages run side by side
             line = line.replace("bftkit testnet new ", "bftkit testnet new --base-port 0 ")
+        if line.startswith("unshare "):
+            # It opens the reader's next shell. If that fails, no shell is left to run commands outside the namespaces.
+            self._shell.stdin.write(f"exec {line} -o pipefail\n")
+            line = f"true  # after {line}"
         self._commands += 1
         file = self._temporary / f"output-{self._commands}.txt"
         self._shell.stdin.write(f"{{ {line}\n}} </dev/null >{shlex.quote(str(file))} 2>&1; echo $?\n")
