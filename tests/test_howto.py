@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 import tomllib
@@ -13,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from bftkit.config.chain_file import read_chain
 from bftkit.testing.conformance import PROPERTIES, conformance_cases
 from tests.testing.conformance.broken_engines import forgetting
 
@@ -72,7 +70,6 @@ def run_console(text: str, folder: Path) -> int:
     ("name", "commands"),
     [
         pytest.param("run-a-campaign", 7, marks=pytest.mark.slow),
-        ("let-a-policy-propose", 0),
     ],
 )
 def test_a_page_runs_from_its_beginning_to_its_end(name: str, commands: int, tmp_path: Path) -> None:
@@ -87,16 +84,6 @@ def test_a_page_runs_from_its_beginning_to_its_end(name: str, commands: int, tmp
     assert done.stdout.strip()
 
 
-@pytest.mark.slow
-def test_the_page_about_several_operators(tmp_path: Path) -> None:
-    """Its commands on a cluster of real processes, which is stopped whatever happens."""
-    page = (ROOT / "docs" / "howto" / "let-several-operators-sign.md").read_text(encoding="utf-8")
-    try:
-        assert sum(run_console(text, tmp_path) for _, text in BLOCK.findall(page)) == 6
-    finally:
-        subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, timeout=60, check=False)
-
-
 @pytest.mark.processes
 @pytest.mark.network
 @pytest.mark.slow
@@ -104,70 +91,6 @@ def test_the_page_about_several_operators(tmp_path: Path) -> None:
 def test_the_page_about_measuring(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "howto" / "choose-what-to-measure.md").read_text(encoding="utf-8")
     assert sum(run_console(text, tmp_path) for _, text in BLOCK.findall(page) if "dask" not in text) == 5
-
-
-@pytest.mark.slow
-def test_the_page_about_schedules(tmp_path: Path) -> None:
-    """Its plan in the files that it names, and its commands; the engine comes at the height that was planned."""
-    page = (ROOT / "docs" / "howto" / "schedule-a-change.md").read_text(encoding="utf-8")
-    new, run, look = [text for language, text in BLOCK.findall(page) if language == "console"]
-    key, plan = [text for language, text in BLOCK.findall(page) if language == "toml"]
-    run_console(new, tmp_path)
-    node, genesis = (tmp_path / "net" / "n0" / name for name in ("bftkit.toml", "genesis.toml"))
-    node.write_text(node.read_text("utf-8").replace('operator = ""\n', key), "utf-8")
-    genesis.write_text(genesis.read_text("utf-8") + "\n" + plan, "utf-8")
-    try:
-        run_console(run, tmp_path)
-        chain: list[str] = []
-        while "hotstuff" not in "".join(chain):
-            run_console("$ bftkit submit put colour red", tmp_path)
-            command = [*COMMANDS["bftkit"], "engine", "history"]
-            chain = subprocess.run(
-                command, cwd=tmp_path, capture_output=True, text=True, check=True
-            ).stdout.splitlines()
-        assert len(chain) == 2
-        run_console(look, tmp_path)
-    finally:
-        subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, timeout=60, check=False)
-
-
-@pytest.mark.processes
-@pytest.mark.slow
-def test_the_page_about_changes_of_the_engine(tmp_path: Path) -> None:
-    """By a command, then by an edit of the file; `up` runs in the foreground, and says what came of the edit."""
-    page = (ROOT / "docs" / "howto" / "change-the-engine.md").read_text(encoding="utf-8")
-    start, change, edit, prove = [text for _, text in BLOCK.findall(page)]
-    new, up = start.splitlines()
-    run_console(new, tmp_path)
-    genesis, environment = tmp_path / "net" / "genesis.toml", {**os.environ, "NO_COLOR": "1"}
-    command = [*COMMANDS["bftkit"], *shlex.split(up)[2:]]
-    with subprocess.Popen(
-        command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as cluster:
-        assert cluster.stdout is not None
-        assert cluster.stderr is not None
-        try:
-            assert cluster.stdout.readline() == "4 of 4 nodes are ready\n"
-            assert run_console(change, tmp_path) == 4
-            genesis.write_text(genesis.read_text("utf-8").replace('engine = "raft"\n', edit), "utf-8")
-            assert "names the engine hotstuff" in cluster.stderr.readline()
-            assert "hotstuff is live after height" in cluster.stderr.readline()
-            assert run_console(prove, tmp_path) == 2
-        finally:
-            cluster.send_signal(signal.SIGINT)
-    assert [link.config.engine for link in read_chain(tmp_path / "chain.json").links] == ["pbft", "pbft", "hotstuff"]
-
-
-@pytest.mark.processes
-@pytest.mark.network
-@pytest.mark.timeout(240)
-def test_the_page_about_members(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "howto" / "change-the-members.md").read_text(encoding="utf-8")
-    try:
-        assert sum(run_console(text, tmp_path) for language, text in BLOCK.findall(page) if language == "console") == 13
-        assert not (tmp_path / "net" / "n1" / "bftkit.toml").exists()
-    finally:
-        subprocess.run([*COMMANDS["bftkit"], "down", "net"], cwd=tmp_path, capture_output=True, check=False)
 
 
 @pytest.mark.slow

@@ -1,48 +1,37 @@
-"""The page about backups is run, word for word, on real processes."""
-
-from __future__ import annotations
+"""The page about backups, and the life of a restored cluster."""
 
 import json
-import subprocess
-import time
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 
-from tests.test_howto import BLOCK, COMMANDS, ROOT, run_console
+from tests.docs.pages import Page
+from tests.namespaces.production_run import wait_until
 
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.network
-def test_the_page_about_backups(tmp_path: Path) -> None:
-    def bftkit(line: str) -> str:
-        command = [*COMMANDS["bftkit"], *line.split()]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
-        assert done.returncode == 0 or line.startswith("down"), f"{line}\n{done.stdout}\n{done.stderr}"
-        return done.stdout
+@pytest.mark.page("docs/operate/back-up-and-restore.md")
+def test_the_page_about_backups(page: Page) -> None:
+    def document(line: str) -> dict:
+        return json.loads(page.shell(f"bftkit {line} --json 2>/dev/null"))
 
-    page = (ROOT / "docs" / "howto" / "back-up-and-restore.md").read_text(encoding="utf-8")
-    try:
-        assert sum(run_console(text, tmp_path) for language, text in BLOCK.findall(page) if language == "console") == 15
-        record = json.loads((tmp_path / "net" / "last-backup.json").read_text(encoding="utf-8"))
-        assert datetime.fromisoformat(record["at"]).tzinfo is not None
-        assert Path(record["file"]).name == "newest.backup"
+    page.run()
+    record = json.loads((page.folder / "net" / "last-backup.json").read_text(encoding="utf-8"))
+    assert datetime.fromisoformat(record["at"]).tzinfo is not None
+    assert Path(record["file"]).name == "newest.backup"
+    page.shell("bftkit snapshot save disk.backup --from-folder net/n0")
 
-        bftkit("up rescue --detach")
-        assert json.loads(bftkit("submit put size large --cluster rescue --json"))["height"] > record["height"]
-        # A member that joins later has no backup, and gets the state from the others.
-        bftkit("cluster add n4 --cluster rescue")
-        bftkit("up rescue/n4 --detach")
-        deadline = time.monotonic() + 120
-        while json.loads(bftkit("engine history --cluster rescue --json"))["epoch"] < 2:
-            assert time.monotonic() < deadline
-        assert "blue" in bftkit("query get colour --cluster rescue")
-        bftkit("engine history --export rescue/chain.json --cluster rescue")
-        assert json.loads(bftkit("verify-chain rescue/chain.json --json"))["anchored"]
-        bftkit("down rescue")
-        assert json.loads(bftkit("snapshot save late.backup --from-folder rescue/n4 --replay --json"))["epoch"] >= 1
-    finally:
-        for folder in ("net", "clone", "rescue"):
-            bftkit(f"down {folder}")
+    page.shell("export BFTKIT_CLUSTER=rescue; bftkit up rescue --detach")
+    assert document("submit put size large")["height"] > record["height"]
+    # A member that joins later has no backup, and gets the state from the others.
+    page.shell("bftkit cluster add n4 --dry-run && bftkit cluster add n4 && bftkit up rescue/n4 --detach")
+    wait_until(lambda: document("engine history")["epoch"] >= 2, "n4 is a member")
+    assert "blue" in page.shell("bftkit query get colour")
+    page.shell("bftkit engine history --export rescue/chain.json")
+    assert document("verify-chain rescue/chain.json")["anchored"]
+    page.shell("bftkit cluster remove n1")
+    assert not (page.folder / "rescue" / "n1" / "bftkit.toml").exists()
+    page.shell("bftkit down rescue")
+    assert document("snapshot save late.backup --from-folder rescue/n4 --replay")["epoch"] >= 1

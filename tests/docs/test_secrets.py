@@ -1,7 +1,5 @@
-"""The pages about mounted keys and renewed certificates, on nodes that run."""
+"""What the documentation says of mounted keys, renewed certificates and the first start."""
 
-import re
-import shlex
 import shutil
 from pathlib import Path
 
@@ -19,16 +17,8 @@ from bftkit.network.credentials import read_credentials
 from bftkit.node.events import CertificateRenewed
 from bftkit.node.node import Node
 from bftkit.node.reconfig.rotated_keys import read_rotated_keys
+from tests.docs.pages import text_of
 from tests.machines import KeyValue
-
-HOWTO = Path(__file__).resolve().parents[2] / "docs" / "howto"
-
-
-def run_page(name: str) -> None:
-    commands = re.findall(r"^\$ bftkit (.*)$", (HOWTO / name).read_text(encoding="utf-8"), re.MULTILINE)
-    assert commands
-    for command in commands:
-        assert run(shlex.split(command)) == FINE
 
 
 def mount(keys: Path, version: str, *sources: Path) -> None:
@@ -70,22 +60,23 @@ async def test_a_node_follows_its_mounted_secret_and_clients_connect_with_renewe
             assert node.runtime.parts().certificate.files.digest == read_credentials(Path("out/n0")).digest
             async with client:
                 assert (await client.admin.status())[0].engine == "raft"
-            run_page("mount-keys-as-secrets.md")
+            assert run(["keys", "new", "net/n0", "--out", "new"]) == FINE
             mount(keys, "..3", keys / "..2", Path("new"))
             assert len(read_rotated_keys(keys)) == 1
 
 
-def test_the_commands_that_renew_certificates(net):
-    run_page("renew-certificates.md")
+def test_the_authority_alone_renews_certificates(net):
+    authority = net.rename("elsewhere") / "authority"
+    assert run(["certs", "renew", "n0", "n2", "--authority", str(authority), "--out", "new", "--days", "90"]) == FINE
     assert read_credentials(Path("new/n2")).name == "n2"
 
 
-def test_the_table_of_members_for_a_first_start():
-    page = (HOWTO / "mount-keys-as-secrets.md").read_text(encoding="utf-8")
-    for row, fault_model, least in (("Raft", FaultModel.CRASH, 1), ("PBFT, HotStuff", FaultModel.BYZANTINE, 4)):
-        (line,) = [line for line in page.splitlines() if line.startswith(f"| {row} |")]
-        needed = [Quorum.of(fault_model, members).witnesses() + 1 for members in range(least, 8)]
-        assert [int(number) for number in re.findall(r"\d", line)] == needed
+def test_how_many_members_a_first_start_needs():
+    assert "a quorum, and one member more if Raft has 3, 5 or 7" in text_of("docs/operate/production.md")
+    for fault_model, least in ((FaultModel.CRASH, 1), (FaultModel.BYZANTINE, 4)):
+        for members in range(least, 8):
+            quorum, more = Quorum.of(fault_model, members), fault_model is FaultModel.CRASH and members in (3, 5, 7)
+            assert quorum.witnesses() + 1 == quorum.quorum + more
 
 
 @pytest.mark.processes

@@ -29,12 +29,13 @@ def isolated(command: list[str]) -> list[str]:
     return ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else []), *command]
 
 
-def obstacle() -> str:
-    """Return why this machine cannot make namespaces; empty if it can."""
-    missing = [tool for tool in TOOLS if shutil.which(tool) is None]
+def obstacle(tools: tuple[str, ...] = TOOLS, trial: list[str] | None = None) -> str:
+    """Return why this machine cannot make namespaces, or cannot run the command `trial`; empty if it can."""
+    missing = [tool for tool in tools if shutil.which(tool) is None]
     if missing:
         return f"these programs of util-linux, iproute2 and nftables are missing: {', '.join(missing)}"
-    return subprocess.run(isolated(["true"]), capture_output=True, text=True, check=False).stderr.strip()
+    done = subprocess.run(trial or isolated(["true"]), capture_output=True, text=True, check=False)
+    return f"this system allows no network namespaces: {done.stderr.strip()}" if done.returncode else ""
 
 
 class Namespace:

@@ -1,8 +1,8 @@
 """An operator's worst week, on machines that are network namespaces.
 
-``python -m tests.namespaces.production_run [ENGINE]`` sets up four members by the page "Run a cluster on real
-machines", each with an address of its own and one behind NAT. Then a disk hangs, that member is replaced, every address
-changes, and a backup is restored into a second cluster. After each step, everything that was written must be readable.
+``python -m tests.namespaces.production_run [ENGINE]`` sets up four members by the page "Run a cluster in
+production", one of them behind NAT. Then a disk hangs, that member is replaced, every address changes, and a backup is
+restored into a second cluster. After each step, everything that was written must be readable.
 It prints each command with its output, and exits with 0 if all went well. It needs root or user namespaces.
 """
 
@@ -17,9 +17,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 from tests.namespaces.network import Namespace, Network, isolated
 
@@ -75,24 +74,14 @@ class Site:
         assert found, f"{path} has no {pattern}"
         file.write_text(text, encoding="utf-8")
 
-    def answering(self, cluster: str) -> list[dict[str, Any]]:
-        """Return the status of each member that answers."""
-        document = json.loads(self.run(f"bftkit cluster status --cluster {cluster} --json", shown=False, codes=(0, 3)))
-        return [replica for replica in document.get("replicas", ()) if replica.get("state_root")]
-
     def wait_for_members(self, cluster: str, *names: str) -> None:
-        """Wait until exactly these members answer, are connected to each other, and have the same state."""
-
-        def is_whole() -> bool:
-            replicas = self.answering(cluster)
-            return (
-                [(one["id"], len(one["peers"])) for one in replicas] == [(name, len(names) - 1) for name in names]
-                and len({(one["epoch"], one["applied"], one["state_root"]) for one in replicas}) == 1
-                and not any(one["change"] for one in replicas)
-            )
-
-        wait_until(is_whole, f"{', '.join(names)} form the cluster")
-        self.run(f"bftkit cluster status --cluster {cluster}")
+        """Wait until these members form the cluster."""
+        line = f"bftkit cluster status --cluster {cluster}"
+        wait_until(
+            lambda: are_in_step(self.run(f"{line} --json", shown=False, codes=(0, 3)), names),
+            f"{', '.join(names)} form the cluster",
+        )
+        self.run(line)
 
     def write(self, cluster: str) -> float:
         """Write one more key; return the seconds that the command took."""
@@ -119,6 +108,17 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
     while not condition():
         assert time.monotonic() < deadline, f"not in time: {what}"
         time.sleep(0.2)
+
+
+def are_in_step(status: str, names: Sequence[str]) -> bool:
+    """Return whether, by the JSON of `cluster status`, just these members answer, are connected, and have one state."""
+    replicas = [replica for replica in json.loads(status).get("replicas", ()) if replica.get("state_root")]
+    peers = [(one["id"], len(set(one["peers"]) - set(one["silent_peers"]))) for one in replicas]
+    return (
+        peers == [(name, len(names) - 1) for name in names]
+        and len({(one["epoch"], one["applied"], one["state_root"]) for one in replicas}) == 1
+        and not any(one["change"] for one in replicas)
+    )
 
 
 def set_up(site: Site, engine: str) -> None:

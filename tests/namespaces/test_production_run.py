@@ -1,6 +1,5 @@
-"""The run in network namespaces passes, and contains each command of the page about real machines."""
+"""The run in network namespaces passes."""
 
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -20,7 +19,3 @@ def test_a_cluster_on_four_machines_survives_its_worst_week():
     command = [sys.executable, "-m", "tests.namespaces.production_run"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    page = (ROOT / "docs" / "howto" / "run-on-real-machines.md").read_text(encoding="utf-8")
-    commands = re.findall(r"^\$ .*$", re.sub(r" \\\n +", " ", page), re.MULTILINE)
-    assert commands
-    assert set(commands) <= set(done.stdout.splitlines())

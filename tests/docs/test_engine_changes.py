@@ -1,0 +1,50 @@
+"""The pages about changes of the engine: by a command, by an edit, by a schedule, and by a policy."""
+
+import json
+import runpy
+
+import pytest
+
+from bftkit.admin import LogFigures
+from tests.docs.edits import set_keys
+from tests.docs.pages import Page, blocks_of
+from tests.namespaces.production_run import wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+@pytest.mark.page("docs/operate/change-the-engine.md")
+def test_by_a_command_and_then_by_an_edit(page: Page) -> None:
+    page.run()
+    assert json.loads(page.shell("bftkit verify-chain chain.json --json"))["weakest_link"] == "crash"
+
+    def wait_for(words: str) -> None:
+        wait_until(lambda: words in (page.folder / "up.log").read_text(encoding="utf-8"), words)
+
+    page.shell("touch up.log; bftkit up net >up.log 2>&1 &")
+    wait_for("4 of 4 nodes are ready")
+    page.shell("""sed -i 's/^engine = "raft"/engine = "hotstuff"/' net/genesis.toml""")
+    wait_for("names the engine hotstuff")
+    wait_for("hotstuff is live after height")
+    epochs = json.loads(page.shell("bftkit engine history --json"))["epochs"]
+    assert [epoch["engine"] for epoch in epochs] == ["raft", "pbft", "pbft", "hotstuff"]
+    page.shell("kill $!; wait")
+
+
+@pytest.mark.page("docs/operate/schedule-a-change.md")
+def test_by_a_schedule_and_by_a_policy(page: Page) -> None:
+    key, schedule, policy = blocks_of(page.text, "toml")
+    node = page.folder / "net" / "n0"
+    page.run(before="config check")
+    set_keys(node / "bftkit.toml", key)
+    with (node / "genesis.toml").open("a", encoding="utf-8") as genesis:
+        genesis.write(f"\n{schedule}")
+    page.run(before="engine history")
+    wait_until(lambda: "hotstuff" in page.shell("bftkit submit put colour red && bftkit engine history"), "the change")
+    page.run()
+
+    set_keys(node / "bftkit.toml", policy)
+    page.shell("bftkit config check net/n0")
+    spec = runpy.run_path(str(page.folder / "program.py"))["bftkit_policy"]()
+    proposals = [spec.decide(spec.options_type(), LogFigures("pbft", 0, height, 100, 0)) for height in (999, 1_000)]
+    assert [proposal and proposal.engine for proposal in proposals] == [None, "hotstuff"]
