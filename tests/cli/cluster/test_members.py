@@ -72,6 +72,16 @@ async def test_adding_a_learner_again_returns_at_once_and_says_to_start_it(tmp_p
 
 
 @pytest.mark.anyio
+async def test_a_member_on_another_host_of_a_cluster_on_loopback_gets_a_warning(tmp_path, capsys):
+    async with loopback_net(tmp_path) as net:
+        # A dry run dials no new member.
+        add = ["cluster", "add", "n4", "--dry-run", "--cluster", str(net.folder), "--peer-address"]
+        for host, is_warned in (("db4.test", True), ("127.0.0.4", False)):
+            assert await anyio.to_thread.run_sync(run, [*add, host]) == FINE
+            assert ("all members have loopback addresses" in capsys.readouterr().err) is is_warned
+
+
+@pytest.mark.anyio
 async def test_a_change_succeeds_although_the_folder_cannot_be_updated(tmp_path, capsys):
     async with loopback_net(tmp_path, replicas=5) as net:
         chain, where = net.folder / "client" / "chain.json", ["--cluster", str(net.folder), "--json"]

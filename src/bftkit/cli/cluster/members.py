@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import rich_click as click
 
+from bftkit.cli.options import print_progress
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, live_text, reported, tell_problems
 
 if TYPE_CHECKING:
@@ -116,6 +117,15 @@ def operators(keys: tuple[bytes, ...], threshold: int) -> EpochChange:
     return EpochChange("other operators", lambda config: with_operators(config, keys, threshold))
 
 
+def _remote_host(address: str | None) -> str:
+    """Return the host of an address; empty for loopback, or without an address."""
+    from bftkit.config.addresses import is_loopback
+    from bftkit.config.schema import split_address
+
+    host = split_address(address)[0] if address else ""
+    return "" if is_loopback(host) else host
+
+
 class _Joining(EpochChange):
     """A new member: a learner at first, which becomes a member once it has the state."""
 
@@ -134,7 +144,13 @@ class _Joining(EpochChange):
         others = operator.addresses()
         if self.place[0] and self.old:
             others[self.old] = ("", "")  # a replacement may stand on the same machine
-        return self.folder.new_member(operator.genesis.config, self.name, *self.place, others=others)
+        member = self.folder.new_member(operator.genesis.config, self.name, *self.place, others=others)
+        if _remote_host(self.place[0]) and not any(_remote_host(one) for one, _ in operator.addresses().values()):
+            print_progress(
+                f"warning: all members have loopback addresses, which {self.name} cannot reach from another machine: "
+                "set `address` in the bftkit.toml of each, and restart them"
+            )
+        return member
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
         from bftkit.admin.member_changes import LEARNING, learning
@@ -170,15 +186,12 @@ class _Joining(EpochChange):
         }
 
     def words(self, report: dict[str, Any]) -> str:
-        from bftkit.config.addresses import is_loopback
-        from bftkit.config.schema import split_address
-
         if report["folder"] is None:
             following = (
                 "next: give its folder the chain that `bftkit engine history --export` writes, "
                 "set `address` in its bftkit.toml, and start it"
             )
-        elif report["peer_address"] and not is_loopback(host := split_address(report["peer_address"])[0]):
+        elif host := _remote_host(report["peer_address"]):
             following = f"next: copy {report['folder']} to {host}, and there: bftkit node run {self.name}"
         else:
             following = f"next: bftkit node run {report['folder']}"
