@@ -5,6 +5,7 @@ under the engine's name. A policy, which proposes reconfigurations, is the same 
 `bftkit.policies`. A plugin is imported only when it is loaded by name.
 """
 
+from difflib import get_close_matches
 from importlib.metadata import EntryPoint, entry_points
 from typing import Any
 
@@ -72,8 +73,9 @@ def _load(group: str, kind: str, name: str) -> Any:
     points = entry_points(group=group)
     matching: list[EntryPoint] = [point for point in points if point.name == name]
     if not matching:
-        installed = ", ".join(sorted({point.name for point in points})) or "none"
-        raise EngineError(f"{kind} {name!r} is not installed (installed: {installed})")
+        names = sorted({point.name for point in points})
+        hint = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name.lower(), names, n=1))
+        raise EngineError(f"{kind} {name!r} is not installed (installed: {', '.join(names) or 'none'}){hint}")
     manager = pluggy.PluginManager("bftkit")
     manager.add_hookspecs(EngineHooks)
     try:

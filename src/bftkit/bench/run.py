@@ -57,7 +57,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
         return {name: getattr(self, name) for name in PLAN_SETTINGS}
 
 
-PLAN_SETTINGS = tuple(name for name in RunPlan.__struct_fields__ if name != "load")
+PLAN_SETTINGS: tuple[str, ...] = tuple(name for name in RunPlan.__struct_fields__ if name != "load")
 
 
 def load_config(plan: RunPlan, client: str | InMemory, folder: Path) -> LoadConfig:

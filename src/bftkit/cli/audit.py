@@ -8,8 +8,8 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
-from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import Decorator, emit, json_option
+from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
+from bftkit.cli.options import Decorator, emit, json_option, wrapped
 
 if TYPE_CHECKING:
     from bftkit.audit.entry import AuditEntry
@@ -20,7 +20,7 @@ KEY_DIGITS = 16
 """How many digits of a public key `audit show` prints."""
 
 
-@click.group()
+@click.group(cls=VerbGroup)
 def audit() -> None:
     """Show and verify the audit logs of nodes."""
 
@@ -150,7 +150,9 @@ def _entry_text(entry: "AuditEntry") -> str:
     by = f"  by {actors}" if actors else ""
     text = f"{entry.time:%Y-%m-%d %H:%M:%S}Z  {entry.node}  {entry.action.value:<16} {entry.object}  {outcome}{by}"
     differences = entry.details.get("differences", []) if entry.action.value == "epoch.begun" else []
-    return "\n".join(map(printable, [text, *(f"    {line}" for line in _difference_lines(differences))]))
+    return "\n".join(
+        wrapped(map(printable, [text, *(f"    {line}" for line in _difference_lines(differences))]), indent=22)
+    )
 
 
 def _difference_lines(differences: Sequence[Mapping[str, Any]]) -> Iterator[str]:

@@ -6,7 +6,7 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import emit, json_option, timeout_option, to_text
+from bftkit.cli.options import WordsCommand, emit, json_option, timeout_option, to_text
 from bftkit.cli.signals import explain_interruption
 from bftkit.errors import ConfigurationError, OutcomeUnknown
 from bftkit.typed.plain_values import decode_plain
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from bftkit.typed.procedures import Procedure
 
 
-@click.command(context_settings={"ignore_unknown_options": True})
+@click.command(cls=WordsCommand)
 @click.argument("words", metavar="METHOD [ARGUMENT]...", nargs=-1)
 @cluster_option
 @timeout_option

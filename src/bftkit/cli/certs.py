@@ -7,11 +7,11 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.main import FINE
+from bftkit.cli.main import FINE, VerbGroup
 from bftkit.cli.options import emit, json_option
 
 
-@click.group()
+@click.group(cls=VerbGroup)
 def certs() -> None:
     """Renew TLS certificates."""
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import emit, encode_lines, json_option, lines_of
+from bftkit.cli.options import Integer, emit, encode_lines, json_option, lines_of
 
 if TYPE_CHECKING:
     from bftkit.testing.determinism.check import ApplicationFinding, ApplicationVerdict
@@ -40,10 +40,16 @@ UNCHANGED = (
     "--count",
     default=300,
     show_default=True,
-    type=click.IntRange(min=1),
+    type=click.IntRange(1, 1_000_000),
     help="Minimum number of commands. Missing ones are generated.",
 )
-@click.option("--seed", default=0, show_default=True, help="Seed for the generated commands.")
+@click.option(
+    "--seed",
+    default=0,
+    show_default=True,
+    type=Integer(0),
+    help="Seed for the generated commands.",
+)
 @json_option
 def check_app(application: str, source: Path | None, count: int, seed: int, as_json: bool) -> int:
     """Check that the state machine MODULE:CLASS does the same on all members.

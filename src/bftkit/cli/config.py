@@ -6,11 +6,11 @@ from typing import Any
 import msgspec
 import rich_click as click
 
-from bftkit.cli.main import FINE, USAGE
+from bftkit.cli.main import FINE, USAGE, VerbGroup
 from bftkit.cli.options import emit, json_option
 
 
-@click.group()
+@click.group(cls=VerbGroup)
 def config() -> None:
     """Check configuration files."""
 

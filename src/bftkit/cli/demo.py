@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import json_option
+from bftkit.cli.options import Number, json_option
 from bftkit.cli.signals import ends_on_signals
 
 CODES = {"ok": FINE, "incomplete": CHECK_FAILED, "violated": UNSAFE}
@@ -25,13 +25,16 @@ ROOT_DIGITS = 12
 @click.option("--engine", default="pbft", show_default=True, help="The engine to start with; see `engine list`.")
 @click.option("--swap", default="", metavar="ENGINE|none", help="The engine to swap to. By default one is chosen.")
 @click.option("--replicas", default=4, show_default=True, type=click.IntRange(1, 16), help="Number of nodes.")
-@click.option("--seconds", default=12.0, show_default=True, type=click.FloatRange(8, 600), help="Planned duration.")
+@click.option("--seconds", default=12.0, show_default=True, type=Number(8, 600), help="Planned duration.")
 @click.option("--no-kill", is_flag=True, help="Do not kill the leader.")
 @json_option
 def demo(engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, as_json: bool) -> int:
     """Start a cluster under load, kill and restart its leader, swap its engine, and check that nothing was lost."""
     from bftkit.bench.demo import Demo, DemoPlan
+    from bftkit.plugins import load_engine
 
+    for name in (engine, *({swap} - {"", "none"})):
+        load_engine(name)  # A mistyped name is reported before anything runs.
     is_live = sys.stdout.isatty() and not as_json
     screen: Screen = LiveScreen() if is_live else PlainScreen(sys.stderr if as_json else sys.stdout)
     plan = DemoPlan(

@@ -10,7 +10,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import CLUSTER_VARIABLE, ClusterLocation, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import DEFAULT_CLUSTER, PLAIN_WIDTH, emit, json_option
+from bftkit.cli.options import DEFAULT_CLUSTER, PLAIN_WIDTH, Number, emit, json_option
 from bftkit.wire.sanitize import printable
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ _MARGIN = 23
     "--timeout",
     default=5.0,
     show_default=True,
-    type=click.FloatRange(0, 3600, min_open=True),
+    type=Number(0, 3600, min_open=True),
     help="Seconds to wait for a reply.",
 )
 @json_option

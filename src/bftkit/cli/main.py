@@ -3,7 +3,8 @@
 import errno
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import get_close_matches
 from importlib import import_module
 from importlib.metadata import version
 from typing import Any, ClassVar
@@ -52,7 +53,37 @@ _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors of a disk. They name no file if it was open already."""
 
 
-class LazyGroup(click.RichGroup):
+class VerbGroup(click.RichGroup):
+    """A group that suggests a verb in place of one that it does not have."""
+
+    def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find the verb that the arguments begin with."""
+        word = args[0]
+        if ctx.resilient_parsing or word.startswith("-") or self.get_command(ctx, word) is not None:
+            return super().resolve_command(ctx, args)
+        root = ctx.find_root()
+        own = [(name, f"{ctx.command_path} {name}") for name in self.list_commands(ctx)]
+        every = list(_verbs_below(root.command, root, root.command_path))
+        # A verb of another group that is spelled right is more likely than one of this group that is not.
+        found = _nearest(word, own, 0.8) or _nearest(word, every, 0.9) or _nearest(word, own, 0.6)
+        found = found or _nearest(word, every, 0.7)
+        hint = f"Did you mean {' or '.join(map(repr, found))}?" if found else f"There are: {', '.join(dict(own))}."
+        raise click.UsageError(f"No such command {word!r}. {hint}", ctx)
+
+
+def _verbs_below(command: Any, ctx: click.Context, line: str) -> Iterator[tuple[str, str]]:
+    """Yield each verb in a group and in its groups: the name, and the command line that leads to it."""
+    for name in command.list_commands(ctx) if isinstance(command, VerbGroup) else ():
+        yield name, f"{line} {name}"
+        yield from _verbs_below(command.get_command(ctx, name), ctx, f"{line} {name}")
+
+
+def _nearest(word: str, verbs: Sequence[tuple[str, str]], cutoff: float) -> list[str]:
+    near = get_close_matches(word.lower(), dict(verbs), n=1, cutoff=cutoff)
+    return [line for name, line in verbs if name in near]
+
+
+class LazyGroup(VerbGroup):
     """A group whose verbs are imported when they are used, which keeps the start of each command fast."""
 
     verbs: ClassVar[Mapping[str, str]] = {}
@@ -124,6 +155,7 @@ def run(arguments: Sequence[str]) -> int:
     # An error may occur before click has parsed this option.
     as_json = "--json" in arguments
     try:
+        _require_text(arguments)
         # In its standalone mode, click would print errors and exit by itself.
         code: Any = cli.main(list(arguments), prog_name="bftkit", standalone_mode=False)
     except click.ClickException as error:
@@ -143,6 +175,15 @@ def run(arguments: Sequence[str]) -> int:
         where = "" if error.filename is None else f"{error.filename}: "
         return _fail(ConfigurationError(f"{where}{error.strerror}"), as_json=as_json)
     return code if isinstance(code, int) else FINE
+
+
+def _require_text(arguments: Sequence[str]) -> None:
+    """Raise ConfigurationError for bytes that are no text, which no command, file or JSON document could hold."""
+    for argument in arguments:
+        try:
+            argument.encode()
+        except UnicodeEncodeError:
+            raise ConfigurationError(f"the argument {argument!a} is no text in UTF-8") from None
 
 
 def _fail(error: BftkitError, *, as_json: bool) -> int:

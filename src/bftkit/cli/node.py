@@ -5,10 +5,11 @@ from pathlib import Path
 
 import rich_click as click
 
+from bftkit.cli.main import VerbGroup
 from bftkit.errors import ConfigurationError
 
 
-@click.group()
+@click.group(cls=VerbGroup)
 def node() -> None:
     """Run nodes."""
 

@@ -1,6 +1,7 @@
 """Options and output that the verbs share."""
 
 import json
+import math
 import os
 import re
 import shlex
@@ -10,7 +11,8 @@ import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import product
+from difflib import get_close_matches
+from itertools import product, takewhile
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -30,6 +32,10 @@ NARROWEST = 40
 """A narrower terminal breaks the lines itself."""
 PROGRESS_EVERY_S = 2.0
 """How often progress is printed if standard error is not a terminal."""
+LARGEST = 1_000_000_000
+"""The highest number of seconds, or of seeds in a range."""
+LARGEST_INTEGER = 2**63 - 1
+"""The highest seed, height or weight: files and messages hold 64 bits."""
 MOST_NUMBERED = 1_000_000
 """The most commands that lines with {n} may stand for."""
 
@@ -50,6 +56,51 @@ class Decorator(Protocol):
         ...
 
 
+class Number(click.FloatRange):
+    """A range of numbers that also refuses nan and absurd ones, without saying so in the help."""
+
+    name: str = "number"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the number; raises BadParameter."""
+        number = super().convert(value, param, ctx)
+        if math.isnan(number) or number > LARGEST:
+            self.fail(f"{value} is no number up to {LARGEST:,}.", param, ctx)
+        return number
+
+
+class Integer(click.IntRange):
+    """A range of integers that also refuses absurd ones, without saying so in the help."""
+
+    name: str = "integer"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the integer; raises BadParameter."""
+        number = super().convert(value, param, ctx)
+        if number > LARGEST_INTEGER:
+            self.fail(f"{value} is greater than {LARGEST_INTEGER}.", param, ctx)
+        return number
+
+
+SECONDS: Number = Number(0, min_open=True)
+
+
+class WordsCommand(click.RichCommand):
+    """A verb whose arguments are words of the application, so they may begin with a hyphen, as -5 does."""
+
+    ignore_unknown_options: bool = True
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Refuse a mistyped option, which would otherwise become part of the command; none stands behind `--`."""
+        known = [name for parameter in self.get_params(ctx) for name in parameter.opts]
+        for word in takewhile("--".__ne__, args):
+            name = word.partition("=")[0]
+            if name.startswith("--") and name not in known:
+                hint = "".join(f" Did you mean {near!r}?" for near in get_close_matches(name, known, n=1))
+                raise click.UsageError(f"No such option {name!r}.{hint} Write -- before words that begin with --.", ctx)
+        return super().parse_args(ctx, args)
+
+
 def json_option(function: F) -> F:
     """Add `--json`."""
     return click.option("--json", "as_json", is_flag=True, help="Print one JSON document and nothing else.")(function)
@@ -68,7 +119,9 @@ def html_option(function: F) -> F:
 
 def timeout_option(function: F) -> F:
     """Add `--timeout`."""
-    return click.option("--timeout", default=10.0, show_default=True, help="Seconds to wait for a reply.")(function)
+    return click.option(
+        "--timeout", default=10.0, show_default=True, type=SECONDS, help="Seconds to wait for a reply."
+    )(function)
 
 
 def in_a_folder(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
@@ -145,7 +198,10 @@ def _column_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
     widths = [max(1, *map(cell_len, column)) for column in columns]
     words = [*map(_longest_word, columns)]
     cells = [max([word, *map(cell_len, column[1:])]) for word, column in zip(words, columns, strict=True)]
-    for least in (cells, words, [1] * len(columns)):
+    for place in sorted(range(len(widths)), key=lambda place: cells[place] - widths[place]):
+        if _table_width(widths) > width:
+            widths[place] = cells[place]
+    for least in (words, [1] * len(columns)):
         while _table_width(widths) > width and widths != least:
             widths[max(range(len(widths)), key=lambda place: widths[place] - least[place])] -= 1
     return widths

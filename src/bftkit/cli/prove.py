@@ -7,14 +7,22 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import emit, json_option, new_file, timeout_option, to_command
+from bftkit.cli.options import (
+    Integer,
+    WordsCommand,
+    emit,
+    json_option,
+    new_file,
+    timeout_option,
+    to_command,
+)
 
 if TYPE_CHECKING:
     from bftkit.execution.command_proof import CommandProof
 
 
-@click.command(context_settings={"ignore_unknown_options": True})
-@click.argument("height", type=int)
+@click.command(cls=WordsCommand)
+@click.argument("height", type=Integer(0))
 @click.argument("command", nargs=-1, required=True)
 @click.option(
     "--out",

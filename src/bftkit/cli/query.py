@@ -6,13 +6,13 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import emit, json_option, timeout_option, to_query, to_text
+from bftkit.cli.options import WordsCommand, emit, json_option, timeout_option, to_query, to_text
 
 if TYPE_CHECKING:
     from bftkit.client.ordered_reads import QueryResult
 
 
-@click.command(context_settings={"ignore_unknown_options": True})
+@click.command(cls=WordsCommand)
 @click.argument("request", nargs=-1, required=True)
 @click.option("--stale-ok", is_flag=True, help="Accept a result that may be outdated, but is faster.")
 @cluster_option

@@ -12,7 +12,7 @@ import rich_click as click
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.cluster.status import whole_replicas
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import emit, json_option, new_file, print_progress
+from bftkit.cli.options import SECONDS, emit, json_option, new_file, print_progress
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 
 if TYPE_CHECKING:
@@ -68,7 +68,11 @@ _OPTIONS = (
     click.option("--dry-run", is_flag=True, help="Ask every replica whether it could, and change nothing."),
     click.option("--allow-missing", is_flag=True, help="Without as many replicas as may be faulty."),
     click.option(
-        "--timeout", default=30.0, show_default=True, help="Seconds until a change is taken back that is not live."
+        "--timeout",
+        default=30.0,
+        show_default=True,
+        type=SECONDS,
+        help="Seconds until a change is taken back that is not live.",
     ),
     click.option(
         "--lasts",

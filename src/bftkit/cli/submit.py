@@ -6,7 +6,7 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import emit, json_option, timeout_option, to_command, to_text
+from bftkit.cli.options import WordsCommand, emit, json_option, timeout_option, to_command, to_text
 from bftkit.cli.signals import explain_interruption
 from bftkit.errors import OutcomeUnknown
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from bftkit.client.receipt import Receipt
 
 
-@click.command(context_settings={"ignore_unknown_options": True})
+@click.command(cls=WordsCommand)
 @click.argument("command", nargs=-1, required=True)
 @cluster_option
 @timeout_option

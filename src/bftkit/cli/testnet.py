@@ -6,9 +6,10 @@ from typing import Any
 import rich_click as click
 
 from bftkit.cli.cluster.new import new_cluster_options, write_cluster
+from bftkit.cli.main import VerbGroup
 
 
-@click.group()
+@click.group(cls=VerbGroup)
 def testnet() -> None:
     """Create the files of a new cluster on this machine."""
 

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 import rich_click as click
 
-from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
+from bftkit.cli.options import emit, json_option, wrapped
 
 if TYPE_CHECKING:
     from bftkit.admin.wal_inspect import LogReport
@@ -15,7 +15,7 @@ SHOWN = 10
 """The most damaged records in the text; `--json` contains all."""
 
 
-@click.group()
+@click.group(cls=VerbGroup)
 def wal() -> None:
     """Inspect the write-ahead log of a node."""
 
@@ -67,4 +67,4 @@ def _text(report: "LogReport") -> str:
         lines.append("the node can start from this log")
     else:
         lines.append("the node cannot start from this log")
-    return "\n".join(lines)
+    return "\n".join(wrapped(lines, indent=4))

@@ -10,7 +10,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
-from bftkit.cli.options import emit, json_option, print_progress
+from bftkit.cli.options import Integer, Number, emit, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
@@ -22,10 +22,8 @@ ROOT_DIGITS = 12
 
 @click.command()
 @cluster_option
-@click.option(
-    "--seconds", default=None, type=click.FloatRange(min=0, min_open=True), help="Stop after so many seconds."
-)
-@click.option("--events", default=None, type=click.IntRange(1), help="Stop after so many events.")
+@click.option("--seconds", default=None, type=Number(0, min_open=True), help="Stop after so many seconds.")
+@click.option("--events", default=None, type=Integer(1), help="Stop after so many events.")
 @json_option
 def watch(*, cluster: ClusterLocation, seconds: float | None, events: int | None, as_json: bool) -> int:
     """Print new heights, view changes, and replicas that stop or return, until Ctrl-C."""

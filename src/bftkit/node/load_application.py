@@ -28,7 +28,7 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
             data.mkdir(mode=0o700, parents=True, exist_ok=True)
             make = partial(make.in_folder, data)
         application = make()
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise ConfigurationError(f"the application {name} cannot be made: {error!r}") from error
     require_machine(application)
     return cast(StateMachine, application)
@@ -37,6 +37,8 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
 def import_application(name: str) -> Any:
     """Return the class "package.module:Class" without calling it; ConfigurationError if it cannot be imported."""
     module, _, attribute = name.partition(":")
+    if not (module and attribute):
+        raise ConfigurationError(f"the application {name!r} cannot be made: name it as package.module:Class")
     if "" not in sys.path:
         # As with `python -m`, the application may lie in the working directory.
         sys.path.insert(0, "")
@@ -49,5 +51,5 @@ def import_application(name: str) -> Any:
             f"the application {name} cannot be imported: there is no module {missing}{hint}, neither in the folder "
             f"{Path.cwd()} nor among the installed packages"
         ) from error
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise ConfigurationError(f"the application {name} cannot be made: {error!r}") from error

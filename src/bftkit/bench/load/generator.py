@@ -108,7 +108,7 @@ class Window:
     def __init__(self) -> None:
         self.latency_us: LogLinearHistogram = LogLinearHistogram()
         self.commands = 0
-        self.refused = 0
+        self.refused: int = 0
         """Those of the commands whose result is a refusal or an exception."""
         self.began: float = time.monotonic()
 

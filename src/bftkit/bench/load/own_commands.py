@@ -28,7 +28,7 @@ class OwnCommands:
 
     def __init__(self, file: Path) -> None:
         self._commands = cycle(msgspec.msgpack.decode(file.read_bytes(), type=list[bytes]))
-        self.reasons = Counter[str]()
+        self.reasons: Counter[str] = Counter()
         """How often commands were refused, by reason."""
 
     async def execute(self, submit_many: SubmitMany, count: int) -> int:

@@ -8,7 +8,7 @@ import rich_click as click
 
 from bftkit.cli.bench.options import directory_option, outstanding_option, payload_option, replicas_option
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, html_option, json_option, print_progress, table
+from bftkit.cli.options import Number, emit, html_option, json_option, print_progress, table, wrapped
 from bftkit.cli.signals import ends_on_signals
 
 
@@ -17,9 +17,9 @@ from bftkit.cli.signals import ends_on_signals
 @replicas_option
 @payload_option
 @outstanding_option
-@click.option("--seconds", default=3.0, show_default=True, type=click.FloatRange(1), help="Length of each run.")
+@click.option("--seconds", default=3.0, show_default=True, type=Number(1), help="Length of each run.")
 @click.option(
-    "--repeat", default=1, show_default=True, type=click.IntRange(1), help="Runs per change; the median counts."
+    "--repeat", default=1, show_default=True, type=click.IntRange(1, 100), help="Runs per change; the median counts."
 )
 @click.option("--only", default="", help="Names of the changes to measure, separated by commas. By default all.")
 @click.option("--list", "listing", is_flag=True, help="List all changes and measure nothing.")
@@ -88,7 +88,7 @@ def ablation(
     }
     notes = [*ablation_notes(figures), *(f"left out: {each['name']}: {each['reason']}" for each in left_out)]
     explanation = "`bftkit bench ablation --list` explains each change"
-    emit(document, "\n".join([table(*ablation_table(figures)), *notes, explanation]), as_json=as_json)
+    emit(document, "\n".join([table(*ablation_table(figures)), *wrapped([*notes, explanation])]), as_json=as_json)
     if html is not None:
         html.write_text(ablation_page(document), encoding="utf-8")
     return FINE if all(map(is_safe, [figures["default"], *figures["changes"]])) else UNSAFE

@@ -5,7 +5,7 @@ from pathlib import Path
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import emit, html_option, json_option, table
+from bftkit.cli.options import Number, emit, html_option, json_option, table, wrapped
 
 DOCUMENT = click.Path(path_type=Path, exists=True, dir_okay=False)
 
@@ -17,7 +17,7 @@ DOCUMENT = click.Path(path_type=Path, exists=True, dir_okay=False)
     "--tolerance",
     default=0.0,
     show_default=True,
-    type=click.FloatRange(0),
+    type=Number(0),
     help="Ignore differences of the medians up to this percentage.",
 )
 @click.option("--across-environments", is_flag=True, help="Compare even if machine or software differ.")
@@ -60,8 +60,10 @@ def compare(
             "too few repeats to find a regression: run both measurements with `--repeat 3` or more"
         )
     counts = {verdict: found.count(verdict) for verdict in ("better", "worse", "within_noise", "unknown")}
-    tables = [f"{combination_words(pair.settings)}\n{table(*pair_table(pair))}" for pair in found.pairs]
-    summary = "\n".join([*comparison_notes(found), comparison_summary(found)])
+    tables = [
+        "\n".join([*wrapped([combination_words(pair.settings)]), table(*pair_table(pair))]) for pair in found.pairs
+    ]
+    summary = "\n".join(wrapped([*comparison_notes(found), comparison_summary(found)]))
     emit({**msgspec.to_builtins(found), **counts}, "\n\n".join([*tables, summary]), as_json=as_json)
     if html is not None:
         html.write_text(comparison_page(found, (before.name, after.name), first.environment), encoding="utf-8")

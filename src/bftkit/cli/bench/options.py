@@ -8,6 +8,10 @@ import rich_click as click
 
 from bftkit.cli.options import Decorator
 
+MOST_REPLICAS = 100
+MOST_OUTSTANDING = 1_000_000
+"""The load generator holds every command in flight in its memory."""
+
 
 def numbers(_: click.Context, __: click.Parameter, value: str) -> list[int]:
     """Parse integers separated by commas; a callback for click."""
@@ -20,8 +24,8 @@ def numbers(_: click.Context, __: click.Parameter, value: str) -> list[int]:
 def positive_numbers(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
     """Parse positive integers separated by commas; a callback for click."""
     found = numbers(context, parameter, value)
-    if min(found) < 1:
-        raise click.BadParameter("each number must be at least 1")
+    if min(found) < 1 or max(found) > MOST_OUTSTANDING:
+        raise click.BadParameter(f"each number must be at least 1, and at most {MOST_OUTSTANDING:,}")
     return found
 
 
@@ -41,13 +45,17 @@ def payloads_of(context: click.Context, parameter: click.Parameter, value: str) 
 
 # Options of the verbs that measure one cluster. `bench run` accepts several values for most of them.
 replicas_option: Decorator = click.option(
-    "--replicas", default=4, show_default=True, type=click.IntRange(1, 100), help="Number of nodes."
+    "--replicas", default=4, show_default=True, type=click.IntRange(1, MOST_REPLICAS), help="Number of nodes."
 )
 payload_option: Decorator = click.option(
     "--payload", default=128, show_default=True, callback=payload_of, help="Length of a command in bytes."
 )
 outstanding_option: Decorator = click.option(
-    "--outstanding", default=6400, show_default=True, type=click.IntRange(1), help="Commands in flight."
+    "--outstanding",
+    default=6400,
+    show_default=True,
+    type=click.IntRange(1, MOST_OUTSTANDING),
+    help="Commands in flight.",
 )
 directory_option: Decorator = click.option(
     "--dir",
@@ -69,6 +77,8 @@ def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple
 
     groups: list[tuple[str, int]] = []
     left_out: list[dict[str, Any]] = []
+    if max(replicas) > MOST_REPLICAS:
+        raise ConfigurationError(f"at most {MOST_REPLICAS} replicas can be measured on one machine")
     for engine, members in itertools.product(engines, replicas):
         problem = size_problem(load_engine(engine), members)
         if problem is None:

@@ -11,7 +11,7 @@ from bftkit.cli.bench.options import directory_option, numbers, payloads_of, pos
 from bftkit.cli.bench.own_load import LoadChoice, own_load_options, refuse_options
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, html_option, json_option, print_progress, table, wrapped
+from bftkit.cli.options import Integer, Number, emit, html_option, json_option, print_progress, table, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
 from bftkit.errors import ClientError
@@ -38,7 +38,7 @@ FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", 
     callback=payloads_of,
     help="Lengths of a command in bytes, with commas.",
 )
-@click.option("--seconds", default=10.0, show_default=True, type=click.FloatRange(1), help="Length of each run.")
+@click.option("--seconds", default=10.0, show_default=True, type=Number(1), help="Length of each run.")
 @click.option(
     "--submit",
     type=click.Choice(["batch", "single"]),
@@ -65,7 +65,7 @@ FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", 
 @click.option(
     "--rate",
     default=None,
-    type=click.FloatRange(0, min_open=True),
+    type=Number(0, min_open=True),
     help="Send so many commands per second, however slow the replies are (an open loop).",
 )
 @click.option(
@@ -78,11 +78,15 @@ FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", 
 @click.option(
     "--processes",
     default=0,
-    type=click.IntRange(0),
+    type=Integer(0),
     help="Number of processes for the nodes. By default it depends on the number of cores.",
 )
 @click.option(
-    "--repeat", default=1, show_default=True, type=click.IntRange(1), help="Runs per combination; the median counts."
+    "--repeat",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1, 100),
+    help="Runs per combination; the median counts.",
 )
 @own_load_options
 @optional_cluster(

@@ -8,7 +8,7 @@ import rich_click as click
 
 from bftkit.cli.bench.options import directory_option, payload_option, replicas_option
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, html_option, json_option, print_progress
+from bftkit.cli.options import Number, emit, html_option, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals
 
 
@@ -27,7 +27,7 @@ from bftkit.cli.signals import ends_on_signals
     "--limit-ms",
     default=100.0,
     show_default=True,
-    type=click.FloatRange(0, min_open=True),
+    type=Number(0, min_open=True),
     help="The highest acceptable latency.",
 )
 @click.option(
@@ -37,10 +37,10 @@ from bftkit.cli.signals import ends_on_signals
     show_default=True,
     help="The latency quantile that must stay within the limit.",
 )
-@click.option("--seconds", default=4.0, show_default=True, type=click.FloatRange(1), help="Length of each run.")
+@click.option("--seconds", default=4.0, show_default=True, type=Number(1), help="Length of each run.")
 @click.option("--trials", default=6, show_default=True, type=click.IntRange(1, 20), help="Number of rates to try.")
 @click.option(
-    "--repeat", default=1, show_default=True, type=click.IntRange(1), help="Runs per rate; the median counts."
+    "--repeat", default=1, show_default=True, type=click.IntRange(1, 100), help="Runs per rate; the median counts."
 )
 @directory_option
 @html_option

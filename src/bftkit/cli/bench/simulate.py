@@ -6,7 +6,16 @@ import rich_click as click
 
 from bftkit.cli.bench.options import positive_numbers, possible_groups
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, html_option, json_option, print_progress, table
+from bftkit.cli.options import (
+    Integer,
+    Number,
+    emit,
+    html_option,
+    json_option,
+    print_progress,
+    table,
+    wrapped,
+)
 from bftkit.cli.sim.options import cluster_at, dask_option
 
 
@@ -19,11 +28,17 @@ from bftkit.cli.sim.options import cluster_at, dask_option
     "--link-ms",
     default=10.0,
     show_default=True,
-    type=click.FloatRange(0, min_open=True),
+    type=Number(0, min_open=True),
     help="Delay of a message between two machines.",
 )
-@click.option("--sync-ms", default=0.1, show_default=True, type=click.FloatRange(0), help="How long a disk sync takes.")
-@click.option("--seed", default=0, show_default=True, help="Determines when clients send, and to which replica first.")
+@click.option("--sync-ms", default=0.1, show_default=True, type=Number(0), help="How long a disk sync takes.")
+@click.option(
+    "--seed",
+    default=0,
+    show_default=True,
+    type=Integer(0),
+    help="Determines when clients send, and to which replica first.",
+)
 @dask_option
 @html_option
 @json_option
@@ -60,7 +75,7 @@ def simulate(
                 return UNSAFE
             print_progress(f"{engine}, {members} replicas, {link_ms:g} ms")
             runs.append(run)
-    lines = [table(*simulated_table(runs)), *(f"left out: {each['reason']}" for each in left_out)]
+    lines = [table(*simulated_table(runs), keys=2), *wrapped(f"left out: {each['reason']}" for each in left_out)]
     document = {"mode": "simulated", "runs": runs, "left_out": left_out}
     emit(document, "\n".join(lines), as_json=as_json)
     if html is not None:

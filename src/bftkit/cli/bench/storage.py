@@ -7,14 +7,12 @@ import rich_click as click
 
 from bftkit.cli.bench.options import directory_option
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import emit, html_option, json_option, print_progress, table
+from bftkit.cli.options import Number, emit, html_option, json_option, print_progress, table, wrapped
 from bftkit.cli.signals import ends_on_signals
 
 
 @click.command("storage")
-@click.option(
-    "--seconds", default=3.0, show_default=True, type=click.FloatRange(0.1), help="Length of each measurement."
-)
+@click.option("--seconds", default=3.0, show_default=True, type=Number(0.1), help="Length of each measurement.")
 @directory_option
 @html_option
 @json_option
@@ -34,11 +32,8 @@ def storage(*, seconds: float, directory: Path | None, html: Path | None, as_jso
     with ends_on_signals():
         figures = measure_storages([kind for kind in KINDS if not problems[kind]], seconds, directory, print_progress)
     place = f"{machine['cpu']}, {machine['cores']} cores, {machine['python']}, {machine['file_system']}"
-    lines = [
-        table(*storages_table(figures)),
-        *(f"left out: {each['reason']}" for each in left_out),
-        f"{place}; the log was read from the system's cache",
-    ]
+    notes = [*(f"left out: {each['reason']}" for each in left_out), place, "the log was read from the system's cache"]
+    lines = [table(*storages_table(figures), keys=2), *wrapped(notes)]
     document = {"storages": figures, "left_out": left_out, "environment": machine}
     emit(document, "\n".join(lines), as_json=as_json)
     if html is not None:

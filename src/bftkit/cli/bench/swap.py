@@ -8,7 +8,7 @@ import rich_click as click
 
 from bftkit.cli.bench.options import directory_option, outstanding_option, payload_option, replicas_option
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, html_option, json_option, print_progress, table
+from bftkit.cli.options import emit, html_option, json_option, print_progress, table, wrapped
 from bftkit.cli.signals import ends_on_signals
 
 if TYPE_CHECKING:
@@ -47,9 +47,12 @@ def swap(
     from bftkit.bench.load.environment import environment
     from bftkit.bench.report.pages import swaps_page
     from bftkit.bench.report.summary import is_safe
+    from bftkit.plugins import load_engine
 
     machine = environment(directory or Path(tempfile.gettempdir()))
     route = through_all_pairs(replicas) if all_pairs else [engine, to]
+    for name in route:
+        load_engine(name)  # A mistyped name is reported before anything runs.
     plan = SwapPlan(route=route, count=count, replicas=replicas, payload_bytes=payload, outstanding=outstanding)
     with ends_on_signals():
         figures = run_swaps(plan, _show, directory)
@@ -81,4 +84,4 @@ def _text(figures: dict[str, Any]) -> str:
         f"{figures['unknown']:,} of unknown outcome, states {'equal' if figures['equal_state'] else 'DIFFER'}",
     ]
     columns, rows = phases_table(figures["each"])
-    return "\n".join([*lines, table(columns, rows)] if rows else lines)
+    return "\n".join([*wrapped(lines), table(columns, rows)] if rows else wrapped(lines))

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import rich_click as click
 
-from bftkit.cli.options import print_progress
+from bftkit.cli.options import Integer, print_progress
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, live_text, reported, tell_problems
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ def remove(name: str) -> EpochChange:
 
 @click.command("weigh")
 @click.argument("name")
-@click.argument("weight", type=int)
+@click.argument("weight", type=Integer(0))
 @changes_the_cluster
 def weigh(name: str, weight: int) -> EpochChange:
     """Let the member NAME lead WEIGHT times as often as one of weight 1; quorums ignore weights."""
@@ -105,7 +105,7 @@ def _public_keys(context: click.Context, parameter: click.Parameter, values: tup
 
 @click.command("operators")
 @click.argument("keys", nargs=-1, required=True, callback=_public_keys)
-@click.option("--threshold", default=0, type=click.IntRange(0), help="How many must sign.", show_default="all of them")
+@click.option("--threshold", default=0, type=Integer(0), help="How many must sign.", show_default="all of them")
 @changes_the_cluster
 def operators(keys: tuple[bytes, ...], threshold: int) -> EpochChange:
     """Let the operators with these public KEYS, and no others, change the cluster from now on.

@@ -9,7 +9,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
-from bftkit.cli.options import emit, json_option, table, timeout_option
+from bftkit.cli.options import emit, json_option, table, timeout_option, wrapped
 from bftkit.observability.causes import Diagnosis, diagnose, grouped, refused_connections
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.wire.sanitize import printable
@@ -36,7 +36,7 @@ def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool
     """
     replicas = anyio.run(_status, cluster, timeout)
     whole, diagnosis = whole_replicas(replicas), diagnose(replicas)
-    lines = [*_table(whole), *_version_lines(replicas), *refused_connections(replicas)]
+    lines = [*_table(whole), *wrapped(_version_lines(replicas)), *refused_connections(replicas)]
     if diagnosis.causes or not diagnosis.can_decide:
         lines.insert(0, diagnosis.summary)
     if stages:
@@ -67,7 +67,7 @@ def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:
             times = ("-" if stage[key] is None else f"{stage[key] / lists:,.0f}" for key in ("waited_us", "worked_us"))
             items = "-" if stage["items"] is None else f"{stage['items']:,}"
             rows.append([replica["id"], stage["name"], f"{stage['depth']:,}", items, *times])
-    return table(("id", "stage", "depth", "items", "waits us", "takes us"), rows)
+    return table(("id", "stage", "depth", "items", "waits us", "takes us"), rows, keys=2)
 
 
 def whole_replicas(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[str, Any]]:

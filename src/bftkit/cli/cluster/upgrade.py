@@ -2,11 +2,12 @@
 
 import rich_click as click
 
+from bftkit.cli.options import Integer
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster
 
 
 @click.command("upgrade")
-@click.argument("version", type=click.IntRange(min=2))
+@click.argument("version", type=Integer(2))
 @changes_the_cluster
 def upgrade(version: int) -> EpochChange:
     """Let the cluster run VERSION of its application, as soon as every member can.

@@ -5,10 +5,12 @@ from typing import TYPE_CHECKING, Any
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import emit, json_option, print_progress, table
+from bftkit.cli.options import LARGEST_INTEGER, Integer, emit, json_option, print_progress, table
 
 if TYPE_CHECKING:
     from bftkit.testing.conformance import ConformanceReport
+
+MOST_NUMBERS = 100_000
 
 
 def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[int] | None:
@@ -17,12 +19,14 @@ def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[i
         return None
     try:
         first, colon, last = value.partition(":")
-        numbers = list(range(int(first), int(last))) if colon else [int(part) for part in value.split(",")]
+        numbers = range(int(first), int(last)) if colon else [int(part) for part in value.split(",")]
     except ValueError:
         raise click.BadParameter("say whole numbers with commas between them, or A:B") from None
     if not numbers:
         raise click.BadParameter("there is no number between these two")
-    return numbers
+    if numbers[MOST_NUMBERS:] or not all(0 <= number <= LARGEST_INTEGER for number in numbers):
+        raise click.BadParameter(f"say at most {MOST_NUMBERS:,} numbers, from 0 to {LARGEST_INTEGER}")
+    return list(numbers)
 
 
 @click.command("test")
@@ -30,7 +34,7 @@ def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[i
 @click.option("--property", "properties", multiple=True, metavar="NAME", help="Only this promise; may be repeated.")
 @click.option("--members", default=None, callback=_numbers, help="Sizes of groups: 4, or 4,7, or 4:8.")
 @click.option("--seeds", default=None, callback=_numbers, help="Random seeds: 3, or 1,2, or 1:100.")
-@click.option("--bound-ms", default=None, type=click.IntRange(1), help="How long a healed group may take.")
+@click.option("--bound-ms", default=None, type=Integer(1), help="How long a healed group may take.")
 @click.option("--python", "interpreters", multiple=True, metavar="PATH", help="Also under this one; may be repeated.")
 @json_option
 def test_engine(

@@ -7,7 +7,7 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import emit, json_option, timeout_option
+from bftkit.cli.options import emit, json_option, timeout_option, wrapped
 
 
 @click.command("history")
@@ -22,7 +22,7 @@ def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as
     """
     epochs = anyio.run(_history, cluster, timeout, file)
     newest = {name: epochs[-1][name] for name in ("epoch", "engine", "application_version", "sealed_at", "pause_ms")}
-    emit({**newest, "epochs": epochs}, "\n".join(map(_line, epochs)), as_json=as_json)
+    emit({**newest, "epochs": epochs}, "\n".join(wrapped(map(_line, epochs), indent=19)), as_json=as_json)
 
 
 def _line(epoch: dict[str, Any]) -> str:

@@ -9,7 +9,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE
-from bftkit.cli.options import emit, json_option, new_file, print_progress
+from bftkit.cli.options import SECONDS, emit, json_option, new_file, print_progress
 from bftkit.cli.reconfiguration import swap_text, tell_problems, write_draft
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 
@@ -73,7 +73,11 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
 @click.command("submit")
 @click.argument("files", nargs=-1, required=True, type=FILE)
 @click.option(
-    "--timeout", default=30.0, show_default=True, help="Seconds until a change is taken back that is not live."
+    "--timeout",
+    default=30.0,
+    show_default=True,
+    type=SECONDS,
+    help="Seconds until a change is taken back that is not live.",
 )
 @cluster_option
 @json_option

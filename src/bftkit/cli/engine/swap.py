@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
+from bftkit.cli.options import LARGEST_INTEGER, Number
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, swap_text
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
     if value is None:
         return {}
     number = value.removeprefix("+")
-    if number.isascii() and number.isdigit() and int(number):
+    if number.isascii() and number.isdigit() and 0 < int(number) <= LARGEST_INTEGER // 2:
         return {"after" if value.startswith("+") else "at": int(number)}
     try:
         time = datetime.fromisoformat(value)
@@ -46,7 +47,7 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
 @click.option(
     "--fall-back-after",
     default=0.0,
-    type=click.FloatRange(min=0),
+    type=Number(0),
     metavar="SECONDS",
     help="Return to the present engine if the new one decides nothing for so long.",
 )
@@ -61,7 +62,9 @@ def swap_engine(
     """
     from bftkit.admin.operator import next_engine
     from bftkit.client.reconfigure import SwapRequest
+    from bftkit.plugins import load_engine
 
+    load_engine(engine)  # A mistyped name is reported before the cluster is dialled.
     request = SwapRequest(engine=engine, options=options, fall_back_after_s=fall_back_after)
     return _Swap(engine, next_engine(request), **moment, allow_downgrade=allow_downgrade)
 

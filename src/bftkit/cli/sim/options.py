@@ -9,6 +9,7 @@ import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
 
+from bftkit.cli.options import LARGEST, LARGEST_INTEGER, Integer
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -40,6 +41,10 @@ def number_range(_: click.Context, __: click.Parameter, value: str | None) -> ra
     first, colon, beyond = value.partition(":")
     if not (colon and first.isdecimal() and beyond.isdecimal() and int(first) < int(beyond)):
         raise click.BadParameter("give A:B, two integers with A below B; B itself is not run")
+    if int(beyond) > LARGEST_INTEGER or int(beyond) - int(first) > LARGEST:
+        raise click.BadParameter(
+            f"a range has at most {LARGEST:,} numbers, and ends at {LARGEST_INTEGER} at the latest"
+        )
     return range(int(first), int(beyond))
 
 
@@ -80,6 +85,15 @@ def settings_option(function: F) -> F:
     )(function)
 
 
+def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
+    """Check the address of a scheduler on a network; a callback for click."""
+    from bftkit.config.schema import address_rule
+
+    if value is not None and not value.startswith("inproc://") and (problem := address_rule(value.split("://")[-1])):
+        raise click.BadParameter(problem)
+    return value
+
+
 def dask_option(function: F) -> F:
     """Add `--dask`."""
     return click.option(
@@ -87,6 +101,7 @@ def dask_option(function: F) -> F:
         "scheduler",
         default=None,
         metavar="ADDRESS",
+        callback=_scheduler,
         help="Run on the workers of this Dask scheduler, such as tcp://10.0.0.1:8786, not on this machine.",
     )(function)
 
@@ -123,7 +138,7 @@ def case_options(function: F) -> F:
         help="Number of replicas.",
     )(function)
     function = engine_option(USUAL_ENGINE)(function)
-    return click.argument("seed", type=click.IntRange(0))(function)
+    return click.argument("seed", type=Integer(0))(function)
 
 
 def case_of(

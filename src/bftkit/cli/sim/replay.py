@@ -7,7 +7,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import Integer, emit, json_option, wrapped
 from bftkit.cli.sim.options import case_of, case_options, counts
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 @click.option(
     "--chart", default=None, type=click.Path(path_type=Path), help="Write a chart of all messages to this HTML file."
 )
-@click.option("--last", default=0, show_default=True, type=click.IntRange(0), help="Print so many of the last events.")
+@click.option("--last", default=0, show_default=True, type=Integer(0), help="Print so many of the last events.")
 @json_option
 def replay(
     seed: int,
@@ -71,17 +71,16 @@ def replay(
 
 
 def _text(outcome: "Outcome", entries: "list[JournalEntry]") -> str:
-    lines = [line_of(entry) for entry in entries]
     profile = outcome.profile
-    lines.append(
+    lines = [
         f"seed {outcome.seed}: {outcome.engine}, {outcome.replicas} replicas, profile {profile.name}; "
         f"{outcome.events:,} events in {outcome.virtual_ms:,} ms of virtual time, {outcome.commits:,} commits, "
         f"trace {outcome.trace_hash}"
-    )
+    ]
     if outcome.faults_hit:
         lines.append(f"faults: {counts(outcome.faults_hit)}")
-    lines += [f"violation: {violation}" for violation in outcome.violations] or ["no violation"]
-    return "\n".join(lines)
+    violations = [f"violation: {violation}" for violation in outcome.violations] or ["no violation"]
+    return "\n".join([*map(line_of, entries), *wrapped(lines), *violations])
 
 
 def line_of(entry: "JournalEntry") -> str:

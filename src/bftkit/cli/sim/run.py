@@ -7,7 +7,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import emit, json_option, print_progress, progress_of
+from bftkit.cli.options import Number, emit, json_option, print_progress, progress_of, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import (
     USUAL_ENGINE,
@@ -58,7 +58,9 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
     callback=whole_numbers,
     help="Number of replicas. Several numbers, separated by commas, take turns.",
 )
-@click.option("--jobs", default=None, show_default="all cores", type=click.IntRange(1), help="Number of processes.")
+@click.option(
+    "--jobs", default=None, show_default="all cores", type=click.IntRange(1, 1024), help="Number of processes."
+)
 @dask_option
 @click.option("--shard", default=None, callback=_shard, help="Run only part I of N of the seeds, given as I/N.")
 @click.option(
@@ -71,7 +73,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
     "--least-events-per-s",
     "least",
     default=None,
-    type=click.FloatRange(min=0, min_open=True),
+    type=Number(0, min_open=True),
     help="Exit with code 1 if a core simulates fewer events per second.",
 )
 @json_option
@@ -163,6 +165,8 @@ def _text(result: "CampaignResult") -> str:
         lines.append(f"failpoints never hit: {', '.join(result.failpoints_not_hit) or 'none'}")
     if result.behaviours_hit:
         lines.append(f"Byzantine behaviours never used: {', '.join(result.behaviours_not_hit) or 'none'}")
+    # Not the findings: a command that replays one stays on one line, to be copied.
+    lines = wrapped(lines)
     if figures.findings:
         lines.append(findings_text(figures.findings[:SHOWN_FINDINGS]))
     if figures.violated > SHOWN_FINDINGS:

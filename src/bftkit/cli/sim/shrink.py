@@ -6,7 +6,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.main import FINE
-from bftkit.cli.options import emit, json_option, progress_of
+from bftkit.cli.options import Integer, emit, json_option, progress_of
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import case_of, case_options
 
@@ -16,7 +16,7 @@ SHOWN_DECISIONS = 40
 
 @click.command()
 @case_options
-@click.option("--runs", default=600, show_default=True, type=click.IntRange(1), help="The most schedules to try.")
+@click.option("--runs", default=600, show_default=True, type=Integer(1), help="The most schedules to try.")
 @click.option(
     "--out", default=None, type=click.Path(path_type=Path), help="File for the result. By default SEED.case.json."
 )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import rich_click as click
 
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, json_option, print_progress
+from bftkit.cli.options import Integer, emit, json_option, print_progress, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option, number_range, settings_option
 
@@ -28,12 +28,12 @@ PROGRESS_EVERY_S = 2.0
 
 @click.command()
 @click.option("--engine", default="pbft", show_default=True, help="The engine.")
-@click.option("--views", default=3, show_default=True, type=click.IntRange(1), help="Views per scenario.")
-@click.option("--members", default=4, show_default=True, type=click.IntRange(1), help="Number of members.")
+@click.option("--views", default=3, show_default=True, type=click.IntRange(1, 100), help="Views per scenario.")
+@click.option("--members", default=4, show_default=True, type=click.IntRange(1, 31), help="Number of members.")
 @click.option(
     "--twins",
     default=None,
-    type=click.IntRange(0),
+    type=Integer(0),
     help="Number of faulty members. By default as many as the engine tolerates.",
 )
 @click.option(
@@ -45,7 +45,7 @@ PROGRESS_EVERY_S = 2.0
 @click.option("--aimed", is_flag=True, help="Also lose them for a single instance.")
 @click.option("--restarts", is_flag=True, help="Also restart an instance in each view; faulty ones lose their state.")
 @click.option("--change", is_flag=True, help="Also reconfigure the group, with whole replicas instead of bare engines.")
-@click.option("--seed", default=None, type=int, help="Shuffle the scenarios with this seed.")
+@click.option("--seed", default=None, type=Integer(0), help="Shuffle the scenarios with this seed.")
 @click.option(
     "--range",
     "places",
@@ -54,7 +54,9 @@ PROGRESS_EVERY_S = 2.0
     callback=number_range,
     help="Run only the scenarios from A to B, without B.",
 )
-@click.option("--jobs", default=None, type=click.IntRange(1), help="Number of processes. By default one per core.")
+@click.option(
+    "--jobs", default=None, type=click.IntRange(1, 1024), help="Number of processes. By default one per core."
+)
 @dask_option
 @click.option(
     "--scenario",
@@ -205,6 +207,7 @@ def _words(document: dict[str, Any]) -> str:
         f"{document['members']} members and {document['twins']} twins: "
         f"{len(found)} violations in {document['seconds']:.1f} s"
     ]
+    lines = wrapped(lines)
     for each in found[:SHOWN]:
         lines += ["", f"# {each['problem']}", f"# {each['replay']}", each["scenario"].rstrip()]
     if len(found) > SHOWN:

@@ -8,7 +8,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import emit, in_a_folder, json_option, print_progress, timeout_option
+from bftkit.cli.options import SECONDS, emit, in_a_folder, json_option, print_progress, timeout_option
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 )
 @click.option("--replay", is_flag=True, help="With --from-folder: execute the log behind the snapshot, too.")
 @click.option("--application", default="", help="package.module:Class, where the genesis file names none.")
-@click.option("--wait", default=600.0, show_default=True, help="Seconds that the members may take for a snapshot.")
+@click.option(
+    "--wait", default=600.0, show_default=True, type=SECONDS, help="Seconds that the members may take for a snapshot."
+)
 @cluster_option
 @timeout_option
 @json_option
