@@ -84,15 +84,6 @@ def test_a_page_runs_from_its_beginning_to_its_end(name: str, commands: int, tmp
     assert done.stdout.strip()
 
 
-@pytest.mark.processes
-@pytest.mark.network
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_the_page_about_measuring(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "howto" / "choose-what-to-measure.md").read_text(encoding="utf-8")
-    assert sum(run_console(text, tmp_path) for _, text in BLOCK.findall(page) if "dask" not in text) == 5
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_page_about_twins(tmp_path: Path) -> None:
@@ -106,27 +97,6 @@ def test_the_page_about_twins(tmp_path: Path) -> None:
             assert named is not None
             (tmp_path / named.group(1)).write_text(text, encoding="utf-8")
     assert commands == 8
-
-
-@pytest.mark.processes
-@pytest.mark.slow
-def test_the_page_about_throughput(tmp_path: Path) -> None:
-    """Its commands in order, with less to do, and a tolerance that no machine's mood exceeds."""
-    page = (ROOT / "docs" / "howto" / "measure-throughput.md").read_text(encoding="utf-8")
-    less = {"--engine raft,pbft --seconds 10 --repeat 5": "--engine raft --seconds 1 --repeat 3", "10 --f": "1e9 --f"}
-    for line in "".join(text for _, text in BLOCK.findall(page)).splitlines():
-        for much, little in less.items():
-            line = line.replace(much, little)  # noqa: PLW2901 - the same line, made cheaper
-        command, _, file = line.partition(" > ")
-        done = subprocess.run(
-            [*COMMANDS["bftkit"], *shlex.split(command)[2:]], cwd=tmp_path, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == 0, f"{line}\n{done.stdout}\n{done.stderr}"
-        if file:
-            (tmp_path / file).write_text(done.stdout, "utf-8")
-    assert sorted(path.name for path in tmp_path.iterdir()) == [
-        "after.json", "before.html", "before.json", "difference.html",
-    ]  # fmt: skip
 
 
 def install(project: str, folder: Path) -> None:

@@ -1,0 +1,26 @@
+"""The page about measuring, with less to do, and a tolerance that no load on the machine exceeds."""
+
+import pytest
+
+SMALL = "--engine raft --replicas 1 --seconds 1"
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.network
+@pytest.mark.timeout(600)
+@pytest.mark.page("docs/operate/measure.md")
+def test_the_page_runs(page):
+    page.replacements = {
+        "--seconds 5": "--seconds 1",
+        "--engine raft --repeat 5": f"{SMALL} --repeat 3",
+        "--tolerance 10": "--tolerance 1e9",
+        "--limit-ms 200": f"--limit-ms 200 {SMALL} --trials 1",
+        "--only fsync,tls": "--only fsync,tls --engine raft --replicas 3 --seconds 1",
+        "--mode in-process": f"--mode in-process {SMALL}",
+    }
+    page.run(before="bench compare")
+    compared = page.run(before="bench saturation")
+    assert max(map(len, compared.splitlines())) <= 80
+    assert (page.folder / "difference.html").is_file()
+    page.run()
