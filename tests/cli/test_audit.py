@@ -111,8 +111,9 @@ def test_a_log_must_agree_with_the_chain_of_epochs(tmp_path, capsys):
 def test_entries_are_shown_by_time_and_can_be_chosen(tmp_path, capsys):
     log = write_log(tmp_path / "log", lines_of(2))
     assert run(["audit", "show", str(log)]) == FINE
-    first, second = capsys.readouterr().out.splitlines()
-    assert first == "2026-01-31 12:00:01Z  n0  change.ordered   change 1  done  by operator abababababababab"
+    first, rest, second, _ = capsys.readouterr().out.splitlines()
+    assert first == "2026-01-31 12:00:01Z  n0  change.ordered   change 1  done  by operator"
+    assert rest == " " * 22 + "abababababababab"
     assert "change 2" in second
     assert run(["audit", "show", str(log), "--action", "epoch.begun", "--json"]) == FINE
     assert json.loads(capsys.readouterr().out) == {"entries": [], "broken": 0}
