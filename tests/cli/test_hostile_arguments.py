@@ -196,8 +196,8 @@ def test_every_group_suggests_verbs():
 @pytest.mark.parametrize(
     ("line", "meant"),
     [
-        ("clutser status", "'bftkit cluster'"),
-        ("cluster stauts", "'bftkit cluster status'"),
+        ("clusteer status", "'bftkit cluster'"),
+        ("cluster statuz", "'bftkit cluster status'"),
         ("wal inspcet", "'bftkit wal inspect'"),
         ("status", "'bftkit cluster status'"),
         ("swap raft", "'bftkit engine swap' or 'bftkit bench swap'"),

@@ -20,7 +20,7 @@ GENERATED = 1_000
 """How many commands are generated where the user names none."""
 
 
-class OwnLoad(msgspec.Struct, frozen=True):
+class UserLoad(msgspec.Struct, frozen=True):
     """An application, and the commands that are submitted to it over and over."""
 
     application: str
@@ -42,7 +42,7 @@ class OwnLoad(msgspec.Struct, frozen=True):
         return {"application": self.application, "commands_digest": digest}
 
 
-def puts(application: str, keys: int, payload_bytes: int) -> OwnLoad:
+def puts(application: str, keys: int, payload_bytes: int) -> UserLoad:
     """Return commands of this length for the key-value store, which write keys of their own."""
     names = [f"{KEY_PREFIX}{number}" for number in range(keys)]
 
@@ -53,13 +53,13 @@ def puts(application: str, keys: int, payload_bytes: int) -> OwnLoad:
         return encode_call(Dict.put, key, "." * max(0, room - excess))
 
     words = f"`put` into the keys {names[0]} to {names[-1]}"
-    return OwnLoad(application, [*map(put, names)], words, [encode_call(Dict.delete, key) for key in names])
+    return UserLoad(application, [*map(put, names)], words, [encode_call(Dict.delete, key) for key in names])
 
 
-def fillers(application: str, keys: int, payload_bytes: int) -> OwnLoad:
+def fillers(application: str, keys: int, payload_bytes: int) -> UserLoad:
     """Return commands of this length for an application that says nothing about its commands."""
     commands = [(b"%08d" % number).ljust(payload_bytes, b".") for number in range(keys)]
-    return OwnLoad(application, commands, f"a number and dots, {payload_bytes} bytes: the class has no make_command")
+    return UserLoad(application, commands, f"a number and dots, {payload_bytes} bytes: the class has no make_command")
 
 
 class _SmallNumbers(Random):
@@ -69,7 +69,7 @@ class _SmallNumbers(Random):
         return super().randint(max(a, 1), min(b, 20))
 
 
-def generated(application: str, machine: Any) -> OwnLoad:
+def generated(application: str, machine: Any) -> UserLoad:
     """Return commands from a state machine's `make_command`, always the same; ConfigurationError if that fails."""
     is_inherited = getattr(machine.make_command, "__func__", None) is vars(Replicated)["make_command"].__func__
     if is_inherited:
@@ -79,7 +79,7 @@ def generated(application: str, machine: Any) -> OwnLoad:
         if not names:
             raise ConfigurationError(f"{application} has no command to measure")
         commands = [random_command(interface, small) for _ in range(GENERATED)]
-        return OwnLoad(application, commands, f"{', '.join(names)} with random arguments")
+        return UserLoad(application, commands, f"{', '.join(names)} with random arguments")
     random = Random(0)
     try:
         commands = [machine.make_command(random) for _ in range(GENERATED)]
@@ -87,10 +87,10 @@ def generated(application: str, machine: Any) -> OwnLoad:
         raise ConfigurationError(f"make_command of {application} has raised {error!r}") from error
     if not all(type(command) is bytes for command in commands) or not any(commands):
         raise ConfigurationError(f"make_command of {application} must return a command, as bytes")
-    return OwnLoad(application, [*filter(None, commands)], "commands from its make_command")
+    return UserLoad(application, [*filter(None, commands)], "commands from its make_command")
 
 
-def own_figures(load: OwnLoad | None, events: dict[str, dict[str, Any]]) -> dict[str, Any]:
+def own_figures(load: UserLoad | None, events: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Return the figures that only such a run has; raise Rejected if every measured command was refused."""
     if load is None:
         return {}

@@ -17,7 +17,7 @@ from bftkit.bench.load.own_commands import write_commands
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.network_limit import datapath_limit
-from bftkit.bench.own_load import OwnLoad, own_figures
+from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, latency_of, run_figures, share_of
 from bftkit.bench.variants import CHANGES, Variant
 from bftkit.errors import NotReady
@@ -44,7 +44,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The most commands that a client signs together."""
     processes: int = 0
     """How many processes share the nodes; 0: as many as suit this machine."""
-    load: OwnLoad | None = None
+    load: UserLoad | None = None
     """None: `Tally` and its commands."""
 
     @property

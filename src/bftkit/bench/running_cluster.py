@@ -9,7 +9,7 @@ import anyio
 import msgspec
 
 from bftkit.bench.load.own_commands import TIMEOUT_S
-from bftkit.bench.own_load import OwnLoad, own_figures
+from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_use_tls, run_figures
 from bftkit.bench.run import RunPlan, load_config, run_load
 from bftkit.client.client import Client
@@ -53,12 +53,12 @@ class RunningCluster(msgspec.Struct, frozen=True):
         # A member counts its syncs, but does not say whether they reach a disk.
         return run_figures(settings, events, tls=all_use_tls(answering), fsync=None) | own_figures(plan.load, events)
 
-    def undo(self, load: OwnLoad) -> None:
+    def undo(self, load: UserLoad) -> None:
         """Remove what a load has written, if it says how; raises as `Client.submit_many`."""
         if load.afterwards:
             anyio.run(self._undo, load)
 
-    async def _undo(self, load: OwnLoad) -> None:
+    async def _undo(self, load: UserLoad) -> None:
         async with Client.open(self.folder, address=self.address) as client:
             for first in range(0, len(load.afterwards), UNDONE_TOGETHER):
                 await client.submit_many(load.afterwards[first : first + UNDONE_TOGETHER], timeout=TIMEOUT_S)

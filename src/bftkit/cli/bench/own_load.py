@@ -12,7 +12,7 @@ from bftkit.cli.options import F, encode_lines, lines_of
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from bftkit.bench.own_load import OwnLoad
+    from bftkit.bench.own_load import UserLoad
 
 _OPTIONS = (
     click.option(
@@ -74,7 +74,7 @@ class LoadChoice:
         """Whether the user has named commands."""
         return bool(self.lines) or self.file is not None
 
-    def for_new_cluster(self) -> "list[OwnLoad]":
+    def for_new_cluster(self) -> "list[UserLoad]":
         """Return the loads to measure; none stands for the built-in one."""
         from bftkit.batteries.dictionary import Dict
         from bftkit.bench.own_load import fillers, generated, puts
@@ -93,7 +93,7 @@ class LoadChoice:
             return [generated(name, machine)]
         return [(puts if type(machine) is Dict else fillers)(name, self.keys, each) for each in self.payloads]
 
-    def for_running_cluster(self, folder: Path, running: str) -> "list[OwnLoad]":
+    def for_running_cluster(self, folder: Path, running: str) -> "list[UserLoad]":
         """Return the loads for a cluster whose members run a class of this name. No command is invented for it."""
         from bftkit.batteries.dictionary import Dict
         from bftkit.bench.own_load import puts
@@ -119,8 +119,8 @@ class LoadChoice:
             raise ConfigurationError(f"a command of this cluster has at most {genesis.limits.max_command_bytes} bytes")
         return [puts(name, self.keys, each) for each in self.payloads]
 
-    def _named(self, name: str, machine: Any, longest: int) -> "OwnLoad":
-        from bftkit.bench.own_load import OwnLoad
+    def _named(self, name: str, machine: Any, longest: int) -> "UserLoad":
+        from bftkit.bench.own_load import UserLoad
 
         refuse_options(("--payload",), "does not apply: your commands have their own lengths")
         lines = [("--command", line) for line in self.lines] + (lines_of(self.file) if self.file else [])
@@ -129,4 +129,4 @@ class LoadChoice:
             raise ConfigurationError(f"name at least one command; each has 1 to {longest} bytes")
         words = [f"`{line}`" for line in self.lines] + ([f"the commands in {self.file}"] if self.file else [])
         numbers = f", with 0 to {self.keys - 1} for {{n}}" if any("{n}" in line for _, line in lines) else ""
-        return OwnLoad(name, commands, ", ".join(words) + numbers)
+        return UserLoad(name, commands, ", ".join(words) + numbers)

@@ -18,7 +18,7 @@ from bftkit.errors import ClientError
 from bftkit.wire.sanitize import printable
 
 if TYPE_CHECKING:
-    from bftkit.bench.own_load import OwnLoad
+    from bftkit.bench.own_load import UserLoad
     from bftkit.bench.run import RunPlan
     from bftkit.bench.running_cluster import RunningCluster
     from bftkit.bench.sweep import Measurement
@@ -158,7 +158,7 @@ def run(
     return FINE if all(map(is_safe, runs)) else UNSAFE
 
 
-def _announcement(load: "OwnLoad", choice: LoadChoice, cluster: ClusterLocation | None) -> list[str]:
+def _announcement(load: "UserLoad", choice: LoadChoice, cluster: ClusterLocation | None) -> list[str]:
     """Say what will be sent, before it is."""
     if cluster is None:
         hint = [] if choice.has_commands else ["to choose the commands, use --command 'WORDS' or --commands FILE"]
@@ -170,7 +170,7 @@ def _announcement(load: "OwnLoad", choice: LoadChoice, cluster: ClusterLocation 
     ]
 
 
-def _undo(cluster: "RunningCluster", load: "OwnLoad") -> None:
+def _undo(cluster: "RunningCluster", load: "UserLoad") -> None:
     try:
         cluster.undo(load)
     except ClientError as error:
