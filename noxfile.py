@@ -127,7 +127,7 @@ def docs(session: nox.Session) -> None:
     synchronize(session, "--group=docs")
     # Sphinx does not know that pages depend on the code and on included files, so nothing of the last build is kept.
     shutil.rmtree(SITE, ignore_errors=True)
-    options = ("--fail-on-warning", "--quiet", "--jobs=2", f"--doctree-dir={session.create_tmp()}", "--fresh-env")
+    options = ("--fail-on-warning", "--quiet", f"--doctree-dir={session.create_tmp()}", "--fresh-env")
     session.run("sphinx-build", *options, "docs", str(SITE), *session.posargs)
     session.log(f"the site begins at {SITE / 'index.html'}")
 

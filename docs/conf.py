@@ -14,6 +14,7 @@ from sphinx.util.nodes import make_refnode
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from docs.generators.api import readable_signature
 from docs.generators.pages import complete
 
 project = "bftkit"
@@ -28,9 +29,8 @@ smartquotes = False  # they would turn the `--` of an option into a dash
 default_role = "py:obj"  # single backticks in a docstring are code, and a link if the site describes that name
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
-add_module_names = False
 python_use_unqualified_type_names = True
-maximum_signature_line_length = 88
+maximum_signature_line_length = 100
 toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
@@ -38,6 +38,7 @@ html_title = f"bftkit {release}"
 html_static_path = ["_static"]
 html_css_files = ["site.css"]
 html_copy_source = False
+html_use_index = False
 html_show_copyright = False
 
 
@@ -49,6 +50,13 @@ def _read_docstring(_: Sphinx, kind: str, __: str, ___: Any, ____: Any, lines: l
     # Napoleon would take the words before a colon in the docstring of an attribute for its type.
     if kind not in {"attribute", "data", "property"}:
         lines[:] = GoogleDocstring(lines, Config()).lines()
+    elif lines and lines[0].startswith("Alias for field number"):  # what Python says of a field of a NamedTuple
+        lines.clear()
+
+
+def _read_signature(*arguments: Any) -> tuple[str, str] | None:
+    *_, signature, result = arguments
+    return (readable_signature(signature), result) if signature else None
 
 
 def _link_class(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: nodes.Element) -> nodes.Element | None:
@@ -76,5 +84,6 @@ def setup(app: Sphinx) -> None:
     """Connect the functions above to Sphinx."""
     app.connect("source-read", _read_page)
     app.connect("autodoc-process-docstring", _read_docstring)
+    app.connect("autodoc-process-signature", _read_signature)
     app.connect("missing-reference", _link_class)
     app.connect("object-description-transform", _list_no_members)

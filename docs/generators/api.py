@@ -1,6 +1,8 @@
 """The reference of the API: directives of autodoc for the public names of a module."""
 
+import ast
 import inspect
+import re
 import textwrap
 from enum import Enum
 from importlib import import_module
@@ -13,6 +15,8 @@ from docs.generators.source import attribute_docstrings, defined_names, origin
 
 _FOREIGN_BASES = "BaseException, Enum, Struct, int, str, tuple"
 """Classes whose members are not repeated for those that inherit them."""
+_LONGEST_DEFAULT = 40
+"""Characters of a default value in a signature; a longer one is shown as `...`."""
 
 
 def chosen_names(module: str, *choices: str) -> list[str]:
@@ -66,3 +70,20 @@ def _directive(module: str, name: str) -> str:
         options.append(f":inherited-members: {_FOREIGN_BASES}")
     kind = "exception" if issubclass(value, Exception) else "class"
     return "\n   ".join([f".. auto{kind}:: {name}", *options])
+
+
+def readable_signature(signature: str) -> str:
+    """Make a signature that autodoc has put together valid Python, which Sphinx then shows with short names."""
+    if signature == "(*args, **kwargs)":  # of a Protocol, which is never called
+        return ""
+    signature = re.sub(r"\*(args|kwargs): ~typing\.~(\w+)", r"*\1: \2.\1", signature)
+    signature = re.sub(r"<(?:function|class) '?(?:\w+\.)*([A-Za-z]\w*)[^<>]*>", r"\1", signature)
+    signature = re.sub(r"<[^<>]*>", "...", signature).replace("~", "")
+    (arguments,) = (node for node in ast.walk(ast.parse(f"def f{signature}: ...")) if isinstance(node, ast.arguments))
+
+    def shortened(default: ast.expr) -> ast.expr:
+        return default if len(ast.unparse(default)) <= _LONGEST_DEFAULT else ast.Constant(...)
+
+    arguments.defaults = [shortened(default) for default in arguments.defaults]
+    arguments.kw_defaults = [default and shortened(default) for default in arguments.kw_defaults]
+    return f"({ast.unparse(arguments)})"

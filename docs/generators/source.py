@@ -41,11 +41,17 @@ def defined_names(module: str) -> list[str]:
     return [name for name in dict.fromkeys(names) if not name.startswith("_")]
 
 
+@cache
+def _imports(module: str) -> dict[str, tuple[str, str]]:
+    return {
+        alias.asname or alias.name: (node.module, alias.name)
+        for node in ast.walk(_tree(module))
+        if isinstance(node, ast.ImportFrom) and node.module and node.module != module
+        for alias in node.names
+    }
+
+
 def origin(module: str, name: str) -> tuple[str, str]:
     """Follow the imports of a name; return the module that defines it, and its name there."""
-    for node in ast.walk(_tree(module)):
-        if isinstance(node, ast.ImportFrom) and node.module and node.module != module:
-            for alias in node.names:
-                if (alias.asname or alias.name) == name:
-                    return origin(node.module, alias.name)
-    return module, name
+    imported = _imports(module).get(name)
+    return origin(*imported) if imported else (module, name)

@@ -50,6 +50,19 @@ def test_an_imported_constant_has_its_docstring():
     assert ".. py:data:: CALM\n\n   No faults." in api.describe("bftkit.testing", "CALM")
 
 
+@pytest.mark.parametrize(
+    ("signature", "shown"),
+    [
+        ("(*args, **kwargs)", ""),
+        ("(f: ~a.B[~P], *args: ~typing.~P, **kwargs: ~typing.~P)", "(f: a.B[P], *args: P.args, **kwargs: P.kwargs)"),
+        ("(a=<factory>, b=<function one>, *, c, d=<class 'x.Sum'>)", "(a=..., b=one, *, c, d=Sum)"),
+        (f"(a=1, b={bytes(32)!r})", "(a=1, b=...)"),
+    ],
+)
+def test_a_signature_becomes_readable(signature, shown):
+    assert api.readable_signature(signature) == shown
+
+
 def test_a_key_has_default_type_range_and_when_it_applies():
     page = generated("configuration.md")
     entries = dict(re.findall(r"^(`.*)\n: ((?:.+\n)+)", page, re.MULTILINE))
