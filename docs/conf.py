@@ -1,5 +1,6 @@
 """Settings of the site. `nox -s docs` builds it into `build/docs`; `generators` says what is added to the pages."""
 
+import gc
 import sys
 from importlib.metadata import version as version_of
 from pathlib import Path
@@ -16,6 +17,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from docs.generators.api import readable_signature
 from docs.generators.pages import complete
+
+gc.set_threshold(200_000)  # Sphinx keeps most of its objects, so frequent collections only cost time
 
 project = "bftkit"
 version = release = version_of("bftkit")

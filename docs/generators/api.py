@@ -78,8 +78,9 @@ def readable_signature(signature: str) -> str:
         return ""
     signature = re.sub(r"\*(args|kwargs): ~typing\.~(\w+)", r"*\1: \2.\1", signature)
     signature = re.sub(r"<(?:function|class) '?(?:\w+\.)*([A-Za-z]\w*)[^<>]*>", r"\1", signature)
-    signature = re.sub(r"<[^<>]*>", "...", signature).replace("~", "")
-    (arguments,) = (node for node in ast.walk(ast.parse(f"def f{signature}: ...")) if isinstance(node, ast.arguments))
+    signature = re.sub(r"<(?:[^<>]|<[^<>]*>)*>", "...", signature).replace("~", "")
+    function = ast.parse(f"def f{signature}: ...")
+    arguments = next(node for node in ast.walk(function) if isinstance(node, ast.arguments))
 
     def shortened(default: ast.expr) -> ast.expr:
         return default if len(ast.unparse(default)) <= _LONGEST_DEFAULT else ast.Constant(...)

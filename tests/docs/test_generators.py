@@ -56,6 +56,7 @@ def test_an_imported_constant_has_its_docstring():
         ("(*args, **kwargs)", ""),
         ("(f: ~a.B[~P], *args: ~typing.~P, **kwargs: ~typing.~P)", "(f: a.B[P], *args: P.args, **kwargs: P.kwargs)"),
         ("(a=<factory>, b=<function one>, *, c, d=<class 'x.Sum'>)", "(a=..., b=one, *, c, d=Sum)"),
+        ("(a=<function <lambda>>, b=lambda x: x)", "(a=..., b=lambda x: x)"),
         (f"(a=1, b={bytes(32)!r})", "(a=1, b=...)"),
     ],
 )
