@@ -5,6 +5,9 @@ under the engine's name. A policy, which proposes reconfigurations, is the same 
 `bftkit.policies`. A plugin is imported only when it is loaded by name.
 """
 
+import importlib
+import site
+from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from importlib.metadata import EntryPoint, entry_points
 from typing import Any
@@ -79,13 +82,46 @@ def _load(group: str, kind: str, name: str) -> Any:
     manager = pluggy.PluginManager("bftkit")
     manager.add_hookspecs(EngineHooks)
     try:
-        manager.register(matching[0].load(), name=name)
+        manager.register(_import(matching[0]), name=name)
         offers = getattr(manager.hook, f"bftkit_{kind}")()
     except Exception as error:
         raise EngineError(f"{kind} {name!r} cannot be loaded: {error}") from error
     return offers[0] if len(offers) == 1 else None
 
 
-def load_engines() -> dict[str, EngineSpec]:
-    """Import all installed engines; return them by name."""
-    return {name: load_engine(name) for name in installed_engines()}
+def _import(point: EntryPoint) -> Any:
+    """Import a plugin, also one that was installed after this process started."""
+    try:
+        return point.load()
+    except ModuleNotFoundError:
+        # `pip install -e` leaves the sources where they are, and names them in a .pth file. Python reads such files
+        # only when it starts.
+        for file in (point.dist.files if point.dist is not None else None) or ():
+            if file.suffix == ".pth" and len(file.parts) == 1:
+                site.addpackage(str(file.locate()).removesuffix(file.name), file.name, None)
+        importlib.invalidate_caches()
+        return point.load()
+
+
+class _LazyEngines(Mapping[str, EngineSpec]):
+    def __init__(self) -> None:
+        self._names = installed_engines()
+
+    def __getitem__(self, name: str) -> EngineSpec:
+        if name not in self._names:
+            raise KeyError(name)
+        return load_engine(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+
+def load_engines() -> Mapping[str, EngineSpec]:
+    """Return the installed engines by name.
+
+    Each is imported when it is looked up, which may raise EngineError. So a broken engine does not affect the others.
+    """
+    return _LazyEngines()

@@ -13,8 +13,8 @@ from bftkit.errors import ConfigurationError
 from bftkit.network.connection import NetworkTuning
 from bftkit.node import from_files as node_files
 from bftkit.node import runtime
-from bftkit.node.from_files import LazyEngines, node_parts
-from bftkit.plugins import load_engine
+from bftkit.node.from_files import node_parts
+from bftkit.plugins import load_engine, load_engines
 from bftkit.storage.files import FileStorage, PosixAppendFile
 from bftkit.storage.memory import MemoryStorage
 from bftkit.storage.wal.log import Log
@@ -41,7 +41,7 @@ def test_a_node_can_be_made_with_each_change(name, changed, tmp_path):
     write_testnet(tmp_path / "net", change.cluster(PLAIN, spec, 128))
     change.write_settings(tmp_path / "net")
     parts = change.adapt(node_parts(str(tmp_path / "net" / "n0" / "bftkit.toml")))
-    config = load_node_config(tmp_path / "net" / "n0" / "bftkit.toml", LazyEngines())
+    config = load_node_config(tmp_path / "net" / "n0" / "bftkit.toml", load_engines())
     assert config.runtime.uvloop is (name != "uvloop")
     assert config.runtime.insecure is (name == "tls")
     assert parts.lanes == (4 if name == "lanes" else 1)

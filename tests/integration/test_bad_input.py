@@ -44,8 +44,9 @@ from bftkit.network.credentials import (
 )
 from bftkit.network.dialer import connect_client, dial
 from bftkit.network.tls_stream import TlsStream
-from bftkit.node.from_files import LazyEngines, node_parts
+from bftkit.node.from_files import node_parts
 from bftkit.node.ingress.peer_codec import PeerCodec
+from bftkit.plugins import load_engines
 from bftkit.replica.messages import StableCheckpoint
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.envelope import encode_body
@@ -189,7 +190,7 @@ async def test_a_peer_from_another_cluster(tmp_path: Path) -> None:
         write_testnet(other, NewCluster(base_port=0, cluster_id="elsewhere"))
         text = (other / "genesis.toml").read_text()
         ours = dict(
-            zip(_addresses(load_genesis(other / "genesis.toml", LazyEngines())), _addresses(net.genesis), strict=True)
+            zip(_addresses(load_genesis(other / "genesis.toml", load_engines())), _addresses(net.genesis), strict=True)
         )
         for theirs, here in ours.items():
             text = text.replace(theirs, here)
@@ -456,7 +457,7 @@ def test_a_configuration_with_five_mistakes(tmp_path: Path) -> None:
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     path = tmp_path / "net" / "genesis.toml"
     lines = path.read_text()
-    genesis = load_genesis(path, LazyEngines())
+    genesis = load_genesis(path, load_engines())
     first, second, third, _ = genesis.members
     broken = (
         lines.replace('engine = "pbft"', 'engine = "pbtf"')
@@ -466,7 +467,7 @@ def test_a_configuration_with_five_mistakes(tmp_path: Path) -> None:
         .replace("max_command_bytes", "max_comand_bytes")
     )
     path.write_text(broken)
-    problems = [problem for problem in check_files([path], LazyEngines()) if problem.severity == "error"]
+    problems = [problem for problem in check_files([path], load_engines()) if problem.severity == "error"]
     assert len(problems) == 5
     text = render(problems)
     for words in ("pbtf", "did you mean", "public key", "address", "checkpoint_interval", "max_comand_bytes", "^"):

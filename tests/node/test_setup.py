@@ -14,9 +14,10 @@ from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import read_signing_key
 from bftkit.node.components import NodeComponents
-from bftkit.node.from_files import LazyEngines, node_parts
+from bftkit.node.from_files import node_parts
 from bftkit.node.node import Node
 from bftkit.node.setup import NodeSetup
+from bftkit.plugins import load_engines
 from bftkit.testing.sim.workload import Sum
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
@@ -48,7 +49,7 @@ def identity_in(parts: NodeComponents) -> LocalIdentity:
 def test_members_accept_each_other_however_they_are_described(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(replicas=4, engine="pbft", base_port=0, insecure=True))
     folder = tmp_path / "net" / "n1"
-    genesis = load_node_config(folder, LazyEngines()).genesis
+    genesis = load_node_config(folder, load_engines()).genesis
     setup = NodeSetup(
         name="n1",
         key=read_signing_key(folder / "keys" / "consensus.key"),

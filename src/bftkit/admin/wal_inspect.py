@@ -14,8 +14,8 @@ import msgspec
 from bftkit.config.loader import NODE_FILE, load_node_config
 from bftkit.core.log import CommitEntry
 from bftkit.errors import ConfigurationError, CorruptLog, StorageError
-from bftkit.node.from_files import LazyEngines
 from bftkit.node.runtime import LOG_DIRECTORY
+from bftkit.plugins import load_engines
 from bftkit.replica.records import RecordKind
 from bftkit.storage.backends import open_existing
 from bftkit.storage.files import FileStorage
@@ -112,7 +112,7 @@ def log_place(path: Path) -> LogPlace:
     """
     if any(path.glob(f"{MARK_NAME}.*")):
         return LogPlace(FileStorage(path), "", str(path))
-    data = Path(load_node_config(path / NODE_FILE, LazyEngines()).node.data) if (path / NODE_FILE).is_file() else path
+    data = Path(load_node_config(path / NODE_FILE, load_engines()).node.data) if (path / NODE_FILE).is_file() else path
     storage = open_existing(data)
     if storage is None or not storage.exists(LOG_DIRECTORY) or not storage.list(LOG_DIRECTORY):
         raise ConfigurationError(f"there is no log in {data}: name the folder of a node, its data or its log")

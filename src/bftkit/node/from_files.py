@@ -6,7 +6,6 @@ from datetime import datetime
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -51,7 +50,7 @@ from bftkit.node.safety.data_folder import open_data_folder, prepare_data_folder
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.observability.log_lines import log_event
-from bftkit.plugins import installed_engines, load_engine
+from bftkit.plugins import load_engine, load_engines
 from bftkit.reconfig.change import keys_of
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
@@ -76,24 +75,6 @@ class EditedGenesis(ConfigurationError):
     WAY_OUT = f"If the other members have the earlier value, undo the edit. {KEPT_SETTINGS}"
 
 
-class LazyEngines(Mapping[str, EngineSpec]):
-    """The installed engines by name; each is imported when it is first used."""
-
-    def __init__(self) -> None:
-        self._names = installed_engines()
-
-    def __getitem__(self, name: str) -> EngineSpec:
-        if name not in self._names:
-            raise KeyError(name)
-        return load_engine(name)
-
-    def __iter__(self) -> Any:
-        return iter(self._names)
-
-    def __len__(self) -> int:
-        return len(self._names)
-
-
 @reading_files()
 def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
     """Return the components of the node that a configuration file, or its folder, describes.
@@ -101,7 +82,7 @@ def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
     `clock` is the machine's by default. Raises ConfigurationError with the problems of the file, its genesis or keys.
     """
     clock = clock or SystemClock()
-    config = load_node_config(path, LazyEngines())
+    config = load_node_config(path, load_engines())
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
     key = read_signing_key(Path(config.keys.consensus))
@@ -289,7 +270,7 @@ def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
     kept = Path(config.node.data) / FIRST_GENESIS_FILE
     if not kept.is_file():
         return config.genesis
-    first = load_genesis(kept, LazyEngines())
+    first = load_genesis(kept, load_engines())
     cluster = msgspec.structs.replace(config.genesis.cluster, engine=first.cluster.engine)
     genesis = msgspec.structs.replace(config.genesis, cluster=cluster, engine_options=first.engine_options)
     before, now = dict(consensus_settings(first)), dict(consensus_settings(genesis))

@@ -32,7 +32,7 @@ from bftkit.execution.state_machine import StateMachine
 from bftkit.failpoints.failpoints import VARIABLE, parse_failpoints
 from bftkit.failpoints.storage import FailpointStorage
 from bftkit.node.components import CustomizeComponents, NodeComponents
-from bftkit.node.from_files import LazyEngines, node_parts
+from bftkit.node.from_files import node_parts
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
@@ -41,7 +41,7 @@ from bftkit.node.reconfig.proposer import Proposer, keep_policy
 from bftkit.node.reconfig.schedule import keep_schedule
 from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.observability.log_lines import JsonLines, defect_in, log_event, log_to_stderr
-from bftkit.plugins import load_policy
+from bftkit.plugins import load_engines, load_policy
 
 PR_SET_PDEATHSIG = 1
 """From linux/prctl.h: sets the signal that this process gets when its parent dies."""
@@ -64,7 +64,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     """
     text = os.environ.get(VARIABLE, "")
     failpoints = parse_failpoints(text)
-    config = load_node_config(path, LazyEngines())
+    config = load_node_config(path, load_engines())
     application = load_application(config.genesis.cluster.application, Path(config.node.data))
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # Before the components are made: the client port derives its limit of connections from this one.

@@ -22,12 +22,12 @@ from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.body_cache import BodyCache
-from bftkit.node.from_files import FIRST_GENESIS_FILE, LazyEngines, links_until_joined
+from bftkit.node.from_files import FIRST_GENESIS_FILE, links_until_joined
 from bftkit.node.load_application import load_application
 from bftkit.node.recovery import head_of, recover_replica
 from bftkit.node.runtime import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
 from bftkit.node.safety.first_start import identity_of
-from bftkit.plugins import load_engine
+from bftkit.plugins import load_engine, load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.inputs import Executed
 from bftkit.replica.outputs import Execute
@@ -163,7 +163,7 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, snapshots: Snap
 
 
 def _config_in(folder: Path) -> NodeConfig | None:
-    return load_node_config(folder, LazyEngines()) if (folder / NODE_FILE).is_file() else None
+    return load_node_config(folder, load_engines()) if (folder / NODE_FILE).is_file() else None
 
 
 def _survivor(folder: Path, config: NodeConfig | None) -> _Survivor:
@@ -177,7 +177,7 @@ def _survivor(folder: Path, config: NodeConfig | None) -> _Survivor:
         return _Survivor(storage, chain.genesis, config.genesis.cluster.application, links)
     # Operators may have written the next engine into the genesis file, so the copy from the first start comes first.
     if (data / FIRST_GENESIS_FILE).is_file():
-        genesis = load_genesis(data / FIRST_GENESIS_FILE, LazyEngines())
+        genesis = load_genesis(data / FIRST_GENESIS_FILE, load_engines())
     elif config is not None:
         genesis = config.genesis
     else:

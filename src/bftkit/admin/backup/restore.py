@@ -14,8 +14,8 @@ from bftkit.execution.executor import sessions_root_of
 from bftkit.execution.state_machine import supported_version
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.backup.start_state import START_FILE
-from bftkit.node.from_files import LazyEngines
 from bftkit.node.load_application import load_application
+from bftkit.plugins import load_engines
 from bftkit.reconfig.commands import ChangeState
 from bftkit.storage.backends import open_existing
 from bftkit.storage.plain_file import replace_file, writing_private_file
@@ -48,7 +48,7 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
     """
     if not (directory / GENESIS_FILE).is_file():
         raise ConfigurationError(f"{directory} holds no cluster: write one with `bftkit cluster new` or `testnet new`")
-    genesis = load_genesis(directory / GENESIS_FILE, LazyEngines())
+    genesis = load_genesis(directory / GENESIS_FILE, load_engines())
     genesis_files = [_genesis_of_unused(directory / member.name) for member in genesis.members]
     backup = BackupFile(path)
     if not backup.manifest.is_certified and not allow_uncertified:
@@ -82,7 +82,7 @@ def _genesis_of_unused(folder: Path) -> Path:
     """Return the genesis file of a member; raise ConfigurationError if its folder is not here, or it has run."""
     if not (folder / NODE_FILE).is_file():
         raise ConfigurationError(f"{folder} is missing: restore before you move the folders to their machines")
-    config = load_node_config(folder, LazyEngines())
+    config = load_node_config(folder, load_engines())
     if open_existing(config.node.data) is not None:
         raise ConfigurationError(
             f"{folder} has run before. A backup goes into a cluster that was never started: write a new one with "
@@ -139,7 +139,7 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
 
 def _lacks_start(file: Path, start: StartSection) -> bool:
     """Return whether a genesis file names no state yet; raise ConfigurationError if it names another one."""
-    present = load_genesis(file, LazyEngines()).start
+    present = load_genesis(file, load_engines()).start
     if present not in (start, StartSection()):
         raise ConfigurationError(f"{file} starts from another backup, of height {present.height}: write a new cluster")
     return present != start

@@ -22,7 +22,8 @@ from bftkit.network.credentials import (
     credential_files,
     read_signing_key,
 )
-from bftkit.node.from_files import EditedGenesis, LazyEngines, checked_start
+from bftkit.node.from_files import EditedGenesis, checked_start
+from bftkit.plugins import load_engines
 from bftkit.storage.plain_file import private_file_problem
 
 OLD_BACKUP = timedelta(hours=26)
@@ -146,7 +147,7 @@ def client(site: Site) -> Iterator[Observation]:
     site.require_cluster()
     try:
         folder, file = site.client()
-        load_genesis(folder / file.genesis, LazyEngines())
+        load_genesis(folder / file.genesis, load_engines())
     except ConfigurationError as error:
         yield Observation("FAIL", str(error).splitlines()[0], "Correct the file, or copy the client's folder again.")
         return

@@ -11,11 +11,11 @@ from bftkit.admin.doctor.files import RENEW
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry, judge_space, size
 from bftkit.admin.doctor.site import Site
 from bftkit.config.comparison import KEPT_SETTINGS
-from bftkit.node.from_files import LazyEngines
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.observability.causes import Survey, diagnose, grouped, listed, refused_connections
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import SilentNode
+from bftkit.plugins import load_engines
 from bftkit.wire.shared_settings import PROGRAM_SETTING, SKIP_SETTING
 
 SKEW_S = 1
@@ -168,8 +168,8 @@ def settings(site: Site) -> Iterator[Observation]:
             limits[node.name] = node.config.storage.log_limit()
     folders = list(dict.fromkeys(node.folder.resolve() for node in (*site.folders, *site.nodes)))
     # What a folder has by itself is the matter of other checks.
-    own = [problem for folder in folders for problem in check_cluster_files([folder], LazyEngines())]
-    for problem in check_cluster_files(folders, LazyEngines()):
+    own = [problem for folder in folders for problem in check_cluster_files([folder], load_engines())]
+    for problem in check_cluster_files(folders, load_engines()):
         if problem not in own and problem.severity == "error":
             is_kept = Path(problem.file).resolve() in genesis_files and problem.key not in _CORRECTABLE
             way_out = KEPT_SETTINGS if is_kept else f"Correct {problem.file}: such members refuse each other."

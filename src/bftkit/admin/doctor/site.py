@@ -14,10 +14,10 @@ from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, find_cl
 from bftkit.config.addresses import OwnAddresses, is_loopback, own_addresses
 from bftkit.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
 from bftkit.errors import BftkitError, ConfigurationError
-from bftkit.node.from_files import LazyEngines
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import NodeStatus, SilentNode
+from bftkit.plugins import load_engines
 from bftkit.storage.plain_file import reading_files
 
 SECOND_LOOK_S = 1.0
@@ -34,7 +34,7 @@ class LocalNode:
 
     def load(self) -> NodeConfig:
         """Return the settings, without examining the key files; raises ConfigurationError."""
-        return load_node_config(self.folder, LazyEngines(), check_keys=False)
+        return load_node_config(self.folder, load_engines(), check_keys=False)
 
     @cached_property
     def config(self) -> NodeConfig:

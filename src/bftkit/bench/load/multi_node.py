@@ -22,7 +22,7 @@ from bftkit.bench.load.cluster import LocalCluster, NodeProcess, node_folders
 from bftkit.bench.variants import CHANGES, Variant
 from bftkit.config.loader import NodeConfig, load_node_config
 from bftkit.core.engine import EngineSpec
-from bftkit.node.from_files import LazyEngines, node_parts
+from bftkit.node.from_files import node_parts
 from bftkit.node.ingress.signature_workers import allowed_cores
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
@@ -35,6 +35,7 @@ from bftkit.node.process import (
 )
 from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.observability.log_lines import JsonLines, log_to_stderr
+from bftkit.plugins import load_engines
 
 _LOGGER = logging.getLogger("bftkit.process")
 
@@ -75,7 +76,7 @@ def _host(folders: Sequence[Path], change: str) -> NodeProcess:
 def run_nodes(folders: Sequence[str], change: Variant) -> None:
     """Run nodes until SIGTERM or SIGINT; raises the error of the first node that cannot start, or fails."""
     raise_open_files()
-    configs = [load_node_config(folder, LazyEngines()) for folder in folders]
+    configs = [load_node_config(folder, load_engines()) for folder in folders]
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     use_uvloop = configs[0].runtime.uvloop and find_spec("uvloop") is not None
     anyio.run(_serve, configs, change, backend_options={"use_uvloop": use_uvloop})

@@ -1,0 +1,50 @@
+"""Engines are found when they are installed while a process runs, and a broken one affects no other."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from bftkit.cli.main import FINE, run
+from bftkit.errors import EngineError
+from bftkit.plugins import load_engine, load_engines
+
+ENGINE = """
+import msgspec
+from bftkit import hookimpl, load_engine
+
+@hookimpl
+def bftkit_engine():
+    return msgspec.structs.replace(load_engine("solo"), name="late")
+"""
+
+
+@pytest.fixture
+def source(tmp_path, monkeypatch):
+    """Install the engine `late` as `pip install -e` does, and give the file in which its code is expected."""
+    packages, sources = tmp_path / "packages", tmp_path / "sources"
+    information = packages / "late-1.dist-info"
+    information.mkdir(parents=True)
+    sources.mkdir()
+    (information / "METADATA").write_text("Name: late\nVersion: 1\n")
+    (information / "entry_points.txt").write_text("[bftkit]\nlate = late_engine\n")
+    (information / "RECORD").write_text("late.pth,,\n")
+    (packages / "late.pth").write_text(f"{sources}\n")
+    monkeypatch.syspath_prepend(packages)
+    yield sources / "late_engine.py"
+    sys.modules.pop("late_engine", None)
+
+
+def test_an_engine_that_was_installed_after_the_start_is_found(source: Path):
+    with pytest.raises(EngineError, match="No module named 'late_engine'"):
+        load_engine("late")
+    source.write_text(ENGINE)
+    assert load_engine("late").name == "late"
+
+
+def test_a_broken_engine_does_not_affect_clusters_of_other_engines(source: Path, tmp_path: Path):
+    source.write_text("def half(\n")
+    assert run(["testnet", "new", str(tmp_path / "net"), "--base-port", "0"]) == FINE
+    assert run(["config", "check", str(tmp_path / "net")]) == FINE
+    with pytest.raises(EngineError, match=r"'late' cannot be loaded: .*late_engine\.py, line 1"):
+        load_engines()["late"]
