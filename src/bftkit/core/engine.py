@@ -16,7 +16,7 @@ from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import EngineInput
 from bftkit.core.leader_schedule import LeaderSchedule, RoundRobin, schedule_of, weights_problem
-from bftkit.core.log import CommitEntry
+from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
@@ -166,6 +166,21 @@ def never_redundant(engine: Any, sender: ReplicaIndex, message: Any) -> bool:
     return False
 
 
+def no_claims(sender: ReplicaIndex, message: Any) -> Iterable[MemberSignature]:
+    """Return no signature: the engine signs nothing."""
+    return ()
+
+
+def one_lane(message: Any) -> bytes:
+    """Return the same key for every message."""
+    return b""
+
+
+def empty_proof_problem(context: EngineContext, entry: CommitEntry) -> str | None:
+    """Accept only an empty proof: members that may only crash need no votes to accept each other's decisions."""
+    return None if entry.proof == CommitProof() else "this engine's decisions have no proof"
+
+
 def certificate_claims(entry: CommitEntry) -> Iterable[MemberSignature]:
     """Return the signatures in the proof of a decided position, one for each signer of its certificate."""
     certificate = entry.proof.certificate
@@ -178,6 +193,9 @@ class EngineSpec(msgspec.Struct, frozen=True):
     All functions must be pure. For each received message the node calls `check`, `is_redundant` and `claims`, in this
     order and before the engine sees it. Only messages that pass `check` and whose signatures are valid reach
     `ConsensusEngine.step`.
+
+    The defaults suit a crash-tolerant engine that signs nothing. Raises ValueError if an engine that signs has no
+    `claims`, or a Byzantine one has no `claims` or no `commit_problem`.
     """
 
     name: str
@@ -199,17 +217,17 @@ class EngineSpec(msgspec.Struct, frozen=True):
     from the records every vote that it has cast."""
     check: Callable[[EngineContext, ReplicaIndex, Any], str | None]
     """Return why a message from this sender is malformed, or None. Signatures are verified separately."""
-    claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]]
-    """Return every signed statement in a message, including those in nested certificates. The node verifies them."""
     references: Callable[[Any], Iterable[BatchRef]]
     """Return every batch that a message names."""
-    lane_key: Callable[[Any], bytes]
+    claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]] = no_claims
+    """Return every signed statement in a message, including those in nested certificates. The node verifies them."""
+    lane_key: Callable[[Any], bytes] = one_lane
     """Return up to 32 bytes that identify the proposal a message is about. Receivers decode and verify messages with
     equal keys in order, and others in parallel."""
-    commit_problem: Callable[[EngineContext, CommitEntry], str | None]
+    commit_problem: Callable[[EngineContext, CommitEntry], str | None] = empty_proof_problem
     """Return why an entry's proof does not show that its position is decided, or None. The caller verifies
     signatures."""
-    signing: Mapping[str, SigningRule]
+    signing: Mapping[str, SigningRule] = {}
     """The signing rule for each kind of statement that the engine signs."""
     # An engine may use certificates of another kind, for example with one signature for all signers. It verifies these
     # itself in `commit_problem`.
@@ -250,6 +268,17 @@ class EngineSpec(msgspec.Struct, frozen=True):
     log."""
     transfers_lead: bool = False
     """Whether `TransferLeadership` lets another member lead. A leading node then transfers the lead before it stops."""
+    replaces_leader: bool = True
+    """Whether the other members go on when the leader fails. If not, the conformance kit lists `without-leader` as not
+    applicable. `min_faults` and `cluster status` still count only the members."""
+
+    def __post_init__(self) -> None:
+        # With these defaults, a replica would accept forged votes and decisions.
+        is_byzantine = self.fault_model is FaultModel.BYZANTINE
+        if (is_byzantine or self.signing) and self.claims is no_claims:
+            raise ValueError(f"{self.name} needs `claims`, or no signature of its messages is verified")
+        if is_byzantine and self.commit_problem is empty_proof_problem:
+            raise ValueError(f"{self.name} needs `commit_problem`: a Byzantine member may invent decisions")
 
     def window_problem(self, context: EngineContext) -> str | None:
         """Return why a group with this configuration would stop before its first checkpoint, or None."""

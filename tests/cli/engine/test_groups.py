@@ -75,3 +75,10 @@ def test_a_broken_property_is_reported(capsys):
 def test_invalid_arguments_are_usage_errors(arguments, reason, capsys):
     assert run(["engine", "test", *arguments]) == USAGE
     assert reason in " ".join(capsys.readouterr().err.replace("│", " ").split())
+
+
+def test_promises_that_do_not_apply_are_named_and_are_no_success(capsys):
+    assert run(["engine", "test", "raft", "--property", "twins", "--property", "options", "--json"]) == FINE
+    assert json.loads(capsys.readouterr().out)["not_applicable"] == {"twins": "the fault model is crash"}
+    assert run(["engine", "test", "raft", "--property", "without-leader", "--members", "2"]) == USAGE
+    assert "nothing was tested: without-leader does not apply: the group is too small" in capsys.readouterr().err

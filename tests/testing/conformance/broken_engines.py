@@ -457,6 +457,7 @@ BROKEN: dict[str, EngineSpec] = {
     "armed": altering(PBFT, without(SetTimer, timer="retransmit")),
     "under-loss": altering(PBFT, without(SetTimer, timer="retransmit")),
     "without-leader": altering(PBFT, without(Broadcast, message="Suspect")),
+    "without-followers": broken(PBFT, with_quorum(lambda quorum: quorum.members)),
     "heals": broken(PBFT, Fading),
     "explains": broken(PBFT, Secretive),
     "restarts": forgetting(),

@@ -1,4 +1,4 @@
-"""`bftkit engine`: list, test and change engines."""
+"""`bftkit engine`: list, write, test and change engines."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -19,13 +19,14 @@ class Engine(LazyGroup):
         "submit": "engine.sign:submit_change",
         "cancel": "engine.sign:cancel_change",
         "history": "engine.history:show_history",
+        "new": "engine.new:new_engine",
         "test": "engine.conformance:test_engine",
     }
 
 
 @click.group(cls=Engine)
 def engine() -> None:
-    """Look at engines, and change that of a running cluster."""
+    """List, write and test engines, and change that of a running cluster."""
 
 
 @click.command("list")

@@ -6,6 +6,7 @@ import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import LARGEST_INTEGER, Integer, emit, json_option, print_progress, table
+from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.testing.conformance import ConformanceReport
@@ -66,6 +67,9 @@ def test_engine(
         interpreters=interpreters,
         progress=progress,
     )
+    if not report.results:
+        reasons = "; ".join(f"{name} does not apply: {reason}" for name, reason in report.not_applicable.items())
+        raise ConfigurationError(f"nothing was tested: {reasons}")
     emit(_document(report), _table(report), as_json=as_json)
     return CHECK_FAILED if report.failures else FINE
 
@@ -88,6 +92,7 @@ def _document(report: "ConformanceReport") -> dict[str, Any]:
         "fault_model": report.fault_model,
         "conforms": not report.failures,
         "properties": properties,
+        "not_applicable": report.not_applicable,
         "failures": [msgspec.to_builtins(failure) for failure in report.failures],
     }
 
@@ -99,6 +104,7 @@ def _table(report: "ConformanceReport") -> str:
     ]
     lines = [table(("group", "property", "cases", "result"), rows)]
     cases, broken = sum(result.cases for result in report.results), len(report.failures)
+    lines += [f"{name} does not apply: {reason}" for name, reason in report.not_applicable.items()]
     lines += [f"\n{failure}" for failure in report.failures]
     verdict = f"{broken} of {len(report.results)} promises broken" if broken else "every promise kept"
     return "\n".join([*lines, f"{report.engine}: {verdict}, {cases} cases"])

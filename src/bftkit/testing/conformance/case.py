@@ -48,12 +48,24 @@ class Property(msgspec.Struct, frozen=True):
     """The fault models of engines that make this promise."""
     needs_faults: bool = False
     """Whether the group must tolerate at least one faulty member."""
+    needs_new_leader: bool = False
+    """Whether the engine must replace a leader that fails."""
     once: bool = False
     """Whether one case is enough, with the smallest group and one seed."""
     seeds: int = 3
     """Seeds for each group size, by default."""
     most_runs: int = 200
     """The most runs for shrinking the scenario of a failure."""
+
+    def exemption(self, spec: EngineSpec, members: int) -> str | None:
+        """Return why an engine does not make this promise with so many members, or None if it does."""
+        if spec.fault_model not in self.models:
+            return f"the fault model is {spec.fault_model}"
+        if self.needs_faults and not Quorum.of(spec.fault_model, members).faults:
+            return "the group is too small to lose a member"
+        if self.needs_new_leader and not spec.replaces_leader:
+            return "the engine never replaces its leader"
+        return None
 
 
 class Settings(msgspec.Struct, frozen=True):

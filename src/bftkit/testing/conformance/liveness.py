@@ -8,7 +8,7 @@ from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import BatchesAvailable, EngineInput
 from bftkit.core.outputs import EngineOutput
 from bftkit.testing.conformance.case import Property, Trial, expect
-from bftkit.testing.conformance.plans import long_cut, rough, under_loss, with_gone
+from bftkit.testing.conformance.plans import long_cut, rough, under_loss, with_followers_gone, with_gone
 from bftkit.testing.engines.group import EngineGroup, Instance
 
 _STUCK_MS = 20_000
@@ -128,6 +128,16 @@ PROPERTIES = (
         alive,
         with_gone,
         needs_faults=True,
+        needs_new_leader=True,
+    ),
+    Property(
+        "without-followers",
+        "liveness",
+        "If as many members as may fail crash for good, but not the first leader, the others still decide batches.",
+        alive,
+        with_followers_gone,
+        needs_faults=True,
+        seeds=1,
     ),
     Property(
         "heals",

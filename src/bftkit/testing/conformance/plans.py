@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from random import Random
 
 from bftkit.testing.conformance.case import Trial
+from bftkit.testing.engines.group import EngineGroup
 
 
 def _random(trial: Trial) -> Random:
@@ -103,6 +104,16 @@ def with_gone(trial: Trial) -> list[str]:
     lines += ["crash leader for good", *_submits(random, members, name, 3), f"run {random.randint(0, 2_000)}"]
     for _ in range(trial.quorum.faults - 1):
         lines += ["crash leader for good", *_submits(random, members, name, 2), "run 100"]
+    return [*lines, f"settle {trial.bound_ms}"]
+
+
+def with_followers_gone(trial: Trial) -> list[str]:
+    """As many members as may fail crash for good, but not the first leader, while the others have work."""
+    random, name, members = _random(trial), names(), trial.members
+    leader = EngineGroup(trial.spec, members).start().instances[0].engine.status().leader
+    lines = [_cluster(trial), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
+    for member in random.sample([one for one in range(members) if one != leader], trial.quorum.faults):
+        lines += [f"crash {member} for good", *_submits(random, members, name, 3), "run 100"]
     return [*lines, f"settle {trial.bound_ms}"]
 
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from bftkit.core.engine import EngineSpec
-from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 from bftkit.testing.conformance import agreement as order
@@ -55,6 +54,8 @@ class ConformanceReport(msgspec.Struct, frozen=True):
     engine: str
     fault_model: str
     results: tuple[PropertyResult, ...]
+    not_applicable: dict[str, str] = {}
+    """The promises that were not tried because the engine does not make them, each with the reason."""
 
     @property
     def failures(self) -> tuple[Failure, ...]:
@@ -114,9 +115,8 @@ def conformance_cases(
     return [
         Case(spec, each, size, seed, settings)
         for each in chosen
-        if spec.fault_model in each.models
         for size in (sizes[:1] if each.once else sizes)
-        if Quorum.of(spec.fault_model, size).faults or not each.needs_faults
+        if each.exemption(spec, size) is None
         for seed in (range(1, 2 if each.once else each.seeds + 1) if given is None else given)
     ]
 
@@ -178,7 +178,11 @@ def examine_engine(
 ) -> ConformanceReport:
     """Check an engine against every promise of the contract, and return the results."""
     spec = load_engine(engine) if isinstance(engine, str) else engine
+    names = None if properties is None else tuple(properties)
+    sizes = sizes_of(spec) if members is None else tuple(members)
     cases = conformance_cases(
-        spec, properties=properties, members=members, seeds=seeds, bound_ms=bound_ms, interpreters=interpreters
+        spec, properties=names, members=sizes, seeds=seeds, bound_ms=bound_ms, interpreters=interpreters
     )
-    return ConformanceReport(spec.name, str(spec.fault_model), run_cases(cases, progress))
+    largest = max(sizes, default=spec.min_members)
+    exempt = {each.name: reason for each in _chosen(names) if (reason := each.exemption(spec, largest))}
+    return ConformanceReport(spec.name, str(spec.fault_model), run_cases(cases, progress), exempt)

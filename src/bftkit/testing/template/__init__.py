@@ -1,0 +1,55 @@
+"""Write the package of a new engine from the templates in this folder."""
+
+import re
+import shutil
+from importlib.resources import files
+from importlib.util import find_spec
+from pathlib import Path
+from string import Template
+
+from bftkit.errors import ConfigurationError
+from bftkit.plugins import installed_engines
+
+LONGEST_NAME = 32
+"""Characters in the name of a new engine, at most."""
+
+# Valid for an engine, for a distribution and, with _ for -, for a module.
+_NAME = re.compile(r"[a-z][a-z0-9]*(?:[_-][a-z0-9]+)*")
+
+
+def write_engine_package(name: str, directory: Path) -> list[Path]:
+    """Write a package with an engine of this name into a new folder, and return its files.
+
+    Raises ConfigurationError if the name is not valid or is taken, or if the folder exists; OSError if the files cannot
+    be written. Nothing is changed then.
+    """
+    if not _NAME.fullmatch(name) or len(name) > LONGEST_NAME:
+        raise ConfigurationError(
+            f"{name!r} is not a valid name: use up to {LONGEST_NAME} lower-case letters and digits, with single - or _ "
+            "between them, and begin with a letter"
+        )
+    package = _package_of(name)
+    for engine in installed_engines():
+        if _package_of(engine) == package:
+            raise ConfigurationError(f"the engine {engine!r} is installed already: choose another name")
+    if find_spec(package) is not None:
+        raise ConfigurationError(f"the package {package} exists already: choose another name")
+    try:
+        directory.mkdir()
+    except FileExistsError:
+        raise ConfigurationError(f"{directory} exists already: choose another name, or another place") from None
+    places = ("pyproject.toml", "README.md", f"src/{package}/__init__.py", f"src/{package}/engine.py")
+    written = [directory / place for place in (*places, "tests/test_engine.py")]
+    try:
+        for file in written:
+            template = files(__name__).joinpath(f"{file.name}.in").read_text(encoding="utf-8")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(Template(template).substitute(name=name, package=package), encoding="utf-8")
+    except OSError:
+        shutil.rmtree(directory)
+        raise
+    return written
+
+
+def _package_of(engine: str) -> str:
+    return f"bftkit_{engine.replace('-', '_')}"

@@ -1,0 +1,121 @@
+"""`bftkit engine new`: the package that it writes works, and nothing is overwritten."""
+
+import errno
+import json
+import os
+import runpy
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from bftkit.cli.main import FINE, USAGE, run
+from bftkit.core.quorum import FaultModel
+from bftkit.testing import run_schedule
+from bftkit.testing.conformance import examine_engine
+from bftkit.testing.template import LONGEST_NAME, write_engine_package
+from tests.docs.pages import ROOT, Page
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def spec():
+    write_engine_package("lead", Path("lead"))
+    return runpy.run_path("lead/src/bftkit_lead/engine.py")["bftkit_engine"]()
+
+
+@pytest.mark.parametrize("name", ["a", "tendermint_lite", "class", "x-" + "y" * (LONGEST_NAME - 2)])
+def test_a_tidy_package_is_written(name, capsys):
+    assert run(["engine", "new", name, "--json"]) == FINE
+    document = json.loads(capsys.readouterr().out)
+    assert (document["engine"], document["directory"]) == (name, name)
+    assert sorted(document["files"]) == sorted(str(path) for path in Path().rglob("*") if path.is_file())
+    module = tomllib.loads(Path(name, "pyproject.toml").read_text())["project"]["entry-points"]["bftkit"][name]
+    engine = Path(name, "src", *module.split(".")).with_suffix(".py")
+    assert runpy.run_path(str(engine))["bftkit_engine"]().name == name
+    assert len(engine.read_text().splitlines()) <= 150
+    for words in (["check"], ["format", "--check"]):
+        subprocess.run([sys.executable, "-m", "ruff", *words], cwd=name, check=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        *((name, "is not a valid name") for name in ("", "Big", "1st", "a/b", "..", "a b", "a-", "é", "a\n", "a" * 33)),
+        ("raft", "the engine 'raft' is installed already"),
+        ("taken", "the package bftkit_taken exists already"),
+        *((name, f"{name} exists already") for name in ("folder", "file", "link")),
+    ],
+)
+def test_a_bad_or_taken_name_changes_nothing(name, reason, capsys, tmp_path, monkeypatch):
+    Path("folder").mkdir()
+    Path("folder/bftkit_taken.py").touch()
+    Path("file").touch()
+    Path("link").symlink_to("nowhere")
+    monkeypatch.syspath_prepend(tmp_path / "folder")
+    before = sorted(Path().rglob("*"))
+    assert run(["engine", "new", name, "--json"]) == USAGE
+    assert reason in json.loads(capsys.readouterr().out)["error"]
+    assert sorted(Path().rglob("*")) == before
+
+
+def test_a_full_disk_leaves_no_half_package(monkeypatch, capsys):
+    def fail(*arguments, **options):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(Path, "write_text", fail)
+    assert run(["engine", "new", "lead"]) == USAGE
+    assert "No space left" in capsys.readouterr().err
+    assert not Path("lead").exists()
+
+
+def test_the_engine_is_excused_only_from_what_it_declares(spec):
+    promises = ["without-leader", "without-followers"]
+    report = examine_engine(spec, properties=promises, members=[3])
+    assert report.not_applicable == {"without-leader": "the engine never replaces its leader"}
+    assert [(result.name, result.failure) for result in report.results] == [("without-followers", None)]
+    report = examine_engine(msgspec.structs.replace(spec, replaces_leader=True), properties=promises, members=[3])
+    assert ([failure.property for failure in report.failures], report.not_applicable) == (["without-leader"], {})
+
+
+@pytest.mark.parametrize(
+    ("changes", "missing"),
+    [
+        ({"fault_model": FaultModel.BYZANTINE}, "claims"),
+        ({"signing": {"vote": None}}, "claims"),
+        ({"fault_model": FaultModel.BYZANTINE, "claims": lambda sender, message: ()}, "commit_problem"),
+    ],
+)
+def test_an_engine_that_signs_cannot_keep_the_defaults(spec, changes, missing):
+    with pytest.raises(ValueError, match=f"lead needs `{missing}`"):
+        type(spec)(**msgspec.structs.asdict(spec) | changes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("profile", ["crash", "disk", "changes"])
+def test_the_engine_survives_simulated_faults(spec, profile):
+    for seed in range(8):
+        outcome = run_schedule(seed, engine=spec, replicas=3, profile=profile)
+        assert outcome.ok, (seed, outcome.violations)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_installed_package_passes_its_own_checks(tmp_path):
+    reader = Page("docs/start/own-engine.md", tmp_path)
+    try:
+        reader.shell("bftkit engine new my-engine && cd my-engine && pip install -e '.[test]'")
+        assert " passed" in reader.shell("pytest -q")
+        # mypy does not follow the .pth file by which this environment sees bftkit.
+        reader.shell(f"MYPYPATH={ROOT / 'src'} mypy --python-executable {sys.executable}")
+        reader.shell("sed -i 's/outputs.Persist(self.proposal), //' src/bftkit_my_engine/engine.py")
+        assert "1 failed" in reader.shell("pytest -q -k across_a_restart  # exits with 1")
+    finally:
+        reader.close()
