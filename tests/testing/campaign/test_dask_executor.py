@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import re
-import shlex
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -33,7 +30,6 @@ from tests.testing.campaign.test_campaign import OWN, Inline
 
 pytestmark = pytest.mark.network
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "howto" / "run-a-campaign.md"
 WORKER = "from distributed.cli.dask_worker import main; main()"
 WITHOUT_BFTKIT = f"import sys; sys.modules['bftkit'] = None; {WORKER}"
 WITH_OTHER_SOURCES = f"from bftkit.testing import program; program.digest_of_sources = lambda _: 'other'; {WORKER}"
@@ -255,26 +251,3 @@ def test_ctrl_c_ends_a_campaign_in_order(scheduler):
 
 
 # --- The page ----------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-def test_the_page_shows_what_works(tmp_path, monkeypatch):
-    """Its commands and its program on the loopback interface, with fewer seeds."""
-    page = PAGE.read_text("utf-8").replace("10.0.0.1", "127.0.0.1").replace("100_000", "4").replace("0:1000000", "0:20")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        page = page.replace("8786", str(free.getsockname()[1]))
-    (commands,) = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
-    (program,) = re.findall(r"```py\n(.*?)```", page, re.DOTALL)
-    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
-    *lasting, campaign = map(shlex.split, commands.splitlines())
-    started = [subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.DEVNULL) for command in lasting]
-    try:
-        with Client(campaign[-1], timeout=60, set_as_default=False) as client:
-            client.wait_for_workers(1, timeout=60)
-        assert subprocess.run(campaign, cwd=tmp_path, check=False).returncode == 0
-        subprocess.run([sys.executable, "-c", program + "assert result.ok\n"], cwd=tmp_path, check=True)
-    finally:
-        for process in reversed(started):
-            process.terminate()
-            process.wait()

@@ -1,15 +1,5 @@
-# Use another kind of quorum certificate
+"""HotStuff with aggregated BLS signatures: an example of a `CertificateScheme`, not safe for production."""
 
-A quorum certificate of HotStuff contains one signature for each signer. From about 22 signers on, a single aggregated
-signature costs less (`benchmarks/unit_costs.py` measured it). To use one, write a `CertificateScheme` and register it as an
-engine with its own name.
-
-This example aggregates BLS signatures. Each vote keeps the ordinary signature of its member, which is the evidence if the
-member equivocates. The scheme adds a *share* to the vote, and combines the shares of a quorum into one signature. Install
-`pip install 'bftkit[bls]'`, and save:
-
-```python
-# bls_hotstuff.py
 from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import sha256
@@ -37,10 +27,12 @@ def secret_of(member: ReplicaIndex) -> Scalar:
 
 
 def key_of(member: ReplicaIndex) -> str:
+    """Return a member's public key."""
     return bytes((G2Point() * secret_of(member)).to_compressed_bytes()).hex()
 
 
 def sign(secret: Scalar, statement: bytes) -> bytes:
+    """Return one member's signature."""
     return bytes((G1Point.hash_to_curve(statement, TAG) * secret).to_compressed_bytes())
 
 
@@ -56,17 +48,19 @@ def is_signed(keys: tuple[str, ...], statement: bytes, signature: bytes) -> bool
 
 
 class BlsVotes(Votes):
-    """Counts votes as ever, and keeps their shares."""
+    """Counts votes, and keeps their shares."""
 
     def __init__(self, members: int) -> None:
         super().__init__(members)
         self.shares: dict[ReplicaIndex, bytes] = {}
 
     def take(self, signer: ReplicaIndex, vote: Vote) -> Evidence | None:
+        """Count a vote, and keep its share."""
         self.shares.setdefault(signer, vote.share)
         return super().take(signer, vote)
 
     def certificate(self, content: bytes, threshold: int) -> QuorumCertificate | None:
+        """Return a certificate with the sum of the shares, once there are enough."""
         made = super().certificate(content, threshold)
         if made is None:
             return None
@@ -79,19 +73,23 @@ class BlsCertificates:
     """One signature for all signers."""
 
     def share(self, context: EngineContext, statement: Statement) -> bytes:
+        """Return what this member adds to its vote."""
         return sign(secret_of(context.own), statement_bytes(context.domain, statement))
 
     def share_problem(
         self, context: EngineContext, signer: ReplicaIndex, statement: Statement, share: bytes
     ) -> str | None:
+        """Return why the share in a vote is not valid, or None."""
         keys = (context.options.vote_keys[signer],)
         is_good = is_signed(keys, statement_bytes(context.domain, statement), share)
         return None if is_good else "the share of a vote is not valid"
 
     def votes(self, members: int) -> BlsVotes:
+        """Return an empty tally."""
         return BlsVotes(members)
 
     def problem(self, context: EngineContext, certificate: QuorumCertificate) -> str | None:
+        """Return why a certificate is not valid, or None."""
         members = context.membership
         problem = signers_problem(certificate, members, members.quorum.quorum)
         if problem is None and len(certificate.signatures) != 1:
@@ -108,34 +106,10 @@ class BlsCertificates:
 
 
 class BlsOptions(HotStuffOptions, frozen=True, forbid_unknown_fields=True):
+    """The options of HotStuff, and the members' public keys."""
+
     scheme: ClassVar[CertificateScheme] = BlsCertificates()
     vote_keys: tuple[str, ...] = tuple(map(key_of, range(7)))
 
 
 SPEC = engine_with("hotstuff-bls", BlsOptions)
-```
-
-Run the [conformance kit](test-an-engine.md) on the engine, and a simulated group:
-
-```python
-from bls_hotstuff import SPEC
-
-from bftkit.testing import Profile, run_schedule
-from bftkit.testing import check_engine
-
-check_engine(SPEC, properties=["claims", "ordered", "proofs", "liars"], members=[4], seeds=[1])
-outcome = run_schedule(1, engine=SPEC, profile=Profile(crashes=1, envelopes=4))
-assert outcome.ok, outcome.violations
-print(outcome.commands, "commands, and one signature in each certificate")
-```
-
-## Before you use it in production
-
-The example leaves out four things:
-
-* **Secret keys.** `secret_of` must read a file of this node, and no node may know the secret of another member.
-* **Proofs of possession.** A member that chooses its key after it has seen the others' keys can forge an aggregated signature.
-  Accept a key into `vote_keys` only with a proof that its owner holds the secret.
-* **Changes of members.** `vote_keys` lists the keys by the members' index, and options stay the same when members change. List
-  them by the members' names instead, and refuse options in which a member's key is missing.
-* **A plugin.** Register the engine as an entry point in the group `bftkit`: see [Test an engine](test-an-engine.md).

@@ -1,0 +1,101 @@
+"""The pages for authors of engines."""
+
+import re
+import shutil
+import socket
+from collections import deque
+from typing import get_args
+
+import msgspec
+import pytest
+
+from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS, EngineSpec
+from bftkit.core.inputs import EngineInput
+from bftkit.core.outputs import EngineOutput
+from bftkit.replica.messages import MAX_LISTED
+from tests.docs.pages import ROOT, Command, Page, text_of
+
+pytestmark = pytest.mark.processes
+
+ONE_SIGNATURE = """
+from bftkit.testing import Profile, finish, seeded_world
+from bls_hotstuff import SPEC
+world = seeded_world(1, engine=SPEC, profile=Profile(envelopes=4))
+judge, found = world.checkers.executing, set()
+def executing(member, execute):
+    found.add((len(execute.certificate.signers), *map(len, execute.certificate.signatures)))
+    judge(member, execute)
+world.checkers.executing = executing
+assert finish(world).ok
+assert found == {(3, 48)}, found
+"""
+
+
+@pytest.mark.page("docs/start/own-engine.md")
+def test_the_tutorial_with_nodes_that_run_before_the_engine_exists(page: Page):
+    start = [step for step in page.steps if isinstance(step, Command) and re.search("testnet new|up net ", step.line)]
+    assert len(start) == 2
+    page.steps = deque([*start, *(step for step in page.steps if step not in start)])
+    page.run(before="cluster explain")
+    # On a slow machine, the page's second may be over before the command has reached a member.
+    while "waits for a decision" not in page.shell("bftkit cluster explain"):
+        page.shell("bftkit submit put shape round --timeout 10  # exits with 3")
+    page.run()
+
+
+def test_the_contract_has_every_input_and_output_with_its_fields():
+    text = text_of("docs/engines/contract.md")
+    shown = {name: fields.split(", ") for name, fields in re.findall(r"`([A-Z]\w+)\((.*?)\)`", text)}
+    kinds = (*get_args(EngineInput), *get_args(EngineOutput))
+    assert set(shown) == {kind.__name__ for kind in kinds}
+    for kind in kinds:
+        fields = [field for field in msgspec.structs.fields(kind) if field.name != "now"]
+        names = shown[kind.__name__]
+        assert names == [field.name for field in fields[: len(names)]]
+        assert not any(field.required for field in fields[len(names) :])
+    assert all(f"`{field.name}`" in text for field in msgspec.structs.fields(EngineSpec) if field.required)
+    assert f"up to {MAX_LISTED} batches" in text
+    assert MAX_WINDOW_CHECKPOINTS == 8
+
+
+@pytest.mark.page("docs/engines/test-an-engine.md")
+def test_a_scenario_gets_its_trace(page: Page):
+    page.run()
+    assert re.search(r"COMMITS \d \[b\]", (page.folder / "crash.txt").read_text(encoding="utf-8"))
+
+
+@pytest.mark.slow
+@pytest.mark.page("docs/engines/campaigns.md")
+def test_campaigns(page: Page):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    page.replacements = {
+        "8786": str(port),
+        "0:1000": "0:4",
+        "--nworkers auto": "--nworkers 1",
+        "--no-dashboard": "--no-dashboard --dashboard-address 127.0.0.1:0",
+    }
+    page.run(before="--dask")
+    wait = f"import distributed; distributed.Client('127.0.0.1:{port}', timeout=120).wait_for_workers(1, timeout=120)"
+    page.shell(f'python -c "{wait}"')
+    page.run()
+
+
+@pytest.mark.slow
+@pytest.mark.page("docs/engines/custom-checks.md")
+def test_the_invariant_of_the_page_is_checked(page: Page):
+    page.run()
+    page.shell("sed -i 's/position < engine/position >= engine/' lead/src/bftkit_lead/invariants.py")
+    for command in (
+        "sim run --engine lead --seeds 0:1  # exits with 4",
+        "engine test lead --property calm  # exits with 1",
+    ):
+        assert "a checkpoint is stable before" in " ".join(page.shell(f"bftkit {command}").split())
+
+
+@pytest.mark.page("docs/engines/certificates.md")
+def test_certificates_have_one_signature_however_many_have_voted(page: Page):
+    shutil.copy(ROOT / "docs/engines/bls_hotstuff.py", page.folder)
+    page.run()
+    (page.folder / "look.py").write_text(ONE_SIGNATURE, encoding="utf-8")
+    page.shell("python look.py")
