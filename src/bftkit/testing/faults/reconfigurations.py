@@ -183,7 +183,12 @@ class SimulatedOperators:
         fallback = present_engine(config, LEAST_PATIENCE_MS) if self._random.random() < FALLBACKS else None
         options = with_distinct_timeouts(usual_options(spec), config.epoch + 1)
         version = min(config.application_version + 1, self._newest_version)
-        return msgspec.structs.replace(config_after(config, spec, options, fallback), application_version=version)
+        after = msgspec.structs.replace(config_after(config, spec, options, fallback), application_version=version)
+        if msgspec.structs.replace(after, epoch=config.epoch) == config:
+            # The engine has no timeout to vary, and replicas refuse a change that changes nothing.
+            other = present_engine(config, LEAST_PATIENCE_MS) if fallback is None else None
+            return msgspec.structs.replace(after, fallback=other)
+        return after
 
     def _members(self, config: EpochConfig) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
         """Return the next members and learners.
