@@ -3,7 +3,7 @@
 * A line ``<!-- generate NAME WORD ... -->`` becomes what `GENERATORS` has under that name.
 * A line ``This page is [FILE](PATH).`` becomes that file, and links to the file lead to this page.
 * The pages that an `index.md` links to in its section are the table of contents, in this order.
-* A link to another file of the repository becomes a download for a program, and else its text with the path.
+* A link to another file of the repository becomes a download (programs, plain text), or its text with the path.
 """
 
 import os
@@ -30,7 +30,7 @@ _CODE_OR_LINK = re.compile(
     re.MULTILINE,
 )
 """Code comes first, so that nothing in it is taken for a link. A link with a colon leads to another site."""
-_DOWNLOADS = {".ipynb", ".pml", ".py"}
+_DOWNLOADS = {".ipynb", ".pml", ".py", ".txt"}
 
 
 def complete(page: Path, text: str, docs: Path = DOCS) -> str:

@@ -46,6 +46,11 @@ def test_a_choice_of_no_name_is_an_error():
         api.describe("bftkit", "Nod")
 
 
+def test_a_renamed_class_has_its_own_and_its_inherited_members():
+    members = set(re.findall(r"auto\w+:: bftkit.blocking::Client\.(\w+)", api.describe("bftkit.blocking", "Client")))
+    assert {"open", "call", "submit", "public_key", "close"} <= members
+
+
 def test_an_imported_constant_has_its_docstring():
     assert ".. py:data:: CALM\n\n   No faults." in api.describe("bftkit.testing", "CALM")
 
