@@ -16,6 +16,7 @@ import pluggy
 
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import EngineError
+from bftkit.extras import EXTRAS, needs
 from bftkit.reconfig.policy import PolicySpec
 
 ENTRY_POINT_GROUP = "bftkit"
@@ -85,6 +86,8 @@ def _load(group: str, kind: str, name: str) -> Any:
         manager.register(_import(matching[0]), name=name)
         offers = getattr(manager.hook, f"bftkit_{kind}")()
     except Exception as error:
+        if isinstance(error, ModuleNotFoundError) and error.name in EXTRAS:
+            raise EngineError(needs(f"{kind} {name!r}", error.name)) from error
         raise EngineError(f"{kind} {name!r} cannot be loaded: {error}") from error
     return offers[0] if len(offers) == 1 else None
 

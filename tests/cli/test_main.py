@@ -24,13 +24,6 @@ def test_version_and_help(capsys):
     assert all(verb in text for verb in Bftkit.verbs)
 
 
-def test_a_missing_extra_is_named():
-    program = "import sys; sys.modules['rich_click'] = None; import bftkit.cli.main"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode != 0
-    assert done.stderr == "bftkit: the command line needs more packages: pip install 'bftkit[cli]'\n"
-
-
 def test_calls_name_the_module_that_is_missing(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0, application="no_such_module:Thing"))
     for verb in ("call", "submit", "query"):

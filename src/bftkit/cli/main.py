@@ -9,10 +9,7 @@ from importlib import import_module
 from importlib.metadata import version
 from typing import Any, ClassVar
 
-try:
-    import rich_click as click
-except ModuleNotFoundError:
-    sys.exit("bftkit: the command line needs more packages: pip install 'bftkit[cli]'")
+import rich_click as click
 
 from bftkit.cli.signals import Interrupted
 from bftkit.errors import (

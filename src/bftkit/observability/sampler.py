@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Self
 
 from bftkit.errors import ConfigurationError
+from bftkit.extras import needs
 from bftkit.observability.cpu_profile import RATE, CpuProfile
 
 PROGRAM = "py-spy"
@@ -45,7 +46,7 @@ def find_program() -> str:
     places = os.pathsep.join((sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)))
     program = shutil.which(PROGRAM, path=places)
     if program is None:
-        raise ConfigurationError(f"profiling needs {PROGRAM}, which is not installed: pip install 'bftkit[profile]'")
+        raise ConfigurationError(needs("profiling", PROGRAM))
     return program
 
 

@@ -2,10 +2,10 @@
 
 import os
 from functools import partial
-from importlib.util import find_spec
 from typing import Literal, get_args
 
 from bftkit.errors import ConfigurationError
+from bftkit.extras import missing_extra
 from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage
 from bftkit.storage.key_value import KeyValueStorage
@@ -21,9 +21,7 @@ _MARKERS = {"files": "log", "lmdb": "storage.lmdb", "sqlite": "storage.sqlite"}
 
 def kind_problem(kind: StorageKind) -> str | None:
     """Return why this backend cannot be used on this machine, or None."""
-    if kind == "lmdb" and find_spec("lmdb") is None:
-        return "the storage lmdb needs the Python module lmdb: install bftkit[lmdb]"
-    return None
+    return missing_extra("the LMDB storage", "lmdb") if kind == "lmdb" else None
 
 
 def open_storage(kind: StorageKind, root: str | os.PathLike[str]) -> Storage:

@@ -1,10 +1,10 @@
 """`bftkit bench storage`: every installed storage is written and read back."""
 
 import json
+import sys
 
 from bftkit.bench.storage import GROUPS
 from bftkit.cli.main import FINE, run
-from bftkit.storage import backends as kinds
 from bftkit.storage.backends import KINDS
 
 
@@ -25,9 +25,9 @@ def test_each_installed_storage_is_measured_under_each_load(tmp_path, capsys):
 
 
 def test_a_storage_that_is_not_installed_is_reported_as_left_out(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(kinds, "find_spec", lambda name: None if name == "lmdb" else object())
+    monkeypatch.setitem(sys.modules, "lmdb", None)
     assert run(["bench", "storage", "--seconds", "0.1", "--dir", str(tmp_path)]) == FINE
     lines = capsys.readouterr().out.splitlines()
     head = next(place for place, line in enumerate(lines) if line.startswith("storage"))
     assert [line.split()[:2] for line in lines[head + 1 : head + 3]] == [["files", "quiet"], ["files", "busy"]]
-    assert lines[head + 3].startswith("left out: the storage lmdb needs")
+    assert lines[head + 3].startswith("left out: the LMDB storage needs")

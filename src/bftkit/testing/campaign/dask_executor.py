@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any, ParamSpec, TypeVar
 
 from bftkit.errors import ConfigurationError
+from bftkit.extras import needs
 from bftkit.testing.campaign.campaign import CampaignError
 from bftkit.testing.campaign.version import installation
 
@@ -64,7 +65,7 @@ def dask_executor(address: str) -> Iterator[DaskExecutor]:
     try:
         import distributed
     except ModuleNotFoundError as error:
-        raise ConfigurationError("this needs Dask: install bftkit[dask]") from error
+        raise ConfigurationError(needs("running on Dask", "distributed")) from error
     connect: Any = distributed.Client
     try:
         client = connect(address, timeout=CONNECT_S, set_as_default=False)

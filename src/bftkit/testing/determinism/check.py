@@ -6,7 +6,6 @@ snapshots and restarts in between. If a result differs, each condition is change
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from importlib.util import find_spec
 from random import Random
 
 import msgspec
@@ -14,6 +13,7 @@ import msgspec
 from bftkit.errors import ConfigurationError
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.state_machine import StateMachine
+from bftkit.extras import missing_extra
 from bftkit.node.load_application import load_application
 from bftkit.testing.determinism.conditions import CAUSES, Laboratory
 from bftkit.testing.determinism.runs import Trace
@@ -81,8 +81,8 @@ def check_application(
     name = application if isinstance(application, str) else f"{application.__module__}:{application.__qualname__}"
     if name.startswith("__main__:"):
         raise ConfigurationError(f"{name} cannot be imported by other processes: move it to a module")
-    if find_spec("time_machine") is None:
-        raise ConfigurationError("checking an application needs time-machine: run `pip install bftkit[cli]`")
+    if problem := missing_extra("checking an application", "time_machine"):
+        raise ConfigurationError(problem)
     random = Random(seed)
     chosen = _enough(list(commands), getattr(load_application(name), "make_command", None), count, random)
     with Laboratory(name) as laboratory:

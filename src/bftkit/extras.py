@@ -1,0 +1,26 @@
+"""The optional dependencies: which extra of the distribution brings which module."""
+
+from importlib.util import find_spec
+
+EXTRAS = {
+    "click": "cli",
+    "distributed": "dask",
+    "lmdb": "lmdb",
+    "py-spy": "profile",
+    "py_arkworks_bls12381": "bls",
+    "rich": "cli",
+    "rich_click": "cli",
+    "time_machine": "cli",
+    "uvloop": "fast",
+}
+"""The extra of each module; py-spy is a program."""
+
+
+def needs(feature: str, module: str) -> str:
+    """Return the message for a feature whose module is missing, with the command that installs it."""
+    return f"{feature} needs {module}, which is not installed: pip install 'bftkit[{EXTRAS[module]}]'"
+
+
+def missing_extra(feature: str, *modules: str) -> str | None:
+    """Return that message for the first of these modules that is missing; None if all are installed."""
+    return next((needs(feature, module) for module in modules if find_spec(module) is None), None)
