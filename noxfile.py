@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -69,7 +70,10 @@ MODEL_MB = 2_000
 COMPILED_ONCE = {"PYTHONDONTWRITEBYTECODE": ""}
 """Lets tests keep compiled modules where the environment forbids it: they start hundreds of processes."""
 
-SMOKE = "import bftkit, sys; sys.exit('site-packages' not in bftkit.__file__)"
+NO_UPDATE_CHECK = {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}
+"""Keeps pyright from asking the package index for a newer version."""
+PACKAGES = ["bftkit", *sorted(path.parent.name for path in ROOT.glob("plugins/*/plugin.py"))]
+"""The packages in the wheel."""
 
 
 def synchronize(session: nox.Session, *options: str) -> None:
@@ -145,28 +149,54 @@ def thorough(session: nox.Session) -> None:
     session.run("pytest", "-n", "2", "--dist", "worksteal", "-m", "slow", *session.posargs, env=COMPILED_ONCE)
 
 
-@nox.session(reuse_venv=False)
-def package(session: nox.Session) -> None:
-    """Build sdist and wheel, install where no source is in sight, and run the engines' tests against that."""
+def is_installed(python: str) -> bool:
+    """Return whether uv finds an interpreter of this version."""
+    command = ["uv", "python", "find", "--system", "--no-python-downloads", python]
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
+def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
+    """Write sdist, wheel and SBOM into `dist`, check them, and try the wheel in an empty environment of each Python."""
     temporary = Path(session.create_tmp()).resolve()
-    shutil.rmtree(temporary)
-    outside = temporary / "outside"
-    outside.mkdir(parents=True)
-    pins = temporary / "pins.txt"
-    session.run_install("uv", "build", "--quiet", "--out-dir", str(temporary / "dist"))
-    (wheel,) = (temporary / "dist").glob("*.whl")
-    session.run_install(
-        *("uv", "export", "--frozen", "--quiet", "--no-emit-project", "--no-hashes", "--output-file", str(pins))
-    )
-    tools = ["hypothesis", "pytest", "pytest-timeout", "pytest-xdist", "trio", "trustme"]
-    session.install("--constraint", str(pins), f"bftkit[cli] @ {wheel.as_uri()}", *tools)
-    shutil.copy(ROOT / "pyproject.toml", outside)
-    shutil.copytree(ROOT / "tests", outside / "tests", ignore=shutil.ignore_patterns("__pycache__"))
-    with session.chdir(outside):
-        session.run("python", "-P", "-c", SMOKE)
-        session.run("bftkit", "--version")
-        chosen = ["-m", "not slow", "-k", "not conformance and not schedules", "tests/plugins"]
-        session.run("pytest", "-n", "2", *chosen, env=COMPILED_ONCE)
+    shutil.rmtree(dist, ignore_errors=True)
+    session.run("uv", "build", "--quiet", f"--out-dir={dist}")  # the wheel is built from the sdist
+    (wheel,) = dist.glob("*.whl")
+    pins, sbom = temporary / "pins.txt", dist / wheel.name.replace("-py3-none-any.whl", ".cdx.json")
+    export = ("uv", "export", "--frozen", "--quiet", "--no-default-groups", "--all-extras")
+    session.run(*export, "--no-emit-project", "--no-hashes", f"--output-file={pins}")
+    session.run(*export, "--format=cyclonedx1.5", f"--output-file={sbom}")
+    session.install("--no-deps", str(wheel))
+    session.run("python", "-m", "tests.releases.distributions", str(dist))
+    with session.chdir(temporary):  # no source is in sight here
+        for name in PACKAGES:
+            # It fails below 100 %. The gaps in the annotations of cryptography, rich and pytest do not count.
+            session.run("pyright", "--verifytypes", name, "--ignoreexternal", silent=True, env=NO_UPDATE_CHECK)
+        for python in pythons:
+            empty = temporary / python
+            session.run("uv", "venv", "--quiet", "--clear", "--no-python-downloads", f"--python={python}", str(empty))
+            for extras, part in (("", "library"), ("[cli]", "command")):
+                wanted = f"bftkit{extras} @ {wheel.as_uri()}"
+                session.run("uv", "pip", "install", "--quiet", f"--python={empty}", f"--constraint={pins}", wanted)
+                program = (str(empty / "bin" / "python"), "-P", str(ROOT / "tests/releases/installed.py"), part)
+                session.run(*program, external=True, env=COMPILED_ONCE)
+
+
+@nox.session(reuse_venv=True)
+def package(session: nox.Session) -> None:
+    """Build the distributions, check their contents and types, and try the wheel on each Python that is installed."""
+    synchronize(session, "--group=package", "--no-install-project")
+    pythons = [python for python in PYTHONS if python == THIS_PYTHON or is_installed(python)]
+    if missing := [python for python in PYTHONS if python not in pythons]:
+        session.warn(f"not installed, so not tried: Python {', '.join(missing)}")
+    build_and_try(session, Path(session.create_tmp()).resolve() / "dist", pythons)
+
+
+@nox.session(reuse_venv=True, default=False)
+def release(session: nox.Session) -> None:
+    """Write what a release publishes into `dist`, tried on each Python or on `-- 3.X ...`; upload nothing."""
+    synchronize(session, "--group=package", "--no-install-project")
+    session.run("python", "-m", "tests.releases.readiness")
+    build_and_try(session, ROOT / "dist", session.posargs or PYTHONS)
 
 
 @nox.session(reuse_venv=True, default=False)
@@ -175,13 +205,6 @@ def coverage(session: nox.Session) -> None:
     synchronize(session)
     session.run("pytest", "-n", "2", "--cov", "--cov-report=", *session.posargs, env=COMPILED_ONCE)
     session.run("coverage", "report")
-
-
-@nox.session(reuse_venv=True, default=False)
-def changelog(session: nox.Session) -> None:
-    """Show what the fragments below `changelog.d` would become."""
-    synchronize(session)
-    session.run("towncrier", "build", "--draft", "--version", "unreleased")
 
 
 def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:

@@ -50,7 +50,6 @@ EXTRAS = {
     "time_machine",
     "trio",
     "uvloop",
-    "watchfiles",
 }
 """What `import bftkit` may not load."""
 OPTIONAL = EXTRAS | {"dask", "hypothesis", "pytest"}
@@ -372,19 +371,6 @@ def test_decision_records_have_their_parts():
             )
 
     check(incomplete(), "A decision record follows docs/decisions/0000-template.md.")
-
-
-def test_changelog_fragments_are_of_a_known_kind():
-    kinds = {kind["directory"] for kind in project()["tool"]["towncrier"]["type"]}
-    fragments = [path for path in (ROOT / "changelog.d").glob("*") if path.name not in {"README.md", ".gitignore"}]
-    check(
-        (
-            path.name
-            for path in fragments
-            if not re.fullmatch(rf"\+[a-z0-9-]+\.({'|'.join(sorted(kinds))})\.md", path.name)
-        ),
-        f"A fragment is called +words.KIND.md, where KIND is one of {', '.join(sorted(kinds))}.",
-    )
 
 
 # --- What belongs together ---------------------------------------------------------------------------------------

@@ -1,0 +1,118 @@
+"""The wheels in this folder are earlier releases. Each must run in one cluster with the working tree."""
+
+import json
+import os
+import re
+import site
+import subprocess
+import sys
+import time
+import venv
+from pathlib import Path
+
+import pytest
+from hatchling.builders.wheel import WheelBuilder
+
+from bftkit.bench.load.cluster import stop_recorded
+from tests.house.sources import ROOT
+
+KEPT = sorted(Path(__file__).parent.glob("*.whl"))
+NODES = ("n0", "n1", "n2", "n3")
+LEDGER = """
+import sys
+import bftkit
+
+print("running", bftkit.__file__, file=sys.stderr, flush=True)
+
+class Ledger(bftkit.Replicated):
+    entries: list[int] = []
+
+    @bftkit.command
+    def append(self, entry: int) -> list[int]:
+        self.entries.append(entry)
+        return self.entries
+"""
+"""The application. It writes into the log of each node which installation has loaded it."""
+
+
+class Installation:
+    """An environment with bftkit, whose command runs in a folder."""
+
+    def __init__(self, prefix: Path, folder: Path) -> None:
+        self.prefix, self.folder = prefix, folder
+
+    def __call__(self, line: str) -> dict:
+        command = [self.prefix / "bin" / "bftkit", *line.split(), "--json"]
+        hidden = ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE", "BFTKIT_CLUSTER")
+        environment = {name: value for name, value in os.environ.items() if name not in hidden}
+        done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
+        return json.loads(done.stdout)
+
+
+def install(wheel: Path, prefix: Path) -> None:
+    """Make an environment with the wheel and this environment's other packages, without asking an index."""
+    venv.create(prefix, symlinks=True)
+    (packages,) = prefix.glob("lib/*/site-packages")
+    for entry in Path(site.getsitepackages()[0]).iterdir():
+        if "bftkit" not in entry.name and entry.name != "__pycache__":
+            (packages / entry.name).symlink_to(entry)
+    options = ("--quiet", "--no-index", "--no-deps", "--no-compile")
+    subprocess.run([prefix / "bin" / "python", "-I", "-m", "pip", "install", *options, wheel], check=True)
+
+
+def agreed(bftkit: Installation) -> list[dict]:
+    """Wait until all members report one height and one state, and return their statuses."""
+    deadline = time.monotonic() + 60
+    while True:
+        replicas = bftkit("cluster status")["replicas"]
+        if len({(each["epoch"], each["applied"], each["state_root"]) for each in replicas}) == 1:
+            return replicas
+        assert time.monotonic() < deadline, replicas
+
+
+@pytest.mark.processes
+@pytest.mark.network
+@pytest.mark.parametrize("wheel", KEPT or [None], ids=lambda wheel: wheel.name if wheel else "a wheel of this tree")
+def test_a_release_is_upgraded_one_member_at_a_time(wheel, tmp_path):
+    if wheel is None:  # the sdist contains no wheels
+        (wheel,) = map(Path, WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"]))
+    old, new = Installation(tmp_path / "old", tmp_path), Installation(Path(sys.prefix), tmp_path)
+    install(wheel, old.prefix)
+    (tmp_path / "ledger.py").write_text(LEDGER)
+    entries = []
+
+    def append(*clients: Installation) -> None:
+        for client in clients:
+            entries.append(len(entries))
+            assert client(f"call append {entries[-1]} --timeout 60")["result"] == entries
+
+    def upgrade(node: str) -> None:
+        assert old(f"down net/{node}")["stopped"] == [node]
+        new(f"up net/{node} --detach")
+        agreed(new)
+
+    old("testnet new net --base-port 0 --engine raft --application ledger:Ledger")
+    try:
+        old("up net --detach")
+        append(old)
+        upgrade("n0")
+        upgrade("n1")
+        # Two members have each version, and a quorum is three: every decision needs votes of both.
+        append(old, new)
+        old("engine swap pbft")
+        append(new, old)
+        new("engine swap hotstuff")
+        append(old, new)
+        assert [each["versions"]["release"] for each in agreed(old)][2:] == [wheel.name.split("-")[1]] * 2
+        upgrade("n2")
+        upgrade("n3")
+        append(old, new)
+        assert {each["engine"] for each in agreed(new)} == {"hotstuff"}
+    finally:
+        stop_recorded(tmp_path / "net")
+
+    for node in NODES:
+        first, second = re.findall(r"^running (.+)$", (tmp_path / "net" / node / "node.log").read_text(), re.MULTILINE)
+        assert Path(first).is_relative_to(old.prefix)
+        assert Path(second) == ROOT / "src" / "bftkit" / "__init__.py"

@@ -1,0 +1,57 @@
+"""What stops a release, and the page on how to make one."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.house.sources import ROOT, text_files
+from tests.releases.readiness import PLACEHOLDER, obstacles
+
+
+def commit(folder: Path) -> None:
+    settings = ("-c", "user.name=Test", "-c", "user.email=test@bftkit.test", "-c", "commit.gpgsign=false")
+    for words in (["init"], ["add", "--all"], ["commit", "--message=Prepare a release"]):
+        subprocess.run(["git", *settings, *words], cwd=folder, capture_output=True, check=True)
+
+
+def test_every_obstacle_is_named(tmp_path):
+    def prepare(version: str, host: str, section: str) -> None:
+        (tmp_path / "pyproject.toml").write_text(f'[project]\nversion = "{version}"\nurls.Source = "https://{host}/"')
+        (tmp_path / "CHANGELOG.md").write_text(f"## {section}\n## 0.1.0\n")
+
+    (tmp_path / "tests/releases").mkdir(parents=True)
+    prepare("0.2.0.dev0", PLACEHOLDER, "Unreleased")
+    commit(tmp_path)
+    (tmp_path / "forgotten").touch()
+    expected = (PLACEHOLDER, "development version", "first section", "wheel of 0.1.0", "not committed")
+    for words, obstacle in zip(expected, obstacles(tmp_path), strict=True):
+        assert words in obstacle
+
+    prepare("0.2.0", "bftkit.test", "0.2.0")
+    (tmp_path / "tests/releases/bftkit-0.1.0-py3-none-any.whl").touch()
+    commit(tmp_path)
+    assert not list(obstacles(tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.page("docs/explanation/release.md")
+def test_a_release_is_made_as_the_page_says(page):
+    """It needs uv and a package index, like nox."""
+    for path in text_files():
+        copy = page.folder / path.relative_to(ROOT)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, copy)
+    page.shell("unset VIRTUAL_ENV UV_PROJECT_ENVIRONMENT && export UV_PYTHON_DOWNLOADS=never")
+    page.replacements = {"0.2.0": "99.0.0", "-s release": "-s release -- {}.{}".format(*sys.version_info)}
+    page.run(before="nox")
+    (page.folder / "CHANGELOG.md").write_text("## 99.0.0\n")
+    settings = page.folder / "pyproject.toml"
+    settings.write_text(settings.read_text().replace(PLACEHOLDER, "bftkit.test"))
+    assert "not committed" in page.shell("git init --quiet && uv run nox -s release  # exits with 1")
+    commit(page.folder)
+    page.run()
+    assert page.shell("git status --porcelain") == "?? tests/releases/bftkit-99.0.0-py3-none-any.whl\n"
