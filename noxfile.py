@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import nox
@@ -155,6 +156,12 @@ def is_installed(python: str) -> bool:
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
+def verify_types(session: nox.Session) -> None:
+    """Fail unless pyright knows every public type of the installed wheel; gaps in other packages do not count."""
+    for name in PACKAGES:
+        session.run("pyright", "--verifytypes", name, "--ignoreexternal", silent=True, env=NO_UPDATE_CHECK)
+
+
 def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
     """Write sdist, wheel and SBOM into `dist`, check them, and try the wheel in an empty environment of each Python."""
     temporary = Path(session.create_tmp()).resolve()
@@ -167,10 +174,8 @@ def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
     session.run(*export, "--format=cyclonedx1.5", f"--output-file={sbom}")
     session.install("--no-deps", str(wheel))
     session.run("python", "-m", "tests.releases.distributions", str(dist))
-    with session.chdir(temporary):  # no source is in sight here
-        for name in PACKAGES:
-            # It fails below 100 %. The gaps in the annotations of cryptography, rich and pytest do not count.
-            session.run("pyright", "--verifytypes", name, "--ignoreexternal", silent=True, env=NO_UPDATE_CHECK)
+    with session.chdir(temporary), ThreadPoolExecutor() as beside:  # no source is in sight there
+        types = beside.submit(verify_types, session)
         for python in pythons:
             empty = temporary / python
             session.run("uv", "venv", "--quiet", "--clear", "--no-python-downloads", f"--python={python}", str(empty))
@@ -179,6 +184,7 @@ def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
                 session.run("uv", "pip", "install", "--quiet", f"--python={empty}", f"--constraint={pins}", wanted)
                 program = (str(empty / "bin" / "python"), "-P", str(ROOT / "tests/releases/installed.py"), part)
                 session.run(*program, external=True, env=COMPILED_ONCE)
+        types.result()
 
 
 @nox.session(reuse_venv=True)
