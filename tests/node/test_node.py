@@ -41,7 +41,7 @@ STATUS_KEYS = {
     "last_rejection", "last_refusal", "audit", "change", "damage", "frozen", "insecure", "quorum", "refusals", "tls",
     "application", "application_version",
     "versions", "unconnected", "awaits_confirmation", "disk_full", "different_states", "address", "client_address",
-    "peer_addresses", "stall", "silent_peers", "fault_model",
+    "peer_addresses", "stall", "silent_peers", "fault_model", "view_for_each_position",
 }  # fmt: skip
 
 

@@ -30,11 +30,11 @@ def n3_is_refused():
     return [*others, replica("n3", peers=(), unconnected={"n0": MissingLink("an older reason", refused=False)})]
 
 
-def linked(links, fault_model=FaultModel.BYZANTINE):
+def linked(links, fault_model=FaultModel.BYZANTINE, **fields):
     """Return four members with only these connections: "01" is the one between n0 and n1."""
     pairs = [{f"n{end}" for end in link} for link in links.split()]
     return [
-        replica(name, fault_model=fault_model, peers=tuple(other for other in NAMES if {name, other} in pairs))
+        replica(name, fault_model=fault_model, peers=tuple(one for one in NAMES if {name, one} in pairs), **fields)
         for name in NAMES
     ]
 
@@ -107,15 +107,17 @@ def test_a_cluster_that_cannot_decide_names_the_cause_first(statuses, summary):
 @pytest.mark.parametrize(
     "links", ["01 02 03", "20 21 23", "01 12 23", "01 12 23 30", "01 12 23 13", "01 13 03", "01 23"]
 )
-@pytest.mark.parametrize(("engine", "fault_model"), [("raft", FaultModel.CRASH), ("pbft", FaultModel.BYZANTINE)])
-def test_the_verdict_on_a_partition_is_what_the_engine_does(engine, fault_model, links):
-    group = EngineGroup(load_engine(engine), 4).start()
+@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+def test_the_verdict_on_a_partition_is_what_the_engine_does(engine, links):
+    spec = load_engine(engine)
+    group = EngineGroup(spec, 4).start()
     pairs = [set(map(int, link)) for link in links.split()]
     group.deliverable = lambda sender, receiver, _: sender == receiver or {sender, receiver} in pairs
     group.submit("a")
     group.run(60_000)
     decides = any(entry.refs for instance in group.instances for entry in instance.log)
-    assert diagnose(linked(links, fault_model)).can_decide == decides
+    statuses = linked(links, spec.fault_model, view_for_each_position=spec.view_for_each_position)
+    assert diagnose(statuses).can_decide == decides
 
 
 def test_members_that_have_not_joined():

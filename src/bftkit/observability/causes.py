@@ -236,13 +236,16 @@ def _is_connected_enough(survey: Survey, able: Sequence[NodeStatus]) -> bool:
     """Return whether the members that can vote have the connections for a decision.
 
     With crash faults, one leader that hears a quorum decides. With Byzantine faults, each member of that quorum must
-    itself hear a quorum (PBFT §4.2), so a star decides nothing. An engine that relays messages may need less.
+    itself hear a quorum (PBFT §4.2), so a star decides nothing. Where each position has its own view, only the leaders
+    collect votes, and two successive ones that hear a quorum may be enough (Jolteon Fig. 2).
     """
     voters = {*(status.id for status in able), *survey.hidden}
     hubs = [status for status in able if survey.reaches_quorum(status, voters)]
     if not hubs or mode(status.fault_model for status in survey.answering) is FaultModel.CRASH:
         return bool(hubs)
     voters = {*(status.id for status in hubs), *survey.hidden}
+    if mode(status.view_for_each_position for status in survey.answering):
+        return any(voters.intersection(status.peers).difference(status.silent_peers) for status in hubs)
     return any(survey.reaches_quorum(status, voters) for status in hubs)
 
 

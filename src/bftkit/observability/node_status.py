@@ -186,6 +186,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Connected members that have not answered for seconds."""
     fault_model: FaultModel = FaultModel.BYZANTINE
     """The faults that the engine tolerates."""
+    view_for_each_position: bool = False
+    """Whether `view` rises with the log, and not only when a leader fails."""
 
 
 class SilentNode(msgspec.Struct, frozen=True):

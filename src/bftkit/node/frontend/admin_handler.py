@@ -176,6 +176,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         sessions_root=sessions_root.hex(),
         quorum=names.quorum.quorum,
         fault_model=names.fault_model,
+        view_for_each_position=settings.spec.view_for_each_position,
         waiting_for=DISK_IS_FULL if node.replica_loop.disk_is_full else waiting_for,
         waiting_on=tuple(names.name(member) for member in status.waiting_on),
         peers=tuple(names.name(peer) for peer in settings.others if replica.peers.connected[peer]),
