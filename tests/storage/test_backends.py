@@ -16,7 +16,6 @@ def test_files_are_files(tmp_path):
 
 def test_the_error_about_a_missing_module_names_the_extra(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "lmdb", None)
-    monkeypatch.setitem(sys.modules, "lmdb", None)
     assert [kind for kind in KINDS if kind_problem(kind) is None] == ["files"]
     with pytest.raises(ConfigurationError, match=r"install 'bftkit\[lmdb\]'"):
         open_storage("lmdb", tmp_path)

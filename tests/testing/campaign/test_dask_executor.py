@@ -248,6 +248,3 @@ def test_ctrl_c_ends_a_campaign_in_order(scheduler):
     with Client(scheduler, set_as_default=False) as client:
         while any(client.processing().values()):
             time.sleep(0.05)
-
-
-# --- The page ----------------------------------------------------------------------------------------------------
