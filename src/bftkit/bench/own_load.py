@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from bftkit.batteries.dictionary import Dict
+from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.typed.procedures import encode_call
 from bftkit.typed.replicated import Replicated, interface_of
@@ -18,6 +19,8 @@ KEY_PREFIX = "bftkit-bench/"
 """Begins each key that a benchmark writes into a key-value store."""
 GENERATED = 1_000
 """How many commands are generated where the user names none."""
+MOST_BYTES = 64 << 20
+"""Bytes in all commands of `puts` or `fillers`. Each member of a running cluster would hold them in its state."""
 
 
 class UserLoad(msgspec.Struct, frozen=True):
@@ -42,8 +45,17 @@ class UserLoad(msgspec.Struct, frozen=True):
         return {"application": self.application, "commands_digest": digest}
 
 
+def _require_room(keys: int, payload_bytes: int) -> None:
+    if keys * payload_bytes > MOST_BYTES:
+        raise ConfigurationError(
+            f"{keys:,} keys of {payload_bytes:,} bytes are more than {MOST_BYTES >> 20} MiB: "
+            f"use --keys {MOST_BYTES // payload_bytes} or fewer"
+        )
+
+
 def puts(application: str, keys: int, payload_bytes: int) -> UserLoad:
     """Return commands of this length for the key-value store, which write keys of their own."""
+    _require_room(keys, payload_bytes)
     names = [f"{KEY_PREFIX}{number}" for number in range(keys)]
 
     def put(key: str) -> bytes:
@@ -58,6 +70,7 @@ def puts(application: str, keys: int, payload_bytes: int) -> UserLoad:
 
 def fillers(application: str, keys: int, payload_bytes: int) -> UserLoad:
     """Return commands of this length for an application that says nothing about its commands."""
+    _require_room(keys, payload_bytes)
     commands = [(b"%08d" % number).ljust(payload_bytes, b".") for number in range(keys)]
     return UserLoad(application, commands, f"a number and dots, {payload_bytes} bytes: the class has no make_command")
 
@@ -87,6 +100,9 @@ def generated(application: str, machine: Any) -> UserLoad:
         raise ConfigurationError(f"make_command of {application} has raised {error!r}") from error
     if not all(type(command) is bytes for command in commands) or not any(commands):
         raise ConfigurationError(f"make_command of {application} must return a command, as bytes")
+    # The client would refuse such a command itself, and all others of its envelope with it.
+    if (longest := max(map(len, commands))) > (limit := Limits().max_command_bytes):
+        raise ConfigurationError(f"make_command of {application} has returned {longest} bytes; the limit is {limit}")
     return UserLoad(application, [*filter(None, commands)], "commands from its make_command")
 
 

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import msgspec
@@ -37,6 +38,9 @@ class Deaf:
     def apply(self, command): return b"what?"
     def snapshot(self): return b""
     def restore(self, data): pass
+
+class Wordy(Deaf):
+    def make_command(self, random): return bytes(70_000 if random.random() < 0.01 else 1)
 """
 SMALL = ["--seconds", "1", "--outstanding", "20", "--envelope", "10"]
 ONE_NODE = ["--engine", "raft", "--replicas", "1", *SMALL]
@@ -94,7 +98,11 @@ def test_commands_without_an_effect_are_reported(capsys):
 
 @pytest.mark.processes
 @pytest.mark.network
-def test_a_running_cluster_keeps_its_state(capsys):
+def test_a_running_cluster_keeps_its_state(capsys, monkeypatch):
+    def interrupt(event):
+        if event["event"] == "measuring":
+            raise KeyboardInterrupt
+
     genesis = write_testnet(Path("net"), NewCluster(replicas=3, engine="raft", base_port=0))
     address = address_hints(genesis)["n2"][1]
     measure(capsys, "--cluster", "net", code=UNREACHABLE)
@@ -104,6 +112,12 @@ def test_a_running_cluster_keeps_its_state(capsys):
         document, progress = measure(capsys, "--cluster", address, "--keys", "50", *SMALL)
         assert (run(["query", "size"]), run(["query", "get", "colour"])) == (FINE, FINE)
         assert capsys.readouterr().out.split() == ["1", '"blue"']
+        too_much = measure(capsys, "--cluster", "net", "--keys", "100000", "--payload", "1024", code=USAGE)
+        assert "more than 64 MiB" in too_much[0]["error"]
+        monkeypatch.setattr(import_module("bftkit.cli.bench.run"), "_show", interrupt)
+        assert run(["bench", "run", "--cluster", "net", "--keys", "50", *SMALL]) != FINE
+        capsys.readouterr()
+        assert (run(["query", "size"]), capsys.readouterr().out) == (FINE, "1\n")
     assert (
         f"WRITING to the running cluster {address}: `put` into the keys bftkit-bench/0 to bftkit-bench/49" in progress
     )
@@ -135,6 +149,8 @@ def test_the_environment_does_not_choose_a_cluster_to_write_to(monkeypatch, caps
         ([*BANK, "--command", "balance eve"], "balance is a query"),
         (["--application", "own_bank:Deaf", "--command", ""], "at least one command"),
         (["--keys", "5"], "--keys needs"),
+        (["--application", "own_bank:Wordy"], "has returned 70000 bytes; the limit is 65536"),
+        (["--application", "own_bank:Deaf", "--keys", "100000", "--payload", "1024"], "use --keys 65536 or fewer"),
     ],
 )
 def test_mistakes_are_explained_before_measuring(arguments, reason, capsys):

@@ -146,11 +146,14 @@ def run(
     if own:
         print_progress("\n".join(wrapped(_announcement(own[0], choice, cluster))))
     measurement = Measurement(mode=mode, repeat=repeat, directory=directory, cluster=running)
-    with ends_on_signals(), cluster_at(scheduler) as workers:
-        machine = measurement.environment() if workers is None else environment_of_workers(measurement, workers)
-        runs = list(_measure(measurement, plans, machine, workers))
-    if running is not None:
-        _undo(running, own[0])
+    try:
+        with ends_on_signals(), cluster_at(scheduler) as workers:
+            machine = measurement.environment() if workers is None else environment_of_workers(measurement, workers)
+            runs = list(_measure(measurement, plans, machine, workers))
+    finally:
+        # Signals are handled again here, so a second Ctrl-C ends the wait for a cluster that has stopped.
+        if running is not None:
+            _undo(running, own[0])
     document = {"runs": runs, "left_out": left_out, "environment": machine}
     emit(document, _text(runs, left_out, machine), as_json=as_json)
     if html is not None:
@@ -163,7 +166,7 @@ def _announcement(load: "UserLoad", choice: LoadChoice, cluster: ClusterLocation
     if cluster is None:
         hint = [] if choice.has_commands else ["to choose the commands, use --command 'WORDS' or --commands FILE"]
         return [f"{load.application} gets {load.words}", *hint]
-    fate = "they are deleted at the end, unless the run is interrupted" if load.afterwards else "their effects stay"
+    fate = "they are deleted at the end" if load.afterwards else "their effects stay"
     return [
         f"WRITING to the running cluster {cluster.address or cluster.folder}: {load.words}; {fate}",
         "its other clients will wait longer meanwhile; --rate limits the load",
