@@ -80,6 +80,11 @@ class HealthMonitor:
         is_needed = self._catching_up.is_known and len(heard) < settings.membership.quorum.quorum
         self._deferred.delays_votes = is_behind and settings.spec.view_for_each_position and not is_needed
 
+    @property
+    def is_available(self) -> bool:
+        """Return whether the last check found this node not stalled, in contact with a quorum, and caught up."""
+        return not self._problem
+
     def disk_hangs(self) -> bool:
         """Return whether a sync of the log was stalled at the last check."""
         return self.stalls.disk_hangs

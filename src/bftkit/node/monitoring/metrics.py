@@ -51,6 +51,8 @@ GAUGES = {
     "applied_height": "Batches executed.",
     "peers": "Connected members.",
     "clients": "Connected clients.",
+    "available": "1 if the node hears a quorum, has caught up, and neither its disk nor a command hangs.",
+    "waiting": "1 if the node waits for something, such as votes, a leader or free disk space; 0 if it is idle.",
     "frozen": "1 if the node is frozen: its state differs from the certified one, or its disk was rolled back.",
     "certificate_days_left": "Days until the node's certificate expires.",
     "gate_depth": "Outputs that wait for the disk.",
@@ -110,6 +112,8 @@ class NodeMetrics:
         self._gauge("applied_height", node.apply_loop.executor.height)
         self._gauge("peers", sum(replica.peers.connected))
         self._gauge("clients", node.request_handler.clients)
+        self._gauge("available", int(node.health.is_available))
+        self._gauge("waiting", int(bool(replica.status().waiting_for) or node.replica_loop.disk_is_full))
         self._gauge("frozen", int(node.freezer.is_frozen))
         self._gauge("gate_depth", node.replica_loop.gate_depth)
         if node.certificate is not None:
