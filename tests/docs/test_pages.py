@@ -11,8 +11,6 @@ WITH_OWN_TEST = {
     for file in (ROOT / "tests").rglob("test_*.py")
     for page in re.findall(r'^@pytest\.mark\.page\("(.+?)"\)', file.read_text(encoding="utf-8"), re.MULTILINE)
 }
-SECTIONS = tuple(f"docs/{name}/" for name in ("start", "library", "operate", "engines"))
-PAGES = [page for page in all_pages() if page.startswith(SECTIONS)]
 
 
 @pytest.mark.processes
@@ -20,7 +18,7 @@ PAGES = [page for page in all_pages() if page.startswith(SECTIONS)]
     "name",
     [
         pytest.param(name, marks=pytest.mark.page(name))
-        for name in PAGES
+        for name in all_pages()
         if name not in WITH_OWN_TEST and any(steps_of(text_of(name)))
     ],
 )
