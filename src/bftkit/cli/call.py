@@ -33,7 +33,10 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
     if not isinstance(application, Replicated):
         raise ConfigurationError("the application of this cluster is no typed class: use `bftkit submit` and `query`")
     procedure, data = call_from_words(interface_of(type(application)), words)
-    with explain_interruption("a command may have been executed: look at its effect before you call it again"):
+    with (
+        explain_interruption("a command may have been executed: look at its effect before you call it again"),
+        cluster.pointing_to_explain(),
+    ):
         result, height = anyio.run(_call, cluster, procedure, data, timeout)
     text = to_text(application, result, data)
     emit({"result": decode_plain(result), "height": height}, text, as_json=as_json)

@@ -184,9 +184,10 @@ def _require_text(arguments: Sequence[str]) -> None:
 
 
 def _fail(error: BftkitError, *, as_json: bool) -> int:
-    """Print an error and return its exit code."""
-    click.echo(f"bftkit: {error}", err=True)
-    _emit_error(str(error), error, as_json=as_json)
+    """Print an error with its notes, and return its exit code."""
+    text = "; ".join([str(error), *getattr(error, "__notes__", ())])
+    click.echo(f"bftkit: {text}", err=True)
+    _emit_error(text, error, as_json=as_json)
     return next((code for kind, code in _CODES if isinstance(error, kind)), CHECK_FAILED)
 
 

@@ -25,7 +25,8 @@ def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, ti
     """
     application = cluster.application()
     encoded = to_query(application, request)
-    found = anyio.run(_query, cluster, encoded, timeout, stale_ok)
+    with cluster.pointing_to_explain():
+        found = anyio.run(_query, cluster, encoded, timeout, stale_ok)
     text = to_text(application, found.answer, encoded)
     document = {
         "height": found.height,

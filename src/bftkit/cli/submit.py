@@ -23,8 +23,11 @@ def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, a
     """Execute COMMAND, in the words of the application, such as: put colour blue."""
     application = cluster.application()
     encoded = to_command(application, command)
-    with explain_interruption(
-        "the command may have been executed: check with `bftkit query` before you submit it again"
+    with (
+        explain_interruption(
+            "the command may have been executed: check with `bftkit query` before you submit it again"
+        ),
+        cluster.pointing_to_explain(),
     ):
         receipt = anyio.run(_submit, cluster, encoded, timeout)
     (session_height, session_index), sequence = receipt.command_id

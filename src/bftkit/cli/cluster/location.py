@@ -1,8 +1,9 @@
 """`--cluster` and `--client`: a cluster is named by a folder, or by the address of a member and a client's folder."""
 
 import os
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,7 +12,7 @@ import rich_click as click
 from click.core import ParameterSource
 
 from bftkit.cli.options import DEFAULT_CLUSTER, F
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, OutcomeUnknown
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -61,6 +62,24 @@ class ClusterLocation:
         from bftkit.node.load_application import load_application
 
         return load_application(cluster_of(self.folder).cluster.application)
+
+    @contextmanager
+    def pointing_to_explain(self) -> Iterator[None]:
+        """If the cluster is out of reach or does not answer, add a note with the command that says why to the error."""
+        try:
+            yield
+        except (NotReady, OutcomeUnknown, HandshakeRefused) as error:
+            error.add_note(
+                f"to find the cause, run `{shlex.join(['bftkit', 'cluster', 'explain', *self._arguments()])}`"
+            )
+            raise
+
+    def _arguments(self) -> list[str]:
+        """Return the options with which another verb finds this cluster."""
+        if self.address:
+            return ["--cluster", self.address, "--client", str(self.folder)]
+        is_default = self.folder == Path(os.environ.get(CLUSTER_VARIABLE) or DEFAULT_CLUSTER)
+        return [] if is_default else ["--cluster", str(self.folder)]
 
 
 def cluster_option(function: F) -> F:
