@@ -72,10 +72,15 @@ def test_the_authority_alone_renews_certificates(net):
 
 
 def test_how_many_members_a_first_start_needs():
-    assert "a quorum, and one member more if Raft has 3, 5 or 7" in text_of("docs/operate/production.md")
+    assert "a quorum, and one member more if Raft has 3, 5, 7 and so on" in " ".join(
+        text_of("docs/operate/production.md").split()
+    )
     for fault_model, least in ((FaultModel.CRASH, 1), (FaultModel.BYZANTINE, 4)):
-        for members in range(least, 8):
-            quorum, more = Quorum.of(fault_model, members), fault_model is FaultModel.CRASH and members in (3, 5, 7)
+        for members in range(least, 32):
+            quorum, more = (
+                Quorum.of(fault_model, members),
+                fault_model is FaultModel.CRASH and members in range(3, 32, 2),
+            )
             assert quorum.witnesses() + 1 == quorum.quorum + more
 
 
