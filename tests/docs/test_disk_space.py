@@ -123,8 +123,8 @@ async def test_a_node_on_a_small_disk_says_so_and_keeps_within_it(tmp_path):
     parts.free_bytes = lambda: disk[0] - sum(sizes(folder / "data"))
     async with Node(parts, Tail()) as node:
         events = node.events()
-        disk[0] = 36 * MIB
+        disk[0] = 24 * MIB
         with anyio.fail_after(60):
             scarce = await anext(event async for event in events if isinstance(event, DiskScarce))
-        assert scarce.missing_bytes >> 20 == 1024 - 36
+        assert scarce.missing_bytes >> 20 == 1024 - 24
         assert (await load([node], [folder], 40))[1] < disk[0]

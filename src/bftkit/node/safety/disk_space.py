@@ -29,10 +29,12 @@ async def measure_disk(
 ) -> None:
     """Pass measurements to the replica and fit the log's segments to its limit, until cancelled."""
     limiter = anyio.CapacityLimiter(1)
-    while True:
+
+    def fit_segments() -> None:
         disk.log.segment_bytes = min(SEGMENT_BYTES, loop.replica.log_budget.limit // SEGMENTS)
-        if free_bytes is None:
-            return
+
+    fit_segments()
+    while free_bytes is not None:
         # The last measurement stays valid if a snapshot is removed meanwhile. The log reports a disk that fails.
         with suppress(OSError, StorageError):
             free, snapshots = await anyio.to_thread.run_sync(
@@ -40,4 +42,5 @@ async def measure_disk(
             )
             measured = DiskMeasured(clock.now_ms(), free, disk.log.total_bytes, snapshots)
             loop.handle(measured)
+        fit_segments()  # before the pause, in which one long segment could fill a scarce disk
         await anyio.sleep(MEASURE_EVERY_S)
