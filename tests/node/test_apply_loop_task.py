@@ -80,14 +80,14 @@ async def test_other_tasks_have_their_turn_between_the_pieces_of_a_long_job_in_p
         tasks.start_soon(rig.stage.run)
         rig.put(rig.job(1))
         await wait_for(lambda: len(rig.outcomes) == 1)
-        for position in range(2, 10):
+        for position in range(2, 18):
             rig.stage.enqueue(rig.job(position))
         rig.stage.resume()
-        while rig.executor.height < 9:
+        while rig.executor.height < 17:
             heights.add(rig.executor.height)
             await anyio.lowlevel.checkpoint()
         tasks.cancel_scope.cancel()
-    assert len(heights) >= 3
+    assert len(heights) >= 4  # of eight pieces: trio runs ready tasks in a random order, so two may follow each other
 
 
 class Slow(Journal):
