@@ -114,7 +114,9 @@ def sums_of(seed: int, told: list[list[bytes]]) -> list[bytes]:
     return sorted(answer for answers in results(seed, told, shared=True) for answer in answers)
 
 
-@pytest.mark.parametrize("hurt", [False, True], ids=["calm", "with a member that stops"])
+@pytest.mark.parametrize(
+    "hurt", [pytest.param(False, marks=pytest.mark.slow), True], ids=["calm", "with a member that stops"]
+)
 @pytest.mark.parametrize("seed", one_in(2, [1, 2]))
 async def test_every_engine_gives_each_client_the_same_results(seed: int, hurt: bool) -> None:
     expected, root = await play("solo", seed, hurt=False)

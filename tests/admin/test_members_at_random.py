@@ -73,10 +73,8 @@ class Turnover:
             await anyio.sleep(0.05)
 
 
-@pytest.mark.parametrize(
-    ("engine", "seed"),
-    [("pbft", 1), *(pytest.param(*each, marks=pytest.mark.slow) for each in [("hotstuff", 2), ("raft", 3)])],
-)
+@pytest.mark.parametrize(("engine", "seed"), [("pbft", 1), ("hotstuff", 2), ("raft", 3)])
+@pytest.mark.slow
 async def test_nothing_is_lost_or_done_twice_while_members_come_and_go(tmp_path, engine, seed):
     async with (
         loopback_net(tmp_path, engine) as net,

@@ -28,6 +28,7 @@ def test_the_pages_name_every_action_and_every_area():
 
 @pytest.mark.processes
 @pytest.mark.page("docs/operate/audit-log.md")
+@pytest.mark.slow
 def test_the_audit_log_is_verified_with_and_without_bftkit(page):
     page.run()
     line = min((page.folder / "net/n0/data/audit").iterdir()).read_bytes().splitlines()[0]

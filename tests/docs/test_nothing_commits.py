@@ -38,6 +38,7 @@ CLUSTERS = [
 
 @pytest.mark.processes
 @pytest.mark.page("docs/operate/nothing-commits.md")
+@pytest.mark.slow
 def test_the_page_brings_back_a_cluster_that_has_lost_its_quorum(page):
     page.shell("bftkit testnet new net && bftkit up net --detach && bftkit down net/n2 && bftkit down net/n3")
     page.run()

@@ -219,6 +219,7 @@ def test_the_demo_ends_in_a_verdict(tmp_path, engine, following):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_the_demo_explains_why_no_leader_is_killed(tmp_path):
     done = bftkit(
         "demo", "--engine", "solo", "--replicas", "1", "--seconds", "8", env={**os.environ, "TMPDIR": str(tmp_path)}
@@ -266,6 +267,7 @@ def test_bench_run_reports_and_judges(tmp_path, more):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_bench_swap_reports_what_clients_notice(tmp_path):
     document = document_of(bftkit("bench", "swap", "--count", "2", "--json", "--dir", tmp_path))
     assert (document["swaps"], document["lost"], document["duplicated"], document["equal_state"]) == (2, 0, 0, True)

@@ -74,6 +74,7 @@ def agreed(bftkit: Installation) -> list[dict]:
 @pytest.mark.processes
 @pytest.mark.network
 @pytest.mark.parametrize("wheel", KEPT or [None], ids=lambda wheel: wheel.name if wheel else "a wheel of this tree")
+@pytest.mark.slow
 def test_a_release_is_upgraded_one_member_at_a_time(wheel, tmp_path):
     if wheel is None:  # the sdist contains no wheels
         (wheel,) = map(Path, WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"]))

@@ -22,12 +22,14 @@ def test_four_members(first):
     run_range(first, SEEDS, engine="pbft", replicas=4)
 
 
-@pytest.mark.parametrize("first", one_in(3, range(0, 60, 20)))
+@pytest.mark.parametrize("first", range(0, 60, 20))
+@pytest.mark.slow
 def test_five_members(first):
     run_range(first, 20, engine="pbft", replicas=5)
 
 
-@pytest.mark.parametrize("first", one_in(2, range(0, 20, 10)))
+@pytest.mark.parametrize("first", range(0, 20, 10))
+@pytest.mark.slow
 def test_six_members(first):
     run_range(first, 10, engine="pbft", replicas=6)
 

@@ -39,6 +39,7 @@ def test_groups_that_tolerate_no_fault(members):
 
 
 @pytest.mark.parametrize("members", one_in(3, [5, 4, 7]))
+@pytest.mark.slow
 def test_larger_groups(members):
     run_range(0, 15, engine="raft", replicas=members)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from tests.portions import one_in
 from tests.replica.schedules import run_range, total
 
 SEEDS = 60
 
 
-@pytest.mark.parametrize("first", range(0, 240, SEEDS))
+@pytest.mark.parametrize("first", one_in(4, range(0, 240, SEEDS)))
 def test_schedules_of_all_faults(first):
     run_range(first, SEEDS, engine="solo", replicas=1)
 

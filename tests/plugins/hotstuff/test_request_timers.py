@@ -2,6 +2,8 @@
 
 from itertools import pairwise
 
+import pytest
+
 from bftkit.core.outputs import ForwardBatches, SetTimer
 from bftkit_hotstuff.messages import Proposal, Timeout, Vote
 from bftkit_hotstuff.request_timers import deadline
@@ -109,6 +111,7 @@ def test_with_a_commit_the_rounds_timer_is_as_impatient_as_ever():
     assert not delays(replica.see(block_on(chain[1], 9)), "round"), "and is not moved without need"
 
 
+@pytest.mark.slow
 def test_after_a_rough_phase_a_dead_leader_is_noticed_within_one_timeout():
     group = group_of(4, 1, interval=64, leaders="round_robin")
     at: list[int] = []

@@ -377,7 +377,8 @@ def expect_no_harm(make: MakeWorld, changes: list[tuple[object, object]]) -> Non
         assert violations == (), f"{original} becomes {changed}: {violations}"
 
 
-@pytest.mark.parametrize("part", one_in(PARTS, range(PARTS)))
+@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.slow
 def test_no_single_mutation_of_a_primary_s_message_does_harm(part):
     changes = changes_of(without_a_fault)
     assert len(changes) > 400

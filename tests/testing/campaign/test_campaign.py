@@ -294,6 +294,7 @@ def test_parts_lie_side_by_side_and_are_equally_large(start, count, parts):
     assert max(map(len, found)) - min(map(len, found)) <= 1
 
 
+@pytest.mark.slow
 def test_parts_add_up_to_the_whole():
     whole = run_campaign(range(20), **SOLO, executor=Inline()).figures
     total = Figures()
@@ -318,6 +319,7 @@ def test_missing_seeds_are_those_not_added(wishes, start, count):
     assert [seed for part in state.missing(seeds) for seed in part] == [seed for seed in seeds if seed not in done]
 
 
+@pytest.mark.slow
 def test_a_campaign_that_was_interrupted_goes_on(tmp_path):
     file = tmp_path / "state.json"
     how = {**SOLO, "profile": "crash", "resume": file, "portion": 2}

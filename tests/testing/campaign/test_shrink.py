@@ -73,6 +73,7 @@ def forgetting(monkeypatch):
     monkeypatch.setattr(restart, "_REPLAYS", {kind: lambda state, record: None for kind in restart._REPLAYS})
 
 
+@pytest.mark.slow
 def test_a_failing_schedule_has_no_more_members_than_it_needs(forgetting):
     profile = Profile(crashes=6, power_cuts=2, loss=0.1, link_us=(200, 20_000), duration_ms=2_000)
     for seed in range(3, 40):  # what the first ones find takes long to reduce

@@ -28,7 +28,7 @@ def test_the_plan_holds_every_fault_in_order_of_time():
         assert 1 <= fault.share < 4
 
 
-@pytest.mark.parametrize("kind", one_in(9, PLANNED))
+@pytest.mark.parametrize("kind", one_in(len(PLANNED), PLANNED))
 def test_every_planned_fault_happens(kind):
     counted = {
         "rot": ("bit_flips", "misdirected_reads", "misdirected_writes"),

@@ -180,6 +180,7 @@ class Forwarding:
 
 
 @pytest.mark.parametrize("engine", one_in(3, ["pbft", "raft", "hotstuff"]))
+@pytest.mark.slow
 def test_all_kinds_of_events_overtake_each_other(engine):
     pairs: Counter[tuple[str, str]] = Counter()
     for seed in range(12):

@@ -167,6 +167,7 @@ def test_beside_a_byzantine_member_others_lose_only_snapshots():
     assert met
 
 
+@pytest.mark.slow
 def test_damage_counts_when_a_member_reads_it():
     hits: Tally[str] = Tally()
     planned = 0
@@ -232,6 +233,7 @@ KEPT = Profile(clients=3, envelopes=30, think_ms=20, checkpoint_interval=2, snap
 
 
 @pytest.mark.parametrize("folder", ["log/", "snapshots/"])
+@pytest.mark.slow
 def test_a_victim_can_be_damaged_on_request_and_may_stop(folder):
     met = 0
     for seed in range(6):
