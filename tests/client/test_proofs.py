@@ -56,6 +56,10 @@ async def fill(client: Client, count: int = 8) -> None:
 
 async def test_a_command_can_be_proved_in_its_own_epoch_and_in_later_ones(tmp_path):
     async with net_of(tmp_path) as net, Client.open(net.folder) as client:
+        # Opening the session takes a varying number of positions. The commands must stand just behind a checkpoint.
+        await fill(client)
+        while max(node.runtime.replica.commits.position for node in net.nodes.values()) % OFTEN.checkpoint_interval:
+            await fill(client, 1)
         receipts = await client.submit_many([put(b"a", b"1"), put(b"b", b"2")])
         await refusal_says(
             NotReady,

@@ -308,7 +308,9 @@ async def test_records_without_waiting_outputs_are_synced_soon():
     rig = Rig()
     async with anyio.create_task_group() as tasks:
         rig.start(tasks)
-        await wait_for(lambda: rig.log.durable_index >= 1)  # the first mark of the log
+        # A sync for the records of the start would take the next record along.
+        await wait_for(lambda: rig.log.durable_index == rig.log.next_index - 1 >= 1)
+        await anyio.wait_all_tasks_blocked()
         index = rig.replica.context.append(3, 1, barrier=False)
         rig.let()
         assert rig.log.durable_index < index
