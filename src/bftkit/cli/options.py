@@ -56,6 +56,13 @@ class Decorator(Protocol):
         ...
 
 
+def add_options(function: F, options: Sequence[Decorator]) -> F:
+    """Add options to the function of a verb; its help lists them in this order."""
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
 class Number(click.FloatRange):
     """A range of numbers that also refuses nan and absurd ones, without saying so in the help."""
 

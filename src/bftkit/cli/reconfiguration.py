@@ -12,7 +12,7 @@ import rich_click as click
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.cluster.status import whole_replicas
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import SECONDS, emit, json_option, new_file, print_progress
+from bftkit.cli.options import SECONDS, add_options, emit, json_option, new_file, print_progress
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 
 if TYPE_CHECKING:
@@ -137,9 +137,7 @@ def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., i
         emit(result, change.words(result), as_json=as_json)
         return FINE
 
-    for option in reversed(_OPTIONS):
-        verb = option(verb)
-    return verb
+    return add_options(verb, _OPTIONS)
 
 
 async def reported(operator: "Operator", record: "EpochRecord") -> dict[str, Any]:

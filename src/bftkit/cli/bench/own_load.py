@@ -8,7 +8,7 @@ import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
 
-from bftkit.cli.options import F, encode_lines, lines_of
+from bftkit.cli.options import F, add_options, encode_lines, lines_of
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -45,9 +45,7 @@ _OPTIONS = (
 
 def own_load_options(function: F) -> F:
     """Add the options for a `LoadChoice`."""
-    for option in reversed(_OPTIONS):
-        function = option(function)
-    return function
+    return add_options(function, _OPTIONS)
 
 
 def refuse_options(names: tuple[str, ...], reason: str) -> None:

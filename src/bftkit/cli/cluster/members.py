@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import rich_click as click
 
-from bftkit.cli.options import Integer, print_progress
+from bftkit.cli.options import Integer, add_options, print_progress
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, live_text, reported, tell_problems
 
 if TYPE_CHECKING:
@@ -52,9 +52,7 @@ def _new_member_options(function: F) -> F:
             help="Of a member whose folder is elsewhere; without it, one is written here.",
         ),
     )
-    for option in reversed(options):
-        function = option(function)
-    return function
+    return add_options(function, options)
 
 
 @click.command("add")

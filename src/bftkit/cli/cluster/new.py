@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import rich_click as click
 
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import add_options, emit, json_option
 
 if TYPE_CHECKING:
     from bftkit.admin.testnet import NewCluster
@@ -41,9 +41,7 @@ def new_cluster_options(function: F) -> F:
         ),
         json_option,
     )
-    for option in reversed(options):
-        function = option(function)
-    return function
+    return add_options(function, options)
 
 
 def write_cluster(directory: Path, cluster: "NewCluster", following: str, *, as_json: bool) -> None:
