@@ -160,7 +160,9 @@ def settle(state: State, out: list[EngineOutput]) -> None:
     may_skip = state.now < state.slow_leaders.until
     is_needed = may_skip or (state.tracked and state.waiting_since is None)
     first = leader(state) if is_needed else None
-    state.is_skipping_leader = may_skip and first is not None and _should_skip(state, first)
+    state.grace_ms = None
+    if may_skip and first is not None and _should_skip(state, first):
+        state.grace_ms = state.slow_leaders.grace_for(first)
     arm_timers(state, out, first)
 
 

@@ -53,8 +53,8 @@ def take_tc(state: State, tc: TimeoutCertificate | None, out: list[EngineOutput]
     # Jolteon Fig. 2, Advance Round: r_cur <- max(r_cur, tc.r + 1).
     if tc.round < state.round:
         return
-    blamed = leader(state) if tc.round == state.round and not state.is_skipping_leader else None
-    state.slow_leaders.on_timeout(blamed, state.now, state.waiting_since)
+    blamed = leader(state) if tc.round == state.round else None
+    state.slow_leaders.on_timeout(blamed, state.now, state.waiting_since, was_skipped=state.is_skipping_leader)
     state.tc = tc
     if state.is_skipping_leader:
         state.skipped_rounds += 1

@@ -129,10 +129,10 @@ def deadline(state: State) -> int | None:
     """Return when the round's time is over, or None while its clock does not run."""
     if state.has_timed_out or state.waiting_since is None:
         return None
-    if state.is_skipping_leader:
+    if state.grace_ms is not None:
         is_here = state.proposal is not None and not state.proposal.missing
         heard_at = state.slow_leaders.since if is_here else None
-        return max(state.waiting_since, heard_at or 0) + state.slow_leaders.grace_ms
+        return max(state.waiting_since, heard_at or 0) + state.grace_ms
     if may_lack_votes(state):
         patience_ms = max(state.timeout_ms // ABANDONED_PART, 2 * state.slow_leaders.grace_ms)
         heard_at = max(state.waiting_since, state.slow_leaders.since or 0)

@@ -2,8 +2,8 @@
 
 Without this, a Byzantine leader could propose just before the timeout, or never, each time that it leads (Amir et al.,
 "Prime", TDSC'11; Clement et al., "Aardvark", NSDI'09). Each replica judges by its own measurements, and f + 1 replicas
-that skip a leader make the others time out too. A measurement may be wrong, so a skipped leader still gets the time
-that a prompt one needs.
+that skip a leader make the others time out too. A measurement may be wrong, so a skipped leader still gets some time:
+how much, `grace_for` decides.
 """
 
 from itertools import pairwise
@@ -17,12 +17,16 @@ TIMES_AS_SLOW = 2
 """A leader is slow only if its proposal takes more than twice the usual time."""
 TIMEOUTS_PART = 32
 """A delay below this part (1/32) of a round's timeout never counts as slow."""
+DOUBT_PART = 8
+"""A skipped leader that is probably correct gets at least this part (1/8) of the timeout."""
+FAILURES_IN_A_ROW = 2
+"""Timed-out rounds of a leader since its last proposal, after which replicas do not wait for it at all."""
+TIMEOUTS_PER_HALVING = 8
+"""The time that a leader has cost counts half as much after each 8 f timeouts."""
 
 
 class SlowLeaderTracker:
-    """How long each leader's proposals took, and until when each leader is skipped."""
-
-    __slots__ = ("_is_shorter", "_own", "_quorum", "_timeout_ms", "_took", "_until", "since", "until")
+    """How long each leader's proposals took, until when each leader is skipped, and how much time it gets then."""
 
     def __init__(self, own: ReplicaIndex, quorum: Quorum, timeout_ms: int) -> None:
         """Start without any measurement; `timeout_ms` is the base timeout of a round."""
@@ -36,6 +40,9 @@ class SlowLeaderTracker:
         self._is_shorter = False  # whether the next proposal needs no votes before it
         self._took: dict[ReplicaIndex, int] = {}
         self._until = [0] * quorum.members
+        self._lost_ms = [0] * quorum.members  # by how much each leader has recently taken longer than a prompt one
+        self._halvings = 0
+        self._failed = [0] * quorum.members  # how many of its rounds have timed out since its last proposal
 
     def rest(self) -> None:
         """Stop measuring: no proposal is due."""
@@ -47,6 +54,7 @@ class SlowLeaderTracker:
         `before` led the round before. It may have caused the delay, by sending its block late to the voters or by
         holding back its vote. A replica can't tell which of the two was slow, so it judges both.
         """
+        self._failed[leader] = 0
         if self.since is not None:
             took = now - self.since
             if not self._is_shorter:
@@ -54,15 +62,23 @@ class SlowLeaderTracker:
             is_known = len(self._took) >= self._quorum.members - self._quorum.faults
             if is_known and leader != self._own and took > TIMES_AS_SLOW * self._usual_ms:
                 self._judge(leader, now, took)
+                self._add_loss(leader, now, took)
                 if before is not None:
                     self._judge(before, now, took)
+                    # Half, so that a leader that is late itself costs more than the one before it.
+                    self._add_loss(before, now, took, parts=2)
         self.since, self._is_shorter = now, False
 
-    def on_timeout(self, leader: ReplicaIndex | None, now: int, waiting_since: int | None) -> None:
-        """Judge the leader of a round that a quorum has timed out, if it is known."""
+    def on_timeout(
+        self, leader: ReplicaIndex | None, now: int, waiting_since: int | None, *, was_skipped: bool = False
+    ) -> None:
+        """Judge the leader of a round that a quorum has timed out, if it is known; a skip does not prolong itself."""
         since = self.since if self.since is not None else waiting_since
         if leader is not None and since is not None:
-            self._judge(leader, now, now - since)
+            self._failed[leader] += 1
+            self._add_loss(leader, now, now - since)
+            if not was_skipped:
+                self._judge(leader, now, now - since)
         self.since, self._is_shorter = now, True
 
     def on_missed_votes(self, member: ReplicaIndex, now: int) -> None:
@@ -79,9 +95,20 @@ class SlowLeaderTracker:
         by_end = sorted(range(self._quorum.members), key=lambda who: (-self._until[who], who))
         return by_end[: self._quorum.faults]
 
+    def grace_for(self, leader: ReplicaIndex) -> int:
+        """Return how long a skipped leader may take to propose, and then its block to be certified.
+
+        Only f members are faulty, so all but the f that have cost most time get much: while a faulty member withholds
+        its vote, one early TIMEOUT fails the round of a correct leader. One of those f gets what a prompt leader needs,
+        and nothing while it proposes nothing. Its next proposal ends that, even if it comes too late for votes.
+        """
+        if sum(lost >= self._lost_ms[leader] for lost in self._lost_ms) > self._quorum.faults:
+            return max(self.grace_ms, self._timeout_ms // DOUBT_PART)
+        return 0 if self._failed[leader] >= FAILURES_IN_A_ROW else self.grace_ms
+
     @property
     def grace_ms(self) -> int:
-        """Return how long a skipped leader may take to propose, and then its block to be certified."""
+        """Return the time within which a leader counts as prompt."""
         return min(self._timeout_ms, TIMES_AS_SLOW * self._usual_ms)
 
     @property
@@ -99,3 +126,12 @@ class SlowLeaderTracker:
         if member != self._own and took > self._timeout_ms // TIMEOUTS_PART:
             self._until[member] = max(self._until[member], now + TIMES_AS_LONG * self._quorum.faults * took)
             self.until = max(self.until, self._until[member])
+
+    def _add_loss(self, member: ReplicaIndex, now: int, took: int, parts: int = 1) -> None:
+        """Count one of so many parts of the time by which a round took longer than that of a prompt leader."""
+        halvings = now // (TIMEOUTS_PER_HALVING * self._quorum.faults * self._timeout_ms)
+        if halvings > self._halvings:
+            self._lost_ms = [lost >> (halvings - self._halvings) for lost in self._lost_ms]
+            self._halvings = halvings
+        if member != self._own:
+            self._lost_ms[member] += max(0, min(took, self._timeout_ms) - self.grace_ms) // parts

@@ -135,8 +135,8 @@ class State:
     """For an author and a member that lacked its newest block: until when its proposals are relayed to that member."""
     failures: int = 0
     """Rounds since the last commit that timed out after their full time."""
-    is_skipping_leader: bool = False
-    """Whether this round has a slow leader, and so only as much time as a prompt one needs."""
+    grace_ms: int | None = None
+    """If this round has a slow leader: the time that it gets instead of the timeout."""
     skipped_rounds: int = 0
     """Rounds since the last commit that timed out early, because their leaders were slow before."""
     waiting_since: int | None = None
@@ -197,6 +197,11 @@ class State:
     def entry_tc(self) -> TimeoutCertificate | None:
         """Return the TC that shows why this round has begun; None if the newest QC shows it."""
         return None if self.round == round_of(self.high_qc) + 1 else self.tc
+
+    @property
+    def is_skipping_leader(self) -> bool:
+        """Return whether this round has a slow leader, and so less time."""
+        return self.grace_ms is not None
 
     @property
     def has_timed_out(self) -> bool:

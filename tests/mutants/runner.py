@@ -16,7 +16,7 @@ from functools import cache
 from importlib import import_module
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -39,6 +39,18 @@ ENOUGH_S = 60.0
 
 _BARE = re.compile(r"\b(?:AttributeError|NameError|TypeError|UnboundLocalError)\b|\bzip\(\) argument")
 """What Python says of code that does not fit together, in place of a rule that was broken."""
+
+
+class Hunt(Protocol):
+    """A search for what a mutant breaks."""
+
+    def describe(self) -> str:
+        """Say where it looks."""
+        ...
+
+    def run(self, until: float) -> str | None:
+        """Return what is wrong, or None; a long search ends at `until`, a time of the monotonic clock."""
+        ...
 
 
 class Schedules(msgspec.Struct, frozen=True):
@@ -207,7 +219,7 @@ class Mutant(msgspec.Struct, frozen=True):
     """What is replaced: "package.module:name" or "package.module:Class.name"."""
     make: Callable[[Any], Any]
     """Takes what is there, returns what stands there instead."""
-    hunts: tuple[Schedules | Scenarios | ScenarioHunt | ConformanceHunt | DirectCheck, ...]
+    hunts: tuple[Hunt, ...]
     """Where it is looked for, in this order."""
 
 

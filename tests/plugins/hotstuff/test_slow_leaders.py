@@ -8,6 +8,7 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal
 from bftkit_hotstuff.slow_leaders import TIMES_AS_LONG, SlowLeaderTracker
+from tests.mutants.hotstuff.slow_leaders import beside_a_silent_leader, with_late_messages
 from tests.plugins.hotstuff.lone import Lone
 from tests.plugins.hotstuff.parts import batch, block_on, group_of
 
@@ -116,6 +117,34 @@ def test_the_leader_before_may_be_at_fault():
     assert [who for who in range(4) if made.is_skipped(who, 340)] == [1, 2]
 
 
+def test_only_the_leaders_that_have_cost_most_get_little_time():
+    made = patience()
+    made.on_proposal(2, 40 + 300, 1)
+    made.on_missed_votes(3, 340)
+    assert [made.grace_for(who) for who in (1, 2, 3)] == [125, 20, 125]
+
+
+def test_a_leader_that_keeps_failing_gets_no_time_until_it_proposes():
+    made = patience()
+    made.on_timeout(2, 1_040, None)
+    assert made.grace_for(2) == 20
+    until = made.until
+    made.on_timeout(2, 1_100, None, was_skipped=True)
+    assert made.grace_for(2) == 0
+    made.on_timeout(2, 1_000 + until, None, was_skipped=True)
+    assert made.until == until, "a skip does not prolong itself"
+    made.on_proposal(2, 1_010 + until)
+    assert made.grace_for(2) == 20
+
+
+def test_an_old_delay_counts_less_than_a_new_one():
+    made = patience()
+    made.on_timeout(2, 1_040, None)
+    made.rest()
+    made.on_timeout(3, 60_000, 59_900)
+    assert made.grace_for(3) < made.grace_for(2)
+
+
 # --- In the engine ----------------------------------------------------------------------------------------------------
 
 
@@ -197,3 +226,11 @@ def test_who_is_dead_for_long_costs_nothing_when_another_round_fails(leaders):
     loaded(group, 1_500)
     group.deliverable = None
     assert max(loaded(group, 4_000)) <= 250
+
+
+def test_a_member_that_never_proposes_costs_little_more_than_its_own_rounds():
+    assert beside_a_silent_leader(group_of(4, 1, interval=64)) is None
+
+
+def test_correct_leaders_keep_their_rounds_when_messages_are_late_and_a_member_is_dead():
+    assert with_late_messages(group_of(4, 1, interval=64)) is None

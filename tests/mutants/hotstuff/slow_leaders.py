@@ -1,0 +1,87 @@
+"""How long replicas wait for a skipped leader, broken on purpose (decision 0044)."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from bftkit.testing.engines.group import EngineGroup
+from bftkit_hotstuff.messages import Proposal, Timeout
+from tests.mutants.runner import Mutant
+from tests.plugins.hotstuff.parts import group_of
+
+
+def _committed_under_load(group: EngineGroup, duration_ms: int, pause_ms: int = 2) -> int:
+    """Give a group a batch after each pause; return how many blocks it has committed meanwhile."""
+    state = group.instances[0].engine.state
+    before, until = state.committed, group.now + duration_ms
+    while group.now < until:
+        group.submit(f"w{group.now}", 0, (0, 1, 2, 3))
+        group.run(pause_ms)
+    return int(state.committed - before)
+
+
+def beside_a_silent_leader(group: EngineGroup) -> str | None:
+    """Let one member vote and never propose. That may cost its own rounds, a quarter, and little more."""
+    usual = _committed_under_load(group, 300)
+    group.deliverable = lambda sender, receiver, what: sender != 2 or not isinstance(what, Proposal)
+    _committed_under_load(group, 2_000, pause_ms=25)
+    beside = _committed_under_load(group, 300)
+    return None if beside >= 0.7 * usual else f"{beside} blocks are committed in the time of {usual}"
+
+
+def with_late_messages(group: EngineGroup) -> str | None:
+    """Crash one member, and now and then delay messages by far less than a timeout. No round may time out for that."""
+    _committed_under_load(group, 100)
+    group.crash(2)
+    _committed_under_load(group, 2_000, pause_ms=25)
+    timed_out: set[int] = set()
+
+    def note(sender: int, receiver: int, what: object) -> bool:
+        if isinstance(what, Timeout):
+            timed_out.add(what.round)
+        return True
+
+    group.deliverable = note
+    for _ in range(5):
+        group.delay_ms = (20, 40)
+        _committed_under_load(group, 20)
+        group.delay_ms = (1, 1)
+        _committed_under_load(group, 150)
+    return f"{len(timed_out)} rounds of correct leaders have timed out" if timed_out else None
+
+
+class UnderLoad(msgspec.Struct, frozen=True):
+    """A hunt in groups of four bare engines under load, from consecutive seeds."""
+
+    trial: Callable[[EngineGroup], str | None]
+    """Returns what is wrong, or None."""
+    first: int = 0
+    count: int = 3
+
+    def describe(self) -> str:
+        """Say where it looks."""
+        return f"hotstuff, 4 members, {self.trial.__name__.replace('_', ' ')}"
+
+    def run(self, until: float) -> str | None:
+        """Return the first finding, or None."""
+        groups = (group_of(4, seed, interval=64) for seed in range(self.first, self.first + self.count))
+        return next(filter(None, map(self.trial, groups)), None)
+
+
+MUTANTS = (
+    Mutant(
+        "hotstuff: a leader that never proposes is always waited for",
+        "A skipped leader gets the time of a prompt one, however many of its rounds have failed.",
+        "bftkit_hotstuff.slow_leaders:FAILURES_IN_A_ROW",
+        lambda original: 1 << 60,
+        (UnderLoad(beside_a_silent_leader),),
+    ),
+    Mutant(
+        "hotstuff: every skipped leader gets little time",
+        "A leader that was late once gets no more time than the f that have cost most.",
+        "bftkit_hotstuff.slow_leaders:DOUBT_PART",
+        lambda original: 1 << 60,
+        (UnderLoad(with_late_messages),),
+    ),
+)
+"""All of them."""
