@@ -23,7 +23,8 @@ Or it does its own part badly:
 ``slow-leader``         it proposes so late that the others have almost given up
 ``withholding-leader``  it proposes batches that only it has
 
-``client-flood`` is a client that submits ``--times`` the commands that the cluster executed before.
+``client-flood`` is a client that submits ``--times`` the commands that the cluster executed before. ``none``
+attacks nothing: it shows how much the machine alone changes the figures.
 
 The hostile member is a real node with its real key (`hostile_member`), which does its duty besides. With Raft, members
 trust each other, and only ``slow-reader``, ``deaf`` and ``client-flood`` mean anything.
@@ -80,6 +81,7 @@ from tests.integration.hostile_floods import FLOODS
 MEMBER_ATTACKS = (*FLOODS, *hostile_member.READER_ATTACKS, *hostile_member.LEADER_ATTACKS)
 CLIENT_ATTACK = "client-flood"
 ATTACKS = (*MEMBER_ATTACKS, CLIENT_ATTACK)
+NO_ATTACK = "none"
 
 KEPT = 0.7
 """Share of the throughput that must remain during an attack."""
@@ -185,6 +187,24 @@ class ClientAttack(Attack):
         return {"attacker_messages": flood["offered"], "flood": flood}
 
 
+class NoAttack(Attack):
+    """The control: every member is correct."""
+
+    def cpu_s(self) -> float:
+        """Return 0: there is no attacker."""
+        return 0.0
+
+    def begin(self, throughput: float) -> None:
+        """Do nothing."""
+
+    def end(self) -> None:
+        """Do nothing."""
+
+    def report(self, stage: Stage) -> dict[str, Any]:
+        """Return that nothing was sent."""
+        return {"attacker_messages": 0}
+
+
 class HostilePlan(Plan, frozen=True, kw_only=True):
     """The settings of a measurement."""
 
@@ -207,7 +227,7 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
     rate = int(plan.mib_per_s * 1_048_576)
     cluster = HostileCluster(folder, name, rate, engine=plan.engine, replicas=plan.replicas)
     with cluster, Stage(cluster, plan) as stage:
-        attack = ClientAttack(cluster, plan.times) if name == CLIENT_ATTACK else Attack(cluster)
+        attack = _attack_on(cluster, name, plan)
         if cluster.hostile:  # before that, the signal to begin would end it
             stage.until(lambda: cluster.is_ready(cluster.hostile), "the hostile member is ready")
         stage.until(lambda: "measuring" in stage.load.events, "the load has begun")
@@ -237,7 +257,7 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
         report = {
             "attack": name,
             "engine": plan.engine,
-            "hostile": cluster.hostile or "client",
+            "hostile": cluster.hostile or ("client" if name == CLIENT_ATTACK else None),
             **throughput(stage.load.events["done"], moments, (said.get("flood") or {}).get("meanwhile", 0)),
             "load_cpu": [round(_cores(cpu, moments, "load", part), 3) for part in range(3)],
             "grown_mib": {one: round(stage.memory[one].peak - stage.memory[one].before) for one in cluster.honest},
@@ -252,6 +272,12 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
             "wrong": [*cluster.unexcused, *cluster.complaints()][:20],
         }
     return report | {"safe": is_safe(report)}
+
+
+def _attack_on(cluster: HostileCluster, name: str, plan: HostilePlan) -> Attack:
+    if name == CLIENT_ATTACK:
+        return ClientAttack(cluster, plan.times)
+    return NoAttack(cluster) if name == NO_ATTACK else Attack(cluster)
 
 
 def _cores(cpu: Sequence[dict[str, float]], moments: Sequence[float], name: str, part: int) -> float:
@@ -295,7 +321,7 @@ def throughput(done: dict[str, Any], moments: Sequence[float], by_attacker: int 
 
 def is_possible(attack: str, engine: str) -> bool:
     """Return whether members can attack an engine so: members that trust each other could do anything by lies."""
-    is_honest = attack == CLIENT_ATTACK or attack in hostile_member.READER_ATTACKS
+    is_honest = attack in (CLIENT_ATTACK, NO_ATTACK, *hostile_member.READER_ATTACKS)
     return is_honest or load_engine(engine).fault_model is FaultModel.BYZANTINE
 
 
@@ -304,7 +330,7 @@ def is_harmless(report: dict[str, Any]) -> bool:
     is_client = report["attack"] == CLIENT_ATTACK
     longest, least = (CLIENT_RECOVERY_S, KEPT_BESIDE_CLIENT) if is_client else (RECOVERY_S, KEPT)
     return bool(
-        report["attacker_messages"] > 0
+        (report["attacker_messages"] > 0 or report["attack"] == NO_ATTACK)
         and report["safe"]
         and not (report.get("flood") or {}).get("missing")
         and report["kept"] >= KEPT
@@ -319,7 +345,7 @@ def main(arguments: list[str]) -> int:
     """Run the command."""
     usual = HostilePlan()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("attack", nargs="+", choices=[*ATTACKS, "all"], metavar="ATTACK")
+    parser.add_argument("attack", nargs="+", choices=[*ATTACKS, NO_ATTACK, "all"], metavar="ATTACK")
     parser.add_argument("--engine", default=usual.engine)
     parser.add_argument("--replicas", type=int, default=usual.replicas)
     parser.add_argument("--seconds", type=float, default=usual.seconds, help="length of the attack")
