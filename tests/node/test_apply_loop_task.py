@@ -90,6 +90,21 @@ async def test_other_tasks_have_their_turn_between_the_pieces_of_a_long_job_in_p
     assert len(heights) >= 4  # of eight pieces: trio runs ready tasks in a random order, so two may follow each other
 
 
+@pytest.mark.anyio
+async def test_the_replica_learns_how_many_commands_are_executed_in_the_time_for_a_batch():
+    rig = Rig()
+    executor, command_s = rig.executor, application.BATCH_S / 100.5
+    rig.stage._worker = BlockingWorker(progress=lambda: executor.height, timer=lambda: executor.height * command_s)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(rig.stage.run)
+        for position in range(1, 4):
+            rig.put(rig.job(position))
+            await wait_for(lambda position=position: len(rig.outcomes) == position)
+        tasks.cancel_scope.cancel()
+    assert rig.outcomes[0].events[-1].quick_commands is None
+    assert rig.outcomes[-1].events[-1].quick_commands == 100
+
+
 class Slow(Journal):
     """Takes its time to restore a state."""
 

@@ -40,9 +40,12 @@ SNAPSHOTS_KEPT = 2
 MAX_TAKEN = 64
 """Most jobs in one call into the worker thread."""
 
-ANSWERED_AT_ONCE = 1_000
+ANSWERED_AT_ONCE = 256
 """Commands after which the thread returns the replies, even in the middle of a position: after a pause, the first
 clients should not wait until all commands are executed."""
+
+BATCH_S = 0.005
+"""How long the execution of one of this member's batches should take: no reply leaves before all of it is executed."""
 
 FULL_DISK_RETRY_S = 0.5
 """Shortest pause before another attempt to write a snapshot to a full disk."""
@@ -350,7 +353,9 @@ class ApplyLoop:
         events = result.events
         if roots is None and events and isinstance(events[-1], Executed) and events[-1].state_root is None:
             events.pop()
-        events.append(Executed(self._clock.now_ms(), position, *(roots or ())))
+        state_root, sessions_root = roots or (None, None)
+        quick_commands = self._worker.size_within(BATCH_S)
+        events.append(Executed(self._clock.now_ms(), position, state_root, sessions_root, quick_commands))
 
     def _write(self, job: SaveSnapshot) -> _SnapshotWritten | None:
         """Write the state of a certified checkpoint to the disk; None if it is no longer in memory."""

@@ -71,6 +71,10 @@ class BlockingWorker:
         """Call a function in a thread after the earlier ones; for work of unknown duration."""
         return await anyio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
+    def size_within(self, seconds: float) -> int | None:
+        """Return the size of a piece that takes so long, judged by the latest ones; None before any has taken time."""
+        return int(seconds * self._recent_size / self._recent_s) if self._recent_s > 0 else None
+
     def runs_inline(self, size: int = 1) -> bool:
         """Return whether a piece may run in place now."""
         if not self._may_block or not self._recent_size or self._limiter.borrowed_tokens:

@@ -45,6 +45,8 @@ class Executed(msgspec.Struct, frozen=True, gc=False):
     state_root: bytes | None = None
     """The roots at this position, if `Execute` requested them."""
     sessions_root: bytes | None = None
+    quick_commands: int | None = None
+    """How many commands the application has lately executed in a short time; None if the runtime does not measure."""
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):

@@ -372,6 +372,7 @@ class Replica:
         if event.position <= self.commits.executed or event.position > self.commits.executing:
             return
         self.commits.note_executed(event.position)
+        self.mempool.adapt_to_execution(event.quick_commands)
         self.pending_snapshots.executed(event.position)
         if event.state_root is not None and event.sessions_root is not None:
             if event.position == self.epoch_end.position:

@@ -4,6 +4,7 @@ from bftkit.core.inputs import BatchesAvailable
 from bftkit.core.outputs import FetchBatches
 from bftkit.replica.batching.body_index import MAX_BODY_REQUESTS
 from bftkit.replica.batching.dissemination import FETCH_TIMER
+from bftkit.replica.inputs import Executed, Submission, Submitted
 from bftkit.replica.messages import FetchBodies, OfferBodies
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.parts import Host, body_of, settings_of
@@ -119,3 +120,15 @@ def test_a_member_beyond_its_quota_is_reported_once_until_it_has_room():
     host.hear(1, body_of("one more", origin=1))
     host.hear(1, body_of("too many again", origin=1))
     assert len(host.reports("rejected")) == 2
+
+
+def test_own_batches_follow_the_speed_of_execution():
+    host = Host(settings_of(0))
+    host.start()
+    host.executing = False
+    body = body_of("first", origin=1)
+    host.hear(1, body)
+    host.commit(body)
+    host.step(Executed(0, 1, quick_commands=600))
+    host.step(Submitted(0, tuple(Submission(number, b"%d" % number, b"\xc0", 300) for number in range(4))))
+    assert [ref.count for ref in host.replica.mempool.uncommitted] == [600, 600]

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit.core.ids import canonical
-from bftkit.replica.batching.mempool import MAX_REPEATS, Mempool
+from bftkit.replica.batching.mempool import MAX_REPEATS, MIN_FULL_COMMANDS, Mempool
 from bftkit.replica.inputs import Submission
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.parts import LIMITS, body_of, settings_of
@@ -205,3 +205,42 @@ def test_a_request_that_is_sent_again_after_its_commit_makes_a_different_batch()
     (second,) = mempool.close_batches(8, 9)
     assert first.blob == second.blob
     assert first.ref.digest != second.ref.digest
+
+
+def test_a_batch_holds_what_is_executed_quickly_but_has_room_for_many_commands():
+    for quick_commands, counts in [(None, [1_250]), (1_000, [1_000, 250]), (3, [500, 500])]:
+        mempool = pool()
+        mempool.adapt_to_execution(quick_commands)
+        for number in range(5):
+            mempool.admit(submission(number, count=250))
+        assert [body.ref.count for body in mempool.close_batches(1, 9)] == counts
+
+
+def test_a_request_with_more_commands_than_that_gets_a_batch_of_its_own():
+    mempool = pool()
+    mempool.adapt_to_execution(1)
+    for number, count in enumerate((MIN_FULL_COMMANDS + 1, 1)):
+        mempool.admit(submission(number, count=count))
+    assert [body.ref.count for body in mempool.close_batches(1, 9)] == [MIN_FULL_COMMANDS + 1, 1]
+
+
+def test_beyond_a_few_in_flight_a_batch_is_closed_when_it_is_full_of_commands():
+    mempool = pool()
+    mempool.adapt_to_execution(600)
+    closed = []
+    for number in range(4):
+        mempool.admit(submission(number, count=300))
+        closed.append([body.ref.count for body in mempool.close_batches(number, 9)])
+    assert closed == [[300], [300], [], [600]]
+
+
+def test_batches_grow_where_those_in_flight_would_hold_little_of_the_load():
+    mempool = pool()
+    mempool.adapt_to_execution(600)
+    for number in range(24):
+        mempool.admit(submission(number, count=300))
+    batches = mempool.close_batches(1, 9)
+    assert [body.ref.count for body in batches] == [1_200] * 4
+    for body in batches:
+        mempool.committed(body.ref)
+    assert [body.ref.count for body in mempool.close_batches(9, 9)] == [600] * 4

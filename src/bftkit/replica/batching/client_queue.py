@@ -29,13 +29,15 @@ class RequestQueue:
     ten times as much as another gets no more than the other once there is not enough room for both.
     """
 
-    __slots__ = ("_count", "_queues", "size")
+    __slots__ = ("_count", "_queues", "commands", "size")
 
     def __init__(self) -> None:
         self._queues: OrderedDict[bytes, _ClientQueue] = OrderedDict()
         self._count = 0
         self.size: int = 0
         """Length of all requests in bytes."""
+        self.commands: int = 0
+        """Commands in all requests."""
 
     def __len__(self) -> int:
         return self._count
@@ -52,6 +54,7 @@ class RequestQueue:
         queue.requests.append(request)
         queue.size += len(request.data)
         self.size += len(request.data)
+        self.commands += request.count
         self._count += 1
 
     def first(self) -> Submission:
@@ -104,6 +107,7 @@ class RequestQueue:
     def _removed(self, request: Submission, queue: _ClientQueue) -> None:
         queue.size -= len(request.data)
         self.size -= len(request.data)
+        self.commands -= request.count
         self._count -= 1
         # This also deletes the unused credit of the client: deficit round robin gives credit only to clients with
         # waiting requests.
@@ -113,4 +117,4 @@ class RequestQueue:
     def clear(self) -> None:
         """Remove all requests."""
         self._queues.clear()
-        self._count = self.size = 0
+        self._count = self.size = self.commands = 0

@@ -1,7 +1,9 @@
 """The mempool: client requests that wait for a batch, and batches that wait for the engine to commit them.
 
 Batch size adapts to the load. While few own batches are in flight, a new one is closed at once, however small; beyond
-that, requests are collected until a batch is full. Quotas per client and per member keep faulty ones from filling it.
+that, requests are collected until a batch is full. It is full at the group's limit of bytes, or when executing it would
+keep clients waiting for long (decision 0041). Quotas per client and per member keep faulty ones from filling the
+mempool.
 """
 
 import sys
@@ -17,6 +19,13 @@ from bftkit.replica.settings import ReplicaSettings
 _ARRAY_HEADER_BYTES = 5
 """Longest msgpack header of the array of requests in a batch."""
 
+MIN_FULL_COMMANDS = 512
+"""However slow execution is, a batch has room for so many commands: each batch costs all members a message and a
+record."""
+
+WAITING_BATCHES = 2
+"""Batches grow beyond what is executed quickly if more than so many would wait behind those in flight."""
+
 MAX_REPEATS = 8
 """Retransmissions of one request whose tokens are stored, to refuse each of them if the request is evicted."""
 
@@ -28,10 +37,12 @@ class Mempool:
         "_bytes_in_flight",
         "_bytes_of_member",
         "_collecting",
+        "_commands_in_flight",
         "_count_of_member",
         "_keys_of_batch",
         "_known_keys",
         "_own",
+        "_quick_commands",
         "_rejected",
         "_settings",
         "_uncommitted",
@@ -47,7 +58,8 @@ class Mempool:
         """Requests in progress by key, each with the tokens of its retransmissions."""
         self._keys_of_batch: dict[bytes, tuple[bytes, ...]] = {}
         """Request keys of each own batch in flight."""
-        self._bytes_in_flight = 0
+        self._bytes_in_flight = self._commands_in_flight = 0
+        self._quick_commands = sys.maxsize
         self._uncommitted: dict[bytes, tuple[BatchRef, ReplicaIndex | None]] = {}
         """Batches held here, each with the member whose quota it counts against."""
         members = len(settings.membership)
@@ -91,6 +103,17 @@ class Mempool:
             return True
         return self._bytes_in_flight + len(self._collecting.first().data) <= most_bytes
 
+    def adapt_to_execution(self, quick_commands: int | None) -> None:
+        """Limit the next batches to the commands that are executed in a short time; None if that is unknown."""
+        self._quick_commands = sys.maxsize if quick_commands is None else quick_commands
+
+    def _most_commands(self) -> int:
+        """Return how many commands fill a batch; a single request may have more."""
+        # Only so many batches may be in flight. Over long links they must grow with the load, or it would wait here.
+        undecided = self._collecting.commands + self._commands_in_flight
+        share = undecided // (self._settings.tuning.max_batches_in_flight + WAITING_BATCHES)
+        return max(MIN_FULL_COMMANDS, self._quick_commands, share)
+
     def close_batches(self, number: int, most: int, most_bytes: int = sys.maxsize) -> list[BatchBody]:
         """Make batches from the collected requests: at most `most`, and as many as may be in flight, with `most_bytes`.
 
@@ -101,27 +124,29 @@ class Mempool:
         """
         made: list[BatchBody] = []
         tuning = self._settings.tuning
-        full = self._settings.limits.max_batch_bytes
         while self._collecting and len(made) < most and self.fits_in_flight(most_bytes):
             in_flight = len(self._keys_of_batch)
             if in_flight >= tuning.max_batches_in_flight:
                 break
             # Beyond `batches_in_flight`, small batches only cost messages: wait until this one is full.
-            if (
-                in_flight >= tuning.batches_in_flight
-                and self._collecting.size + len(self._collecting.first().data) <= full
-            ):
+            if in_flight >= tuning.batches_in_flight and not self._fills_a_batch():
                 break
             made.append(self._make_batch(number + len(made), most_bytes - self._bytes_in_flight))
         return made
 
+    def _fills_a_batch(self) -> bool:
+        waiting, most_bytes = self._collecting, self._settings.limits.max_batch_bytes
+        return waiting.size + len(waiting.first().data) > most_bytes or waiting.commands >= self._most_commands()
+
     def _make_batch(self, number: int, most_bytes: int) -> BatchBody:
         room = min(self._settings.limits.max_batch_bytes - _ARRAY_HEADER_BYTES, most_bytes)
         chosen: list[Submission] = []
-        count = 0
+        count, most_commands = 0, self._most_commands()
         # Stop at the first request that does not fit. If shorter ones could overtake it, a long request might wait for
         # ever.
         while self._collecting and len(self._collecting.first().data) <= room and len(chosen) < MAX_REQUESTS:
+            if chosen and count + self._collecting.first().count > most_commands:
+                break
             submission = self._collecting.popleft()
             room -= len(submission.data)
             count += submission.count
@@ -130,6 +155,7 @@ class Mempool:
         body = make_batch(self._settings.epoch, self._own, data, count, number=number)
         self._keys_of_batch[body.ref.digest] = tuple(submission.key for submission in chosen)
         self._bytes_in_flight += body.ref.size
+        self._commands_in_flight += count
         self.newest = body.ref.digest
         return body
 
@@ -199,6 +225,7 @@ class Mempool:
         self._charge(charged, -1, -known.size)
         if ref.digest in self._keys_of_batch:
             self._bytes_in_flight -= known.size
+            self._commands_in_flight -= known.count
         for key in self._keys_of_batch.pop(ref.digest, ()):
             self._known_keys.pop(key, None)
 
@@ -243,7 +270,7 @@ class Mempool:
     @property
     def waiting_commands(self) -> int:
         """Return the number of commands that are not in a batch yet."""
-        return sum(submission.count for submission in self._collecting)
+        return self._collecting.commands
 
     @property
     def idle(self) -> bool:
