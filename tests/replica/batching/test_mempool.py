@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -234,13 +235,17 @@ def test_beyond_a_few_in_flight_a_batch_is_closed_when_it_is_full_of_commands():
     assert closed == [[300], [300], [], [600]]
 
 
-def test_batches_grow_where_those_in_flight_would_hold_little_of_the_load():
-    mempool = pool()
-    mempool.adapt_to_execution(600)
-    for number in range(24):
-        mempool.admit(submission(number, count=300))
-    batches = mempool.close_batches(1, 9)
-    assert [body.ref.count for body in batches] == [1_200] * 4
+@pytest.mark.parametrize(("most", "counts"), [(4, [4_000] * 4), (1, [8_000])])
+def test_batches_grow_where_those_in_flight_would_hold_little_of_the_load(most, counts):
+    mempool = Mempool(settings_of(tuning=TUNING))
+    mempool.adapt_to_execution(1_000)
+    for number in range(16):
+        mempool.admit(submission(number, count=1_000))
+    batches = mempool.close_batches(1, most)
+    assert [body.ref.count for body in batches] == counts
     for body in batches:
         mempool.committed(body.ref)
-    assert [body.ref.count for body in mempool.close_batches(9, 9)] == [600] * 4
+    mempool.drain()
+    for number in range(20, 22):
+        mempool.admit(submission(number, count=1_000))
+    assert [body.ref.count for body in mempool.close_batches(9, 4)] == [1_000] * 2, "with little load they shrink again"

@@ -23,9 +23,6 @@ MIN_FULL_COMMANDS = 512
 """However slow execution is, a batch has room for so many commands: each batch costs all members a message and a
 record."""
 
-WAITING_BATCHES = 2
-"""Batches grow beyond what is executed quickly if more than so many would wait behind those in flight."""
-
 MAX_REPEATS = 8
 """Retransmissions of one request whose tokens are stored, to refuse each of them if the request is evicted."""
 
@@ -105,14 +102,7 @@ class Mempool:
 
     def adapt_to_execution(self, quick_commands: int | None) -> None:
         """Limit the next batches to the commands that are executed in a short time; None if that is unknown."""
-        self._quick_commands = sys.maxsize if quick_commands is None else quick_commands
-
-    def _most_commands(self) -> int:
-        """Return how many commands fill a batch; a single request may have more."""
-        # Only so many batches may be in flight. Over long links they must grow with the load, or it would wait here.
-        undecided = self._collecting.commands + self._commands_in_flight
-        share = undecided // (self._settings.tuning.max_batches_in_flight + WAITING_BATCHES)
-        return max(MIN_FULL_COMMANDS, self._quick_commands, share)
+        self._quick_commands = sys.maxsize if quick_commands is None else max(MIN_FULL_COMMANDS, quick_commands)
 
     def close_batches(self, number: int, most: int, most_bytes: int = sys.maxsize) -> list[BatchBody]:
         """Make batches from the collected requests: at most `most`, and as many as may be in flight, with `most_bytes`.
@@ -128,24 +118,28 @@ class Mempool:
             in_flight = len(self._keys_of_batch)
             if in_flight >= tuning.max_batches_in_flight:
                 break
+            # Over long links, batches must grow with the load: `most` are in flight, and only one more should wait.
+            share = (self._collecting.commands + self._commands_in_flight) // (most + 1)
             # Beyond `batches_in_flight`, small batches only cost messages: wait until this one is full.
-            if in_flight >= tuning.batches_in_flight and not self._fills_a_batch():
+            if in_flight >= tuning.batches_in_flight and not self._fills_a_batch(share):
                 break
-            made.append(self._make_batch(number + len(made), most_bytes - self._bytes_in_flight))
+            made.append(self._make_batch(number + len(made), most_bytes - self._bytes_in_flight, share))
         return made
 
-    def _fills_a_batch(self) -> bool:
-        waiting, most_bytes = self._collecting, self._settings.limits.max_batch_bytes
-        return waiting.size + len(waiting.first().data) > most_bytes or waiting.commands >= self._most_commands()
+    def _fills_a_batch(self, share: int) -> bool:
+        waiting = self._collecting
+        is_long = waiting.size + len(waiting.first().data) > self._settings.limits.max_batch_bytes
+        return is_long or waiting.commands >= max(self._quick_commands, share)
 
-    def _make_batch(self, number: int, most_bytes: int) -> BatchBody:
+    def _make_batch(self, number: int, most_bytes: int, share: int) -> BatchBody:
+        """Make a batch of at most `most_bytes`; it has `share` commands even if they are not executed quickly."""
         room = min(self._settings.limits.max_batch_bytes - _ARRAY_HEADER_BYTES, most_bytes)
         chosen: list[Submission] = []
-        count, most_commands = 0, self._most_commands()
+        count = 0
         # Stop at the first request that does not fit. If shorter ones could overtake it, a long request might wait for
         # ever.
         while self._collecting and len(self._collecting.first().data) <= room and len(chosen) < MAX_REQUESTS:
-            if chosen and count + self._collecting.first().count > most_commands:
+            if chosen and count >= share and count + self._collecting.first().count > self._quick_commands:
                 break
             submission = self._collecting.popleft()
             room -= len(submission.data)
