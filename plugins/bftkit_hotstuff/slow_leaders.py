@@ -17,12 +17,12 @@ TIMES_AS_SLOW = 2
 """A leader is slow only if its proposal takes more than twice the usual time."""
 TIMEOUTS_PART = 32
 """A delay below this part (1/32) of a round's timeout never counts as slow."""
-DOUBT_PART = 8
-"""A skipped leader that is probably correct gets at least this part (1/8) of the timeout."""
+PATIENT_PART = 8
+"""A skipped leader that has cost little time so far gets at least this part (1/8) of the timeout."""
+BUDGET_PART = 2
+"""Delays of this part (1/2) of the timeout are little. Each one is forgotten after 16 f times its length."""
 FAILURES_IN_A_ROW = 2
-"""Timed-out rounds of a leader since its last proposal, after which replicas do not wait for it at all."""
-TIMEOUTS_PER_HALVING = 8
-"""The time that a leader has cost counts half as much after each 8 f timeouts."""
+"""Timed-out rounds of a skipped leader since its last proposal, after which replicas do not wait for it at all."""
 
 
 class SlowLeaderTracker:
@@ -40,8 +40,7 @@ class SlowLeaderTracker:
         self._is_shorter = False  # whether the next proposal needs no votes before it
         self._took: dict[ReplicaIndex, int] = {}
         self._until = [0] * quorum.members
-        self._lost_ms = [0] * quorum.members  # by how much each leader has recently taken longer than a prompt one
-        self._halvings = 0
+        self._forgotten_at = [0] * quorum.members  # when all delays of each leader so far are forgotten
         self._failed = [0] * quorum.members  # how many of its rounds have timed out since its last proposal
 
     def rest(self) -> None:
@@ -61,12 +60,9 @@ class SlowLeaderTracker:
                 self._took[leader] = (self._took.get(leader, took) + took) // 2
             is_known = len(self._took) >= self._quorum.members - self._quorum.faults
             if is_known and leader != self._own and took > TIMES_AS_SLOW * self._usual_ms:
-                self._judge(leader, now, took)
-                self._add_loss(leader, now, took)
-                if before is not None:
-                    self._judge(before, now, took)
-                    # Half, so that a leader that is late itself costs more than the one before it.
-                    self._add_loss(before, now, took, parts=2)
+                for member in (leader,) if before is None or before == leader else (leader, before):
+                    self._judge(member, now, took)
+                    self._charge(member, now, took)
         self.since, self._is_shorter = now, False
 
     def on_timeout(
@@ -76,7 +72,7 @@ class SlowLeaderTracker:
         since = self.since if self.since is not None else waiting_since
         if leader is not None and since is not None:
             self._failed[leader] += 1
-            self._add_loss(leader, now, now - since)
+            self._charge(leader, now, now - since)
             if not was_skipped:
                 self._judge(leader, now, now - since)
         self.since, self._is_shorter = now, True
@@ -95,16 +91,18 @@ class SlowLeaderTracker:
         by_end = sorted(range(self._quorum.members), key=lambda who: (-self._until[who], who))
         return by_end[: self._quorum.faults]
 
-    def grace_for(self, leader: ReplicaIndex) -> int:
+    def grace_for(self, leader: ReplicaIndex, now: int) -> int:
         """Return how long a skipped leader may take to propose, and then its block to be certified.
 
-        Only f members are faulty, so all but the f that have cost most time get much: while a faulty member withholds
-        its vote, one early TIMEOUT fails the round of a correct leader. One of those f gets what a prompt leader needs,
-        and nothing while it proposes nothing. Its next proposal ends that, even if it comes too late for votes.
+        Under load, correct leaders are often late, and while a faulty member withholds its vote, one early TIMEOUT
+        fails their round. So a leader gets `PATIENT_PART` of the timeout until its delays exceed a budget, and then the
+        time of a prompt one. After `FAILURES_IN_A_ROW` it gets none, until one of its proposals arrives before the TC.
         """
-        if sum(lost >= self._lost_ms[leader] for lost in self._lost_ms) > self._quorum.faults:
-            return max(self.grace_ms, self._timeout_ms // DOUBT_PART)
-        return 0 if self._failed[leader] >= FAILURES_IN_A_ROW else self.grace_ms
+        if self._failed[leader] >= FAILURES_IN_A_ROW:
+            return 0
+        if self._is_over_budget(leader, now):
+            return self.grace_ms
+        return max(self.grace_ms, self._timeout_ms // PATIENT_PART)
 
     @property
     def grace_ms(self) -> int:
@@ -127,11 +125,13 @@ class SlowLeaderTracker:
             self._until[member] = max(self._until[member], now + TIMES_AS_LONG * self._quorum.faults * took)
             self.until = max(self.until, self._until[member])
 
-    def _add_loss(self, member: ReplicaIndex, now: int, took: int, parts: int = 1) -> None:
-        """Count one of so many parts of the time by which a round took longer than that of a prompt leader."""
-        halvings = now // (TIMEOUTS_PER_HALVING * self._quorum.faults * self._timeout_ms)
-        if halvings > self._halvings:
-            self._lost_ms = [lost >> (halvings - self._halvings) for lost in self._lost_ms]
-            self._halvings = halvings
-        if member != self._own:
-            self._lost_ms[member] += max(0, min(took, self._timeout_ms) - self.grace_ms) // parts
+    def _charge(self, member: ReplicaIndex, now: int, took: int) -> None:
+        """Count the time by which a round took longer than that of a prompt leader."""
+        # Over the budget, a round may fail only because it got little time. That must not keep its leader there.
+        if not self._is_over_budget(member, now):
+            delay = max(0, min(took, self._timeout_ms) - self.grace_ms)
+            since = max(self._forgotten_at[member], now)
+            self._forgotten_at[member] = since + TIMES_AS_LONG * self._quorum.faults * delay
+
+    def _is_over_budget(self, member: ReplicaIndex, now: int) -> bool:
+        return self._forgotten_at[member] - now > TIMES_AS_LONG * self._quorum.faults * self._timeout_ms // BUDGET_PART

@@ -5,8 +5,8 @@ from collections.abc import Callable
 import msgspec
 
 from bftkit.testing.engines.group import EngineGroup
-from bftkit_hotstuff.messages import Proposal, Timeout
-from tests.mutants.runner import Mutant
+from bftkit_hotstuff.messages import Proposal, Timeout, Vote
+from tests.mutants.runner import Mutant, doing_nothing
 from tests.plugins.hotstuff.parts import group_of
 
 
@@ -26,6 +26,28 @@ def beside_a_silent_leader(group: EngineGroup) -> str | None:
     group.deliverable = lambda sender, receiver, what: sender != 2 or not isinstance(what, Proposal)
     _committed_under_load(group, 2_000, pause_ms=25)
     beside = _committed_under_load(group, 300)
+    return None if beside >= 0.7 * usual else f"{beside} blocks are committed in the time of {usual}"
+
+
+def beside_a_leader_that_blames_its_successor(group: EngineGroup) -> str | None:
+    """Let one member delay the QC of its own block: its proposal reaches one voter late, and it votes late itself."""
+    group.delay_ms = (3, 3)
+    usual = _committed_under_load(group, 500)
+    own_rounds: set[int] = set()
+
+    def delay(sender: int, receiver: int, what: object) -> bool:
+        if sender == 2 and isinstance(what, Proposal):
+            own_rounds.add(what.round)
+        is_late = (isinstance(what, Proposal) and receiver == 1) or (
+            isinstance(what, Vote) and what.round in own_rounds
+        )
+        if sender == 2 and is_late:
+            group.after_any_life(105, group._receive, group.instances[receiver], (group.instances[sender], what))
+        return sender != 2 or not (is_late or isinstance(what, Timeout))
+
+    group.deliverable = delay
+    _committed_under_load(group, 1_500, pause_ms=10)
+    beside = _committed_under_load(group, 2_000) // 4
     return None if beside >= 0.7 * usual else f"{beside} blocks are committed in the time of {usual}"
 
 
@@ -78,10 +100,17 @@ MUTANTS = (
     ),
     Mutant(
         "hotstuff: every skipped leader gets little time",
-        "A leader that was late once gets no more time than the f that have cost most.",
-        "bftkit_hotstuff.slow_leaders:DOUBT_PART",
+        "A leader that was late once gets no more time than a prompt one needs.",
+        "bftkit_hotstuff.slow_leaders:PATIENT_PART",
         lambda original: 1 << 60,
         (UnderLoad(with_late_messages),),
+    ),
+    Mutant(
+        "hotstuff: delays have no budget",
+        "A skipped leader gets an eighth of the timeout, however much time it has cost.",
+        "bftkit_hotstuff.slow_leaders:SlowLeaderTracker._charge",
+        doing_nothing,
+        (UnderLoad(beside_a_leader_that_blames_its_successor),),
     ),
 )
 """All of them."""

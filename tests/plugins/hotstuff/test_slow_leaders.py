@@ -8,7 +8,11 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal
 from bftkit_hotstuff.slow_leaders import TIMES_AS_LONG, SlowLeaderTracker
-from tests.mutants.hotstuff.slow_leaders import beside_a_silent_leader, with_late_messages
+from tests.mutants.hotstuff.slow_leaders import (
+    beside_a_leader_that_blames_its_successor,
+    beside_a_silent_leader,
+    with_late_messages,
+)
 from tests.plugins.hotstuff.lone import Lone
 from tests.plugins.hotstuff.parts import batch, block_on, group_of
 
@@ -117,32 +121,45 @@ def test_the_leader_before_may_be_at_fault():
     assert [who for who in range(4) if made.is_skipped(who, 340)] == [1, 2]
 
 
-def test_only_the_leaders_that_have_cost_most_get_little_time():
+def test_a_leader_gets_little_time_only_while_its_delays_exceed_the_budget():
     made = patience()
-    made.on_proposal(2, 40 + 300, 1)
-    made.on_missed_votes(3, 340)
-    assert [made.grace_for(who) for who in (1, 2, 3)] == [125, 20, 125]
+    made.on_proposal(2, 40 + 420, 1)
+    made.on_missed_votes(3, 460)
+    assert [made.grace_for(who, 460) for who in (1, 2, 3)] == [125, 125, 125]
+    made.on_proposal(2, 460 + 420, 1)
+    assert [made.grace_for(who, 880) for who in (1, 2, 3)] == [20, 20, 125]
+    assert made.grace_for(2, 880 + TIMES_AS_LONG * 300) == 125
+
+
+def test_delays_of_less_than_a_sixteenth_of_the_time_never_add_up():
+    made = patience()
+    for second in range(1, 100):
+        made.rest()
+        made.on_proposal(0, second * 1_000)
+        made.on_proposal(1, second * 1_000 + 80)
+        assert made.grace_for(1, second * 1_000 + 80) == 125
+
+
+def test_rounds_that_fail_for_little_time_do_not_keep_a_leader_over_the_budget():
+    made, now = patience(), 40 + 620
+    made.on_proposal(1, now)
+    assert made.grace_for(1, now) == 20
+    for later in range(now, now + 1_000, 100):
+        made.on_timeout(1, later + 90, None, was_skipped=True)
+        made.on_proposal(1, later + 100)
+    assert made.grace_for(1, now + TIMES_AS_LONG * 100) == 125
 
 
 def test_a_leader_that_keeps_failing_gets_no_time_until_it_proposes():
     made = patience()
     made.on_timeout(2, 1_040, None)
-    assert made.grace_for(2) == 20
+    assert made.grace_for(2, 1_040) == 20
     until = made.until
-    made.on_timeout(2, 1_100, None, was_skipped=True)
-    assert made.grace_for(2) == 0
-    made.on_timeout(2, 1_000 + until, None, was_skipped=True)
+    made.on_timeout(2, 2_040, None, was_skipped=True)
+    assert made.grace_for(2, 2_040) == 0
     assert made.until == until, "a skip does not prolong itself"
-    made.on_proposal(2, 1_010 + until)
-    assert made.grace_for(2) == 20
-
-
-def test_an_old_delay_counts_less_than_a_new_one():
-    made = patience()
-    made.on_timeout(2, 1_040, None)
-    made.rest()
-    made.on_timeout(3, 60_000, 59_900)
-    assert made.grace_for(3) < made.grace_for(2)
+    made.on_proposal(2, 2_050)
+    assert made.grace_for(2, 2_050) == 20
 
 
 # --- In the engine ----------------------------------------------------------------------------------------------------
@@ -234,3 +251,7 @@ def test_a_member_that_never_proposes_costs_little_more_than_its_own_rounds():
 
 def test_correct_leaders_keep_their_rounds_when_messages_are_late_and_a_member_is_dead():
     assert with_late_messages(group_of(4, 1, interval=64)) is None
+
+
+def test_a_leader_gains_no_time_by_making_its_successor_look_slow():
+    assert beside_a_leader_that_blames_its_successor(group_of(4, 1, interval=64)) is None
