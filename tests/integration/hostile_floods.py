@@ -42,6 +42,8 @@ VALID_BATCHES = 36
 """Batches of valid requests that are made in advance: more than an allowance pays for in 15 seconds."""
 VOTES = 40_000
 """The same for votes."""
+COPIES = 64
+"""Copies of a short request that are sent together: one by one, they would cost the attacker half a processor."""
 COMMITS_BEHIND = 64
 """Positions that each request for commits asks for."""
 
@@ -176,7 +178,7 @@ def body_requests(known: Knowledge) -> Flood:
 def commit_requests(known: Knowledge) -> Flood:
     """Yield requests for the last commits."""
     while True:
-        yield known.frame(FetchCommits(max(0, known.engine.state.committed - COMMITS_BEHIND)))
+        yield known.frame(FetchCommits(max(0, known.engine.state.committed - COMMITS_BEHIND))) * COPIES
 
 
 def chunk_requests(known: Knowledge) -> Flood:
@@ -187,7 +189,9 @@ def chunk_requests(known: Knowledge) -> Flood:
             # A request for a snapshot that nobody has is answered with an offer.
             yield known.frame(FetchSnapshot(1, MerkleRoot(1, 1, bytes(32)), 0))
         else:
-            yield known.frame(FetchSnapshot(offer.certificate.position, offer.head, number % offer.head.chunks))
+            yield (
+                known.frame(FetchSnapshot(offer.certificate.position, offer.head, number % offer.head.chunks)) * COPIES
+            )
 
 
 # --- States and views -------------------------------------------------------------------------------------------------
