@@ -72,7 +72,10 @@ class BlockingWorker:
         return await anyio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
     def size_within(self, seconds: float) -> int | None:
-        """Return the size of a piece that takes so long, judged by the latest ones; None before any has taken time."""
+        """Return the size of a piece that takes so long, judged by the latest ones; None before any has taken time.
+
+        The running piece may call this too.
+        """
         return int(seconds * self._recent_size / self._recent_s) if self._recent_s > 0 else None
 
     def runs_inline(self, size: int = 1) -> bool:

@@ -235,7 +235,7 @@ def test_beyond_a_few_in_flight_a_batch_is_closed_when_it_is_full_of_commands():
     assert closed == [[300], [300], [], [600]]
 
 
-@pytest.mark.parametrize(("most", "counts"), [(4, [4_000] * 4), (1, [8_000])])
+@pytest.mark.parametrize(("most", "counts"), [(4, [4_000] * 4), (1, [16_000])])
 def test_batches_grow_where_those_in_flight_would_hold_little_of_the_load(most, counts):
     mempool = Mempool(settings_of(tuning=TUNING))
     mempool.adapt_to_execution(1_000)

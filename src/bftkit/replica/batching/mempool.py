@@ -118,8 +118,9 @@ class Mempool:
             in_flight = len(self._keys_of_batch)
             if in_flight >= tuning.max_batches_in_flight:
                 break
-            # Over long links, batches must grow with the load: `most` are in flight, and only one more should wait.
-            share = (self._collecting.commands + self._commands_in_flight) // (most + 1)
+            # Over long links, batches must grow with the load, so that about one waits behind those in flight. While
+            # execution lags, a member makes one batch at a time, which takes all of it.
+            share = (self._collecting.commands + self._commands_in_flight) // (most + 1 if most > 1 else 1)
             # Beyond `batches_in_flight`, small batches only cost messages: wait until this one is full.
             if in_flight >= tuning.batches_in_flight and not self._fills_a_batch(share):
                 break
