@@ -162,7 +162,7 @@ def settle(state: State, out: list[EngineOutput]) -> None:
     first = leader(state) if is_needed else None
     state.grace_ms = None
     if may_skip and first is not None and _should_skip(state, first):
-        state.grace_ms = state.slow_leaders.grace_for(first, state.now)
+        state.grace_ms = state.slow_leaders.grace_for(first, state.now, state.round)
     arm_timers(state, out, first)
 
 

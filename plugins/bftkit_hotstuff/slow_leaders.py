@@ -2,8 +2,8 @@
 
 Without this, a Byzantine leader could propose just before the timeout, or never, each time that it leads (Amir et al.,
 "Prime", TDSC'11; Clement et al., "Aardvark", NSDI'09). Each replica judges by its own measurements, and f + 1 replicas
-that skip a leader make the others time out too. A measurement may be wrong, so a skipped leader still gets some time:
-how much, `grace_for` decides.
+that skip a leader make the others time out too. A measurement may be wrong, so the time that a skipped leader
+still gets depends on the evidence against it: see `grace_for`.
 """
 
 from itertools import pairwise
@@ -18,11 +18,13 @@ TIMES_AS_SLOW = 2
 TIMEOUTS_PART = 32
 """A delay below this part (1/32) of a round's timeout never counts as slow."""
 PATIENT_PART = 8
-"""A skipped leader that has cost little time so far gets at least this part (1/8) of the timeout."""
+"""A skipped leader that is within its budget of delays gets at least this part (1/8) of the timeout."""
 BUDGET_PART = 2
-"""Delays of this part (1/2) of the timeout are little. Each one is forgotten after 16 f times its length."""
+"""A leader may cause delays of this part (1/2) of the timeout. Each one is forgotten after 16 f times its length."""
 FAILURES_IN_A_ROW = 2
-"""Timed-out rounds of a skipped leader since its last proposal, after which replicas do not wait for it at all."""
+"""Timed-out rounds of a leader since its last proposal, after which replicas that skip it do not wait at all."""
+TURNS_PER_CHANCE = 8
+"""Such a leader gets the time of a prompt one in one of so many turns, so that a correct one can return."""
 
 
 class SlowLeaderTracker:
@@ -91,15 +93,16 @@ class SlowLeaderTracker:
         by_end = sorted(range(self._quorum.members), key=lambda who: (-self._until[who], who))
         return by_end[: self._quorum.faults]
 
-    def grace_for(self, leader: ReplicaIndex, now: int) -> int:
+    def grace_for(self, leader: ReplicaIndex, now: int, round_number: int) -> int:
         """Return how long a skipped leader may take to propose, and then its block to be certified.
 
         Under load, correct leaders are often late, and while a faulty member withholds its vote, one early TIMEOUT
         fails their round. So a leader gets `PATIENT_PART` of the timeout until its delays exceed a budget, and then the
-        time of a prompt one. After `FAILURES_IN_A_ROW` it gets none, until one of its proposals arrives before the TC.
+        time of a prompt one. After `FAILURES_IN_A_ROW` it mostly gets none, until a proposal arrives before the TC.
         """
         if self._failed[leader] >= FAILURES_IN_A_ROW:
-            return 0
+            # By the round, so that all replicas give it the same chances.
+            return 0 if round_number // self._quorum.members % TURNS_PER_CHANCE else self.grace_ms
         if self._is_over_budget(leader, now):
             return self.grace_ms
         return max(self.grace_ms, self._timeout_ms // PATIENT_PART)

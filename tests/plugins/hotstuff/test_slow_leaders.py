@@ -17,6 +17,8 @@ from tests.plugins.hotstuff.lone import Lone
 from tests.plugins.hotstuff.parts import batch, block_on, group_of
 
 TIMEOUT = 1_000
+ROUND = 6
+"""A round in which a leader that keeps failing gets no chance."""
 
 
 def patience(members: int = 4, own: int = 0) -> SlowLeaderTracker:
@@ -125,10 +127,10 @@ def test_a_leader_gets_little_time_only_while_its_delays_exceed_the_budget():
     made = patience()
     made.on_proposal(2, 40 + 420, 1)
     made.on_missed_votes(3, 460)
-    assert [made.grace_for(who, 460) for who in (1, 2, 3)] == [125, 125, 125]
+    assert [made.grace_for(who, 460, ROUND) for who in (1, 2, 3)] == [125, 125, 125]
     made.on_proposal(2, 460 + 420, 1)
-    assert [made.grace_for(who, 880) for who in (1, 2, 3)] == [20, 20, 125]
-    assert made.grace_for(2, 880 + TIMES_AS_LONG * 300) == 125
+    assert [made.grace_for(who, 880, ROUND) for who in (1, 2, 3)] == [20, 20, 125]
+    assert made.grace_for(2, 880 + TIMES_AS_LONG * 300, ROUND) == 125
 
 
 def test_delays_of_less_than_a_sixteenth_of_the_time_never_add_up():
@@ -137,29 +139,30 @@ def test_delays_of_less_than_a_sixteenth_of_the_time_never_add_up():
         made.rest()
         made.on_proposal(0, second * 1_000)
         made.on_proposal(1, second * 1_000 + 80)
-        assert made.grace_for(1, second * 1_000 + 80) == 125
+        assert made.grace_for(1, second * 1_000 + 80, ROUND) == 125
 
 
 def test_rounds_that_fail_for_little_time_do_not_keep_a_leader_over_the_budget():
     made, now = patience(), 40 + 620
     made.on_proposal(1, now)
-    assert made.grace_for(1, now) == 20
+    assert made.grace_for(1, now, ROUND) == 20
     for later in range(now, now + 1_000, 100):
         made.on_timeout(1, later + 90, None, was_skipped=True)
         made.on_proposal(1, later + 100)
-    assert made.grace_for(1, now + TIMES_AS_LONG * 100) == 125
+    assert made.grace_for(1, now + TIMES_AS_LONG * 100, ROUND) == 125
 
 
 def test_a_leader_that_keeps_failing_gets_no_time_until_it_proposes():
     made = patience()
     made.on_timeout(2, 1_040, None)
-    assert made.grace_for(2, 1_040) == 20
+    assert made.grace_for(2, 1_040, ROUND) == 20
     until = made.until
     made.on_timeout(2, 2_040, None, was_skipped=True)
-    assert made.grace_for(2, 2_040) == 0
+    assert made.grace_for(2, 2_040, ROUND) == 0
+    assert [made.grace_for(2, 2_040, number) for number in range(2, 66, 4)].count(20) == 2
     assert made.until == until, "a skip does not prolong itself"
     made.on_proposal(2, 2_050)
-    assert made.grace_for(2, 2_050) == 20
+    assert made.grace_for(2, 2_050, ROUND) == 20
 
 
 # --- In the engine ----------------------------------------------------------------------------------------------------
