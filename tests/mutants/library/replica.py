@@ -59,7 +59,7 @@ def _without_end(original: Any) -> Any:
     def close_batches(self: Any, number: int, most: int, most_bytes: int) -> list[Any]:
         made: list[Any] = []
         while self._collecting:
-            made.append(self._make_batch(number + len(made), most_bytes))
+            made.append(self._make_batch(number + len(made), most_bytes, 0))
         return made
 
     return close_batches
