@@ -10,7 +10,7 @@ from tests.mutants.runner import Mutant, doing_nothing
 from tests.plugins.hotstuff.parts import group_of
 
 
-def _committed_under_load(group: EngineGroup, duration_ms: int, pause_ms: int = 2) -> int:
+def committed_under_load(group: EngineGroup, duration_ms: int, pause_ms: int = 2) -> int:
     """Give a group a batch after each pause; return how many blocks it has committed meanwhile."""
     state = group.instances[0].engine.state
     before, until = state.committed, group.now + duration_ms
@@ -22,17 +22,17 @@ def _committed_under_load(group: EngineGroup, duration_ms: int, pause_ms: int = 
 
 def beside_a_silent_leader(group: EngineGroup) -> str | None:
     """Let one member vote and never propose. That may cost its own rounds, a quarter, and little more."""
-    usual = _committed_under_load(group, 300)
+    usual = committed_under_load(group, 300)
     group.deliverable = lambda sender, receiver, what: sender != 2 or not isinstance(what, Proposal)
-    _committed_under_load(group, 2_000, pause_ms=25)
-    beside = _committed_under_load(group, 300)
+    committed_under_load(group, 2_000, pause_ms=25)
+    beside = committed_under_load(group, 300)
     return None if beside >= 0.7 * usual else f"{beside} blocks are committed in the time of {usual}"
 
 
 def beside_a_leader_that_blames_its_successor(group: EngineGroup) -> str | None:
     """Let one member delay the QC of its own block: its proposal reaches one voter late, and it votes late itself."""
     group.delay_ms = (3, 3)
-    usual = _committed_under_load(group, 500)
+    usual = committed_under_load(group, 500)
     own_rounds: set[int] = set()
 
     def delay(sender: int, receiver: int, what: object) -> bool:
@@ -46,16 +46,16 @@ def beside_a_leader_that_blames_its_successor(group: EngineGroup) -> str | None:
         return sender != 2 or not (is_late or isinstance(what, Timeout))
 
     group.deliverable = delay
-    _committed_under_load(group, 1_500, pause_ms=10)
-    beside = _committed_under_load(group, 2_000) // 4
+    committed_under_load(group, 1_500, pause_ms=10)
+    beside = committed_under_load(group, 2_000) // 4
     return None if beside >= 0.7 * usual else f"{beside} blocks are committed in the time of {usual}"
 
 
 def with_late_messages(group: EngineGroup) -> str | None:
     """Crash one member, and now and then delay messages by far less than a timeout. No round may time out for that."""
-    _committed_under_load(group, 100)
+    committed_under_load(group, 100)
     group.crash(2)
-    _committed_under_load(group, 2_000, pause_ms=25)
+    committed_under_load(group, 2_000, pause_ms=25)
     timed_out: set[int] = set()
 
     def note(sender: int, receiver: int, what: object) -> bool:
@@ -66,9 +66,9 @@ def with_late_messages(group: EngineGroup) -> str | None:
     group.deliverable = note
     for _ in range(5):
         group.delay_ms = (20, 40)
-        _committed_under_load(group, 20)
+        committed_under_load(group, 20)
         group.delay_ms = (1, 1)
-        _committed_under_load(group, 150)
+        committed_under_load(group, 150)
     return f"{len(timed_out)} rounds of correct leaders have timed out" if timed_out else None
 
 

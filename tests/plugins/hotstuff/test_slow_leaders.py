@@ -11,6 +11,7 @@ from bftkit_hotstuff.slow_leaders import TIMES_AS_LONG, SlowLeaderTracker
 from tests.mutants.hotstuff.slow_leaders import (
     beside_a_leader_that_blames_its_successor,
     beside_a_silent_leader,
+    committed_under_load,
     with_late_messages,
 )
 from tests.plugins.hotstuff.lone import Lone
@@ -205,10 +206,7 @@ def loaded(group: EngineGroup, duration: int) -> list[int]:
     """Give a group a batch every 25 ms; return how long it took from each decision to the next."""
     at = [group.now]
     group.on_commit = lambda instance, entry: at.append(group.now) if instance.number == 0 else None
-    until = group.now + duration
-    while group.now < until:
-        group.submit(f"w{group.now}", 0, (0, 1, 2, 3))
-        group.run(25)
+    committed_under_load(group, duration, pause_ms=25)
     return [later - earlier for earlier, later in pairwise([*at, group.now])]
 
 
