@@ -113,7 +113,22 @@ def _check_relayed_work() -> str | None:
     return "a member in debt may offer more" if limits.may_offer("n3") else None
 
 
+def _check_votes_beside_batches() -> str | None:
+    """A member that floods with votes is in debt, however many batches the others send."""
+    limits = Heard(Clock()).limits
+    limits.charge("n1", 4 * SAVED_US)
+    limits.charge_message("n3", 2 * SAVED_US)
+    return "its votes pass" if limits._can_afford(limits._messages["n3"], limits._messages) else None
+
+
 MUTANTS = (
+    Mutant(
+        "work: votes are compared with batches",
+        "The batches of correct members raise how many votes a flooding member may send.",
+        "bftkit.node.ingress.rate_limiter:RateLimiter._can_afford",
+        lambda original: lambda self, allowance, compared: original(self, allowance, self._own),
+        (DirectCheck(_check_votes_beside_batches),),
+    ),
     Mutant(
         "work: relayed batches count as a member's own work",
         "Correct members that relay a flood raise what the flooding member may cause.",

@@ -214,7 +214,7 @@ async def test_redundant_votes_are_dropped_without_verification():
         asked.append((settings.epoch, sender, message))
         return message.position == 1
 
-    stage = Stage(is_redundant=is_redundant, on_work=lambda peer, us: work.append(us))
+    stage = Stage(is_redundant=is_redundant, on_message=lambda peer, us: work.append(us))
     forged = msgspec.structs.replace(engine_vote(1), signature=bytes(64))
     heard = await stage.through(2, *map(frame_of, (engine_vote(1), forged, engine_vote(2), vote())))
     assert [event.message for event in heard] == [engine_vote(2), vote()]
@@ -309,7 +309,7 @@ async def test_a_member_has_to_wait_while_much_of_its_messages_does():
 
 async def test_all_work_is_charged_to_the_sender():
     work = []
-    stage = Stage(on_work=lambda peer, us: work.append((peer, us)))
+    stage = Stage(on_message=lambda peer, us: work.append((peer, us)))
     forged = frame_of(msgspec.structs.replace(engine_vote(1), signature=bytes(64)))
     malformed = Frame(FrameType.VOTE, b"?")
     long = frame_of(OfferBodies((make_batch(0, 1, [b"x"], 1).ref,) * 500, 0))
@@ -324,7 +324,7 @@ async def test_all_work_is_charged_to_the_sender():
 
 async def test_a_known_signature_costs_little():
     work = []
-    stage = Stage(on_work=lambda peer, us: work.append(us))
+    stage = Stage(on_message=lambda peer, us: work.append(us))
     view_change = next(kind for kind in MESSAGE if kind.__name__ == "ViewChange")
     for view in (1, 2):
         unsigned = view_change(view, certificate(), ())
@@ -391,7 +391,7 @@ def decided(position: int, signers=(0, 1, 2)) -> CommitEntry:
 async def test_new_signatures_for_known_decisions_are_charged():
     """A hostile member can sign its votes under old decisions again each time, and send them unasked."""
     told = []
-    stage = Stage(on_work=lambda peer, us: told.append(us))
+    stage = Stage(on_message=lambda peer, us: told.append(us))
     assert stage.commits.position == 2
 
     async def work(*entries: CommitEntry) -> int:

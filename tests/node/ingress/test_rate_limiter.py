@@ -12,6 +12,7 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.ingress.rate_limiter import (
     ALONE_BATCHES,
     ALONE_MS,
+    MESSAGE_WEIGHT,
     OWED_US,
     PORTION_BYTES,
     SAVED_US,
@@ -76,7 +77,8 @@ class Heard:
     async def take(self, peer: str, frames: Sequence[Frame]) -> None:
         self.parts.append(list(frames))
         for frame in frames:
-            self.limits.charge(peer, self._costs.get(frame, 0))
+            charge = self.limits.charge if frame.type is FrameType.BODY else self.limits.charge_message
+            charge(peer, self._costs.get(frame, 0))
 
     async def hear(self, *frames: Frame, peer: str = "n3") -> int:
         """Return how long the member has waited, in milliseconds."""
@@ -249,3 +251,23 @@ async def test_a_flood_of_votes_gets_less_than_the_share_and_its_sender_is_heard
     assert len(heard.frames) * VOTE_US < waited * SHARE_US_PER_MS / 4
     assert sum([await heard.hear(*[VOTE] * 10) for _ in range(100)]) < 3_000
     assert await heard.hear(PROPOSAL) < 100
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("flood", [VOTE, PROPOSAL, CONTROL, BULK], ids=lambda frame: frame.type.name)
+async def test_the_batches_of_others_excuse_no_flood_of_other_messages(clock, flood):
+    heard = Heard(clock, costs={flood: 1_000})
+    began = clock.now
+    for _ in range(2_000):
+        heard.limits.charge("n1", 10_000)
+        heard.limits.charge("n2", 10_000)
+        await heard.hear(flood)
+    assert (clock.now - began) * SHARE_US_PER_MS >= MESSAGE_WEIGHT * 2_000 * 1_000 - SAVED_US - OWED_US
+
+
+@pytest.mark.anyio
+async def test_the_votes_of_a_member_with_more_batches_than_its_share_do_not_wait(clock):
+    heard = Heard(clock, costs={BODY: 300})
+    for _ in range(10_000):
+        clock.now += 1
+        assert await heard.hear(BODY, VOTE, peer="n1") + await heard.hear(BODY, VOTE, peer="n2") == 0

@@ -91,6 +91,8 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
 
     on_work: Callable[[str, int], None] = lambda peer, us: None
     """Called with a member and the processor time that it has caused, in microseconds."""
+    on_message: Callable[[str, int], None] = lambda peer, us: None
+    """Called in its place for a message that is neither a batch nor a chunk of a snapshot."""
     on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
     """The same for the requests in a batch of another member, which this one has proposed or else offered."""
     may_offer: Callable[[str], bool] = lambda peer: True
@@ -238,7 +240,7 @@ class VerifyPipeline:
             us = processing_us(len(frame.payload) - data, new, known, data=data)
             if frame.type is FrameType.CONTROL:
                 us += LONE_MESSAGE_US  # the rate limiter passes each request alone
-            self._callbacks.on_work(peer, us)
+            (self._callbacks.on_work if data else self._callbacks.on_message)(peer, us)
             if event is not None:
                 events.append((_PRIORITIES.get(frame.type, CONTROL), event))
         return events

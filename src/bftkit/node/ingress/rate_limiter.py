@@ -14,6 +14,8 @@ An allowance must never silence a correct member. It only acts like a slow link,
   take all the time that there is, as long as execution keeps up.
 * A member that causes no more than twice what others do never waits. So correct members share a slow node, however much
   they need, and also a leader, which sends more than the others.
+* Messages without raw data, such as votes, take from a second, smaller allowance as well, and are compared only with
+  the same messages of others. Batches are most of the work of a busy group: they must not excuse a flood of votes.
 * Batches of others that a member proposes or offers are charged to allowances of their own. A correct member must pass
   on what faulty ones send to it alone. That must neither put it into debt, nor raise what the faulty ones are compared
   with. And a debt for offers never holds back a member's votes: only the offered batches are dropped.
@@ -25,7 +27,7 @@ There are no allowances in a group that tolerates crashes only: there, a Byzanti
 """
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import anyio
@@ -45,6 +47,8 @@ SAVED_US = 160_000
 """Most that a member can save up: the price of about two batches of 1,024 requests."""
 OWED_US = 100_000
 """Greatest debt, more than one such batch: a member waits for a second at most, on a slower processor longer."""
+MESSAGE_WEIGHT = 2
+"""Factor on the prices in the second allowance: messages without raw data get half of the share and of the savings."""
 
 PORTION_BYTES = 8_192
 """Length of the votes that a member with little left may send before they are charged: about 50 short ones."""
@@ -118,6 +122,7 @@ class RateLimiter:
         self._backlog = backlog
         self._verifier = verifier
         self._own = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
+        self._messages = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
         self._proposed = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
         self._offered = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
         self._contended_at: defaultdict[str, int] = defaultdict(int)
@@ -129,6 +134,11 @@ class RateLimiter:
         """Charge a member for work that it has caused; `us` is its price in microseconds."""
         self._own[peer].spend(us)
 
+    def charge_message(self, peer: str, us: int) -> None:
+        """Charge a member for a message that is neither a batch nor a chunk of a snapshot, in both allowances."""
+        self.charge(peer, us)
+        self._messages[peer].spend(MESSAGE_WEIGHT * us)
+
     def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
         """Charge a member for a batch of another one that it has proposed, or else offered.
 
@@ -138,7 +148,7 @@ class RateLimiter:
 
     def may_offer(self, peer: str) -> bool:
         """Return whether a member can pay for another batch that it offers."""
-        return self._trusts_members() or self._can_afford(self._offered[peer])
+        return self._trusts_members() or self._can_afford(self._offered[peer], self._own)
 
     async def admit(self, peer: str, frames: Sequence[Frame], submit: Submit) -> None:
         """Pass a member's frames on as soon as it has no debt.
@@ -148,10 +158,11 @@ class RateLimiter:
         if self._trusts_members():
             await submit(peer, frames)
             return
-        own, pauses = self._own[peer], 0
+        own, messages, pauses = self._own[peer], self._messages[peer], 0
         while frames:
-            if (self._can_afford(own) or self._is_alone(peer)) and self._can_afford(self._proposed[peer]):
-                passing = _portion(frames, has_plenty=own.left_us > SAVED_US // 2)
+            can_pay = self._can_afford(own, self._own) and self._can_afford(messages, self._messages)
+            if (can_pay or self._is_alone(peer)) and self._can_afford(self._proposed[peer], self._own):
+                passing = _portion(frames, has_plenty=min(own.left_us, messages.left_us) > SAVED_US // 2)
                 await submit(peer, frames[:passing])
                 frames = frames[passing:]
                 if frames:
@@ -166,7 +177,7 @@ class RateLimiter:
             if pauses == PATIENCE:
                 others = [frame for frame in frames if not _may_be_lost(frame)]
                 self.dropped += len(frames) - len(others)
-                own.spend((len(frames) - len(others)) * SIGNATURE_US)
+                self.charge_message(peer, (len(frames) - len(others)) * SIGNATURE_US)
                 frames = others
 
     def _trusts_members(self) -> bool:
@@ -181,13 +192,13 @@ class RateLimiter:
         is_congested = backlog.execution_lags or sum(backlog.batches) > ALONE_BATCHES
         return not is_congested and now - self._contended_at[peer] >= ALONE_MS
 
-    def _can_afford(self, allowance: Allowance) -> bool:
-        """Return whether an allowance has no debt, or at most twice the recent work of some correct member."""
+    def _can_afford(self, allowance: Allowance, compared: Mapping[str, Allowance]) -> bool:
+        """Return whether an allowance has no debt, or at most twice the recent work of a correct one in `compared`."""
         now = self._clock.now_ms()
         if allowance.grow(now, self._verifier.average_us / SIGNATURE_US) >= 0:
             return True
         membership = self._settings().membership
-        caused = sorted((self._own[member.name].recent_us(now) for member in membership.members), reverse=True)
+        caused = sorted((compared[member.name].recent_us(now) for member in membership.members), reverse=True)
         # The f members with the most work may be faulty.
         return allowance.recent_us(now) <= 2 * caused[membership.quorum.faults]
 
