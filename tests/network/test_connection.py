@@ -4,14 +4,15 @@ import time
 from contextlib import asynccontextmanager
 
 import anyio
+import msgspec
 import pytest
 
 from bftkit.errors import WireError
 from bftkit.network.authenticator import Authenticator
-from bftkit.network.connection import NetworkTuning
+from bftkit.network.connection import STALLED_WRITE_MS, NetworkTuning
 from bftkit.network.dialer import dial
 from bftkit.network.listener import Listener, Refusals, host_and_port
-from bftkit.network.priority_channel import CONTROL
+from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS
 from bftkit.wire.framing import Frame, FrameType, encode_frame
 from tests.network.tcp_members import QUICK, Cluster, running, vote
 from tests.node.parts import Hands
@@ -192,6 +193,23 @@ async def test_a_peer_that_does_not_read_is_disconnected(cluster):
         for _ in range(24):
             first.send(encode_frame(FrameType.BULK, bytes(1024 * 1024)))
         assert await ended(first) == "the other side did not read for 200 ms"
+
+
+@pytest.mark.parametrize("overflows", [True, False])
+async def test_a_peer_that_did_not_read_gets_no_old_batches_if_some_were_lost_anyway(cluster, overflows):
+    mib, batch = 1 << 20, encode_frame(FrameType.BODY, bytes(256 * 1024))
+    tuning = msgspec.structs.replace(QUICK, outbox_bytes=32 * mib)
+    async with linked(cluster, tuning) as (sender, reader):
+        sent = sum(sender.send(batch, PROPOSALS) for _ in range(160 if overflows else 120))
+        while sender._write_began is None:
+            await anyio.sleep(0.01)
+        sender._check(sender._write_began + STALLED_WRITE_MS)
+        sender.send(encode_frame(FrameType.BULK, b"chunk"), BULK)
+        sender.send(encode_frame(FrameType.BODY, b"new"), PROPOSALS)
+        lengths = list[int]()
+        while not {3, 5} <= set(lengths):
+            lengths += [len(frame.payload) for frame in await reader.receive()]
+        assert len(lengths) - 2 < sent * 3 // 4 if overflows else len(lengths) - 2 == sent
 
 
 async def test_a_slow_reader_does_not_mistake_its_peer_for_dead(cluster):

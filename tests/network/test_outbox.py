@@ -75,6 +75,25 @@ def test_the_latest_bulk_is_dropped_first_and_only_if_that_makes_room():
     assert outbox.take() == b"control...more......early....."
 
 
+def test_the_backlog_is_dropped_and_counted_and_bulk_and_replies_stay():
+    outbox = Outbox()
+    for priority, text in ((BULK, b"chunk."), (CLIENTS, b"reply."), (CONTROL, b"vote."), (PROPOSALS, b"batch.")):
+        outbox.push(priority, [text])
+    outbox.drop_backlog()
+    assert (outbox.waiting_messages, outbox.waiting_bytes, outbox.statistics.dropped_full) == (2, 12, 2)
+    assert outbox.take() == b"reply.chunk."
+
+
+def test_an_overflow_is_remembered_until_the_writer_has_emptied_the_queue():
+    outbox = Outbox(max_bytes=20, write_bytes=10)
+    assert outbox.push(PROPOSALS, [bytes(10)]) and outbox.push(PROPOSALS, [bytes(10)])
+    seen = [outbox.has_overflowed]
+    assert not outbox.push(PROPOSALS, [bytes(10)])
+    while outbox.take():
+        seen.append(outbox.has_overflowed)
+    assert seen == [False, True, False]
+
+
 def test_a_closed_outbox_accepts_nothing():
     outbox = Outbox()
     outbox.push(CONTROL, [b"unsent"])

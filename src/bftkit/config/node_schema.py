@@ -174,7 +174,7 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     outbox_bytes: Annotated[
         int,
         key(
-            "Bytes that may wait for a slow peer. Beyond that, bulk data for it is dropped.",
+            "Bytes that may wait for a slow peer. Beyond that, messages for it are dropped.",
             RESTART,
             ge=65_536,
             le=1 << 32,

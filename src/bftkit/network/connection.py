@@ -22,6 +22,8 @@ SILENT_INTERVALS: Final = 3
 """The peer counts as dead after this many ping intervals without a byte from it."""
 DIRECT_WRITE_BYTES: Final = 64 * 1024
 """Up to this many bytes are written at once by the sender, if the writer task is idle; this saves a task switch."""
+STALLED_WRITE_MS: Final = 1_000
+"""If the send queue has overflowed and a write is blocked for this long, the queued messages are too old to be sent."""
 FAREWELL_TIMEOUT_S: Final = 0.5
 """Time limit for sending the final frames before the connection is closed, seconds."""
 _PING: Final = (frame_header(FrameType.PING, 0),)
@@ -280,6 +282,9 @@ class FramedConnection:
             self.close(f"a frame was not complete within {tuning.frame_timeout_ms} ms", tell=True)
         elif _passed(self._write_began, now, tuning.write_timeout_ms):
             self.close(f"the other side did not read for {tuning.write_timeout_ms} ms")
+        elif self.outbox.has_overflowed and _passed(self._write_began, now, STALLED_WRITE_MS):
+            # The peer has lost messages, and will fetch what it needs. The answers would wait behind the old messages.
+            self.outbox.drop_backlog()
         elif self._write_began is None and now - self._sent_at >= tuning.ping_interval_ms:
             # While a write is blocked, a PING would only wait behind it. The writer task may send this one later, so
             # the time is set here: otherwise the next tick would queue another one.

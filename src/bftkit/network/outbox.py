@@ -8,7 +8,7 @@ import anyio
 import anyio.lowlevel
 
 from bftkit.errors import ConfigurationError
-from bftkit.network.priority_channel import BULK, CONTROL
+from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS
 from bftkit.network.transport import PRIORITIES, LinkStatistics
 
 OUTBOX_BYTES: Final = 32 * 1024 * 1024
@@ -39,6 +39,7 @@ class Outbox:
         "_wakeup",
         "_write_bytes",
         "closed",
+        "has_overflowed",
         "statistics",
     )
 
@@ -64,6 +65,8 @@ class Outbox:
         self._gathers = False
         self.closed: bool = False
         """Whether the connection has ended; further messages are dropped."""
+        self.has_overflowed: bool = False
+        """Whether a message has found the queue full, and the writer has not emptied it since."""
         self.statistics: LinkStatistics = statistics if statistics is not None else LinkStatistics()
         """Counters; all outboxes of one link may share them."""
 
@@ -84,6 +87,7 @@ class Outbox:
             return False
         size = sum(map(len, buffers))
         full = self._bytes + size > self._max_bytes or self._messages >= self._max_messages
+        self.has_overflowed |= full
         if full and (priority == BULK or not self._make_room(size)):
             self.statistics.dropped_full += 1
             return False
@@ -145,7 +149,7 @@ class Outbox:
                 for _, buffers in queue:
                     taken.extend(buffers)
                 queue.clear()
-            size = self._bytes
+            size, self.has_overflowed = self._bytes, False
         else:
             count, size = self._take_some(room, taken)
         self._bytes -= size
@@ -156,6 +160,14 @@ class Outbox:
         # Do not copy a single message, such as a long batch body.
         first = taken[0] if len(taken) == 1 else None
         return first if type(first) is bytes else b"".join(taken)
+
+    def drop_backlog(self) -> None:
+        """Drop the queued votes, proposals and batches; messages of clients and bulk messages stay."""
+        for queue in (self._queues[CONTROL], self._queues[PROPOSALS]):
+            self.statistics.dropped_full += len(queue)
+            self._messages -= len(queue)
+            self._bytes -= sum(size for size, _ in queue)
+            queue.clear()
 
     def close(self) -> None:
         """Drop all messages, accept no more, and wake the writer so that it ends."""

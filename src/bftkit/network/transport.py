@@ -37,7 +37,7 @@ class LinkStatistics(msgspec.Struct, kw_only=True):
     dropped_unconnected: int = 0
     """Messages dropped because the peer was not connected."""
     dropped_full: int = 0
-    """Messages dropped because the outbox was full."""
+    """Messages dropped because the outbox was full, or with its backlog after that."""
     dropped_bulk: int = 0
     """Bulk messages removed from the outbox to make room for others."""
     dropped_unsent: int = 0
