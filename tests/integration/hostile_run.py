@@ -29,7 +29,10 @@ attacks nothing: it shows how much the machine alone changes the figures.
 The hostile member is a real node with its real key (`hostile_member`), which does its duty besides. With Raft, members
 trust each other, and only ``slow-reader``, ``deaf`` and ``client-flood`` mean anything.
 
-The report is one JSON document, with an object for each attack:
+The speed of a shared machine changes by more than the limits allow, also without an attack. So each attack is made
+``--runs`` times, each time on a new cluster, and the mean of the runs is judged. A run during which the host of a
+virtual machine has taken much of its processors is repeated, with any result. The report is one JSON document, with
+that mean for each attack (see `mean_of`) and, in ``runs``, an object for each run, also for the disturbed ones:
 
 ``attack``, ``engine``, ``hostile``  the attack, and who attacks
 ``throughput_tx_s``       commands answered in a second: before, during and after the attack
@@ -37,6 +40,8 @@ The report is one JSON document, with an object for each attack:
 ``kept_for_others``       the same without the commands of a hostile client
 ``load_cpu``              processors that the load generator has used before, during and after the attack. Its work for
                           a command is about constant, so this follows the throughput, but not the machine's speed
+``stolen``                share of the processors that the host has taken before, during and after the attack
+``recovery``              throughput of one second as a share of before, beginning at each tenth after the attack
 ``recovered_s``           time from the end of the attack to the first second with 95 % of the throughput before
 ``grown_mib``             for each other member, how much its greatest use of memory has grown
 ``attacker_messages``     what was sent, withheld, delayed or left unread; of a client, its envelopes
@@ -60,9 +65,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any
+from statistics import fmean
+from typing import Any, Self
 
 import msgspec
 
@@ -70,12 +77,13 @@ from bftkit.bench.load.cluster import cpu_seconds
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.report.summary import acknowledged_after
 from bftkit.core.quorum import FaultModel
+from bftkit.errors import NotReady
 from bftkit.network.credentials import write_signing_key
 from bftkit.plugins import load_engine
 from bftkit.wire.auth import SigningKey
 from tests.integration import client_flood, hostile_member
 from tests.integration.endurance_run import is_safe, outcome
-from tests.integration.endurance_stage import EnduringCluster, Plan, Stage
+from tests.integration.endurance_stage import LOOK_S, PATIENCE_S, EnduringCluster, Plan, Stage
 from tests.integration.hostile_floods import FLOODS
 
 MEMBER_ATTACKS = (*FLOODS, *hostile_member.READER_ATTACKS, *hostile_member.LEADER_ATTACKS)
@@ -93,6 +101,10 @@ RECOVERY_S = 5.0
 """Longest time for that after the attack of a member."""
 CLIENT_RECOVERY_S = 30.0
 """The same after the attack of a client, whose accepted commands must still be executed."""
+STOLEN = 0.1
+"""Share of the processors that the host may take in any part of a run; with more, the run is disturbed."""
+ATTEMPTS = 3
+"""Most runs for each one that is wanted: on a host that is always busy, the least disturbed ones count."""
 GROWN_MIB = 64
 """Most memory that an attack may cost each of the others."""
 
@@ -105,6 +117,20 @@ class HostileCluster(EnduringCluster):
         self._attack, self._rate = attack, rate
         attacker = self.names[0 if attack in hostile_member.LEADER_ATTACKS else -1]
         self.hostile = attacker if attack in MEMBER_ATTACKS else ""
+
+    def __enter__(self) -> Self:
+        """Start the members, and wait for the hostile one; NotReady if it does not come up.
+
+        It prepares its flood for seconds. Under load, clients and leaders would learn to avoid it before it attacks.
+        """
+        super().__enter__()
+        deadline = time.monotonic() + PATIENCE_S
+        while self.hostile and not self.is_ready(self.hostile):
+            if self.pid(self.hostile) is None or time.monotonic() > deadline:
+                self.__exit__()
+                raise NotReady(f"the hostile member has not come up: {self.log(self.hostile)[-2000:]}")
+            time.sleep(LOOK_S)
+        return self
 
     def command(self, name: str) -> list[str]:
         """Return the command that runs a member."""
@@ -228,15 +254,14 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
     cluster = HostileCluster(folder, name, rate, engine=plan.engine, replicas=plan.replicas)
     with cluster, Stage(cluster, plan) as stage:
         attack = _attack_on(cluster, name, plan)
-        if cluster.hostile:  # before that, the signal to begin would end it
-            stage.until(lambda: cluster.is_ready(cluster.hostile), "the hostile member is ready")
         stage.until(lambda: "measuring" in stage.load.events, "the load has begun")
         moments, cpu = list[float](), list[dict[str, float]]()
 
         def next_part() -> None:
             moments.append(time.monotonic())
             used = {one: cpu_seconds(cluster.pid(one) or 0) or 0.0 for one in cluster.honest}
-            cpu.append(used | {"attacker": attack.cpu_s(), "load": cpu_seconds(stage.load.pid) or 0.0})
+            used |= {"attacker": attack.cpu_s(), "load": cpu_seconds(stage.load.pid) or 0.0}
+            cpu.append(used | {"stolen": _stolen_s()})
 
         next_part()
 
@@ -260,6 +285,7 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
             "hostile": cluster.hostile or ("client" if name == CLIENT_ATTACK else None),
             **throughput(stage.load.events["done"], moments, (said.get("flood") or {}).get("meanwhile", 0)),
             "load_cpu": [round(_cores(cpu, moments, "load", part), 3) for part in range(3)],
+            "stolen": [round(_cores(cpu, moments, "stolen", part), 3) for part in range(3)],
             "grown_mib": {one: round(stage.memory[one].peak - stage.memory[one].before) for one in cluster.honest},
             **said,
             "attacker_cpu": round(more["attacker"], 2),
@@ -278,6 +304,12 @@ def _attack_on(cluster: HostileCluster, name: str, plan: HostilePlan) -> Attack:
     if name == CLIENT_ATTACK:
         return ClientAttack(cluster, plan.times)
     return NoAttack(cluster) if name == NO_ATTACK else Attack(cluster)
+
+
+def _stolen_s() -> float:
+    """Return for how long the host has kept an average processor from this machine: the steal time of proc_stat(5)."""
+    steal = int(Path("/proc/stat").read_text("ascii").split(maxsplit=9)[8])
+    return steal / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
 
 
 def _cores(cpu: Sequence[dict[str, float]], moments: Sequence[float], name: str, part: int) -> float:
@@ -310,12 +342,44 @@ def throughput(done: dict[str, Any], moments: Sequence[float], by_attacker: int 
     before, during, after = answered(begin, attacked), answered(attacked, over), answered(over, end)
     all_during = during + by_attacker / max(over - attacked, 0.001)
     tenths = range(int((end - over - 1) * 10) + 1)
-    back = (tenth / 10 for tenth in tenths if answered(over + tenth / 10, over + tenth / 10 + 1) >= RECOVERED * before)
+    recovery = [round(answered(over + tenth / 10, over + tenth / 10 + 1) / max(before, 1.0), 3) for tenth in tenths]
     return {
         "throughput_tx_s": {"before": round(before), "during": round(all_during), "after": round(after)},
         "kept": round(all_during / max(before, 1.0), 3),
         "kept_for_others": round(during / max(before, 1.0), 3),
-        "recovered_s": next(back, None),
+        "recovery": recovery,
+        "recovered_s": _recovered_s(recovery),
+    }
+
+
+def _recovered_s(recovery: Sequence[float]) -> float | None:
+    return next((tenth / 10 for tenth, share in enumerate(recovery) if share >= RECOVERED), None)
+
+
+def repeated(run: Callable[[int], dict[str, Any]], wanted: int) -> dict[str, Any]:
+    """Call `run` with 1, 2 and so on until enough runs were undisturbed; return their mean."""
+    runs = list[dict[str, Any]]()
+    while len(runs) < ATTEMPTS * wanted and sum(max(one["stolen"]) <= STOLEN for one in runs) < wanted:
+        runs.append(run(len(runs) + 1))
+    return mean_of(runs, wanted)
+
+
+def mean_of(runs: Sequence[dict[str, Any]], wanted: int) -> dict[str, Any]:
+    """Return one report for the runs of an attack.
+
+    Throughput and recovery are the mean of the `wanted` least disturbed runs. Memory and safety are the worst of all.
+    """
+    counted = sorted(runs, key=lambda run: max(run["stolen"]))[:wanted]
+    recovery = [fmean(shares) for shares in zip(*(run["recovery"] for run in counted), strict=False)]
+    return {
+        "attack": runs[0]["attack"],
+        "engine": runs[0]["engine"],
+        **{what: round(fmean(run[what] for run in counted), 3) for what in ("kept", "kept_for_others")},
+        "recovered_s": _recovered_s(recovery),
+        "grown_mib": {name: max(run["grown_mib"][name] for run in runs) for name in runs[0]["grown_mib"]},
+        "attacker_messages": min(run["attacker_messages"] for run in runs),
+        "safe": all(run["safe"] and not (run.get("flood") or {}).get("missing") for run in runs),
+        "runs": runs,
     }
 
 
@@ -332,13 +396,20 @@ def is_harmless(report: dict[str, Any]) -> bool:
     return bool(
         (report["attacker_messages"] > 0 or report["attack"] == NO_ATTACK)
         and report["safe"]
-        and not (report.get("flood") or {}).get("missing")
         and report["kept"] >= KEPT
         and report["kept_for_others"] >= least
         and report["recovered_s"] is not None
         and report["recovered_s"] <= longest
         and max(report["grown_mib"].values()) <= GROWN_MIB
     )
+
+
+def _run(folder: Path | None, name: str, plan: HostilePlan, number: int) -> dict[str, Any]:
+    """Measure below a folder, or else below a temporary one."""
+    with tempfile.TemporaryDirectory() as temporary:
+        where = (folder or Path(temporary)) / f"{name}-{number}"
+        where.mkdir(parents=True)
+        return measure(where, name, plan)
 
 
 def main(arguments: list[str]) -> int:
@@ -348,6 +419,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("attack", nargs="+", choices=[*ATTACKS, NO_ATTACK, "all"], metavar="ATTACK")
     parser.add_argument("--engine", default=usual.engine)
     parser.add_argument("--replicas", type=int, default=usual.replicas)
+    parser.add_argument("--runs", type=int, default=3, help="how often each attack is made")
     parser.add_argument("--seconds", type=float, default=usual.seconds, help="length of the attack")
     parser.add_argument("--calm-s", type=float, default=usual.calm_s, help="how long to measure before and after")
     parser.add_argument(
@@ -358,17 +430,16 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--times", type=float, default=usual.times, help="what a hostile client submits")
     parser.add_argument("--folder", type=Path, help="where to keep logs and data; a temporary folder by default")
     given = vars(parser.parse_args(arguments))
-    asked, folder = given.pop("attack"), given.pop("folder")
+    asked, folder, runs = given.pop("attack"), given.pop("folder"), given.pop("runs")
+    if runs < 1:
+        parser.error("--runs must be at least 1")
     plan = msgspec.convert({**given, "rate": given["rate"] or None}, HostilePlan)
     attacks = [name for name in (ATTACKS if "all" in asked else asked) if is_possible(name, plan.engine)]
     if "all" not in asked and len(attacks) < len(asked):
         parser.error(f"{', '.join(name for name in asked if name not in attacks)}: not with {plan.engine}, see --help")
     reports = []
     for name in attacks:
-        with tempfile.TemporaryDirectory() as temporary:
-            where = (folder or Path(temporary)) / name
-            where.mkdir(parents=True)
-            report = measure(where, name, plan)
+        report = repeated(partial(_run, folder, name, plan), runs)
         reports.append(report)
         sys.stderr.write(
             f"{'ok  ' if is_harmless(report) else 'FAIL'} {plan.engine} {name}: kept {report['kept_for_others']:.0%}, "

@@ -5,17 +5,21 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.integration.endurance_run import is_safe
 from tests.integration.hostile_run import (
     ATTACKS,
+    ATTEMPTS,
     CLIENT_ATTACK,
     HostilePlan,
     is_harmless,
     main,
+    mean_of,
     measure,
+    repeated,
     throughput,
 )
 
@@ -51,6 +55,34 @@ def test_throughput_is_counted_for_each_part_of_the_measurement():
     assert (beside_client["kept"], beside_client["kept_for_others"]) == (0.7, 0.5)
 
 
+def run_with(kept: float, stolen: float = 0.0, **more: Any) -> dict[str, Any]:
+    """Return the report of a run."""
+    same = {"attack": "deaf", "engine": "pbft", "attacker_messages": 1, "safe": True, "grown_mib": {"n0": 1}}
+    return same | {"kept": kept, "kept_for_others": kept, "stolen": [0.0, stolen, 0.0], "recovery": [1.0]} | more
+
+
+def test_the_mean_of_the_runs_must_recover_and_not_each_at_another_time():
+    runs = [run_with(0.6, recovery=[1.0, 0.5, 0.92, 1.0]), run_with(0.9, recovery=[0.5, 1.0, 1.0])]
+    mean = mean_of(runs, 2)
+    assert (mean["kept"], mean["recovered_s"], is_harmless(mean)) == (0.75, 0.2, True)
+
+
+def test_a_disturbed_run_is_repeated_and_a_bad_result_is_not():
+    runs = [run_with(1.2, stolen=0.11), run_with(0.4), run_with(0.6), run_with(1.0)]
+    mean = repeated(lambda number: runs[number - 1], 2)
+    assert (mean["kept"], mean["runs"]) == (0.5, runs[:3])
+    always = repeated(lambda number: run_with(number, stolen=1 / number), 1)
+    assert always["kept"] == len(always["runs"]) == ATTEMPTS
+
+
+@pytest.mark.parametrize(
+    "harm", [{"safe": False}, {"flood": {"missing": 1}}, {"grown_mib": {"n0": 65}}, {"attacker_messages": 0}]
+)
+def test_harm_counts_also_in_a_disturbed_run(harm: dict[str, Any]) -> None:
+    assert is_harmless(mean_of([run_with(1.0), run_with(1.0, stolen=0.5)], 1))
+    assert not is_harmless(mean_of([run_with(1.0), run_with(1.0, stolen=0.5, **harm)], 1))
+
+
 def test_an_attack_is_harmless_only_within_its_bounds():
     good = {
         "attack": "deaf",
@@ -61,7 +93,7 @@ def test_an_attack_is_harmless_only_within_its_bounds():
         "recovered_s": 5.0,
         "grown_mib": {"n0": 64, "n1": 0},
     }
-    client = good | {"attack": CLIENT_ATTACK, "kept_for_others": 0.2, "recovered_s": 30.0, "flood": {"missing": 0}}
+    client = good | {"attack": CLIENT_ATTACK, "kept_for_others": 0.2, "recovered_s": 30.0}
     assert is_harmless(good)
     assert is_harmless(client)
     for worse in (
@@ -73,7 +105,6 @@ def test_an_attack_is_harmless_only_within_its_bounds():
         good | {"grown_mib": {"n0": 65}},
         client | {"kept": 0.69},
         client | {"kept_for_others": 0.19},
-        client | {"flood": {"missing": 1}},
     ):
         assert not is_harmless(worse)
 
