@@ -9,12 +9,13 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import count, cycle
+from itertools import count, cycle, islice, repeat
 from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchHeader, array_header
+from bftkit.core.batch import BatchHeader, BatchRef, array_header
+from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import SignedMessage, statement_bytes
@@ -28,12 +29,26 @@ from bftkit.execution.requests import (
 )
 from bftkit.node.components import NodeComponents
 from bftkit.node.ingress.peer_codec import ENGINE_KIND, PeerCodec
-from bftkit.replica.messages import MAX_LISTED, FetchBodies, FetchCommits, FetchSnapshot, SnapshotAvailable
+from bftkit.replica.messages import (
+    MAX_LISTED,
+    CheckpointVote,
+    Commits,
+    EpochTransitions,
+    FetchBodies,
+    FetchCommits,
+    FetchSnapshot,
+    NoProgress,
+    OfferBodies,
+    PeerStatus,
+    SnapshotAvailable,
+    SnapshotChunk,
+    TransitionVote,
+)
 from bftkit.wire.envelope import decode_envelope
-from bftkit.wire.framing import Frame, FrameType
-from bftkit_hotstuff.messages import Blocks, Timeout, Vote, block_of
+from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit_hotstuff.messages import Blocks, FetchBlocks, Timeout, Vote, block_of
 from bftkit_hotstuff.validation import MAX_BLOCKS
-from bftkit_pbft.messages import Prepare, ViewChange
+from bftkit_pbft.messages import FetchProposal, Prepare, ViewChange
 from tests.machines import get
 
 FAR = 1_000_000
@@ -44,12 +59,14 @@ VOTES = 40_000
 """The same for votes."""
 COPIES = 64
 """Copies of a short request that are sent together: one by one, they would cost the attacker half a processor."""
+SHORTEST_COPIES = 1_024
+"""The same for frames without a payload."""
 COMMITS_BEHIND = 64
 """Positions that each request for commits asks for."""
 
 
 class Knowledge:
-    """What the member learns while it does its duty: proposals, an offered snapshot, and its engine's state."""
+    """What the member learns while it does its duty: proposals, a snapshot, commits, and its engine's state."""
 
     def __init__(self, parts: NodeComponents) -> None:
         self.settings, self.key, self.first_genesis = parts.settings, parts.key, parts.first_genesis
@@ -58,6 +75,8 @@ class Knowledge:
         """The batches that were proposed last."""
         self.offer: SnapshotAvailable | None = None
         """A snapshot that another member has offered."""
+        self.commits: Commits | None = None
+        """Commits that another member has sent."""
         self.engine: Any = None
         spec = parts.settings.spec
 
@@ -76,6 +95,9 @@ class Knowledge:
             elif frame.type is FrameType.CONTROL:
                 message = self.codec.replica.decode(memoryview(decode_envelope(frame.payload).body))
                 self.offer = message if isinstance(message, SnapshotAvailable) else self.offer
+            elif frame.type is FrameType.BULK and self.commits is None:
+                message = self.codec.replica.decode(memoryview(decode_envelope(frame.payload).body))
+                self.commits = message if isinstance(message, Commits) and len(message.entries) > 1 else None
 
     def signed_messages(self, frames: list[Frame]) -> Iterator[SignedMessage]:
         """Yield the signed messages of the engine in frames."""
@@ -139,15 +161,18 @@ def _blob(requests: list[bytes]) -> tuple[bytes, int]:
     return array_header(len(requests)) + b"".join(requests), len(requests)
 
 
+def invalid_request(known: Knowledge) -> bytes:
+    """Return a request with a wrong signature."""
+    return canonical(OpenSession(known.key.public_key, os.urandom(16), _wrong_signature()))
+
+
 def invalid_batches(known: Knowledge) -> Flood:
     """Yield batches full of requests with wrong signatures."""
-    key = known.key.public_key
-    requests = [canonical(OpenSession(key, os.urandom(16), _wrong_signature())) for _ in range(MAX_REQUESTS)]
-    return _batches(known, cycle([_blob(requests)]))
+    return _batches(known, cycle([_blob([invalid_request(known) for _ in range(MAX_REQUESTS)])]))
 
 
-def valid_batches(known: Knowledge) -> Flood:
-    """Yield batches full of valid reads, each with a signature of its own."""
+def valid_reads(known: Knowledge) -> list[list[bytes]]:
+    """Return the requests of `VALID_BATCHES` full batches: valid reads, each with a signature of its own."""
     key, domain = known.key, client_domain(known.settings.genesis)
 
     def read() -> bytes:
@@ -155,7 +180,19 @@ def valid_batches(known: Knowledge) -> Flood:
         signature = key.sign(request_statement(domain, request))
         return canonical(msgspec.structs.replace(request, signature=signature))
 
-    return _batches(known, cycle([_blob([read() for _ in range(MAX_REQUESTS)]) for _ in range(VALID_BATCHES)]))
+    return [[read() for _ in range(MAX_REQUESTS)] for _ in range(VALID_BATCHES)]
+
+
+def valid_batches(known: Knowledge) -> Flood:
+    """Yield batches full of valid reads."""
+    return _batches(known, cycle([_blob(requests) for requests in valid_reads(known)]))
+
+
+def small_batches(known: Knowledge) -> Flood:
+    """Yield valid batches of one command, which belongs to no session."""
+    request = canonical(SignedCommands((FAR, 0), 1, 1, 0, msgspec.Raw(canonical([b"x"])), _wrong_signature()))
+    frames = _batches(known, cycle([_blob([request])]))
+    return cycle([b"".join(islice(frames, COPIES)) for _ in range(VOTES // COPIES)])
 
 
 def large_batches(known: Knowledge) -> Flood:
@@ -164,6 +201,16 @@ def large_batches(known: Knowledge) -> Flood:
     commands = msgspec.Raw(canonical([bytes(room)]))
     request = canonical(SignedCommands((FAR, 0), 1, 1, 0, commands, _wrong_signature()))
     return _batches(known, cycle([_blob([request])]))
+
+
+def batch_offers(known: Knowledge) -> Flood:
+    """Yield the longest lists of batches that do not exist."""
+
+    def offer() -> OfferBodies:
+        refs = (BatchRef(os.urandom(32), known.settings.own, 1, 100) for _ in range(MAX_LISTED))
+        return OfferBodies(tuple(refs), FAR)
+
+    return cycle([known.frame(offer()) for _ in range(COPIES)])
 
 
 # --- Requests that others answer with much more -----------------------------------------------------------------------
@@ -194,6 +241,16 @@ def chunk_requests(known: Knowledge) -> Flood:
             )
 
 
+def engine_requests(known: Knowledge) -> Flood:
+    """Yield requests for the last proposal (PBFT), or for the last blocks (HotStuff)."""
+    while True:
+        state = known.engine.state
+        if known.settings.spec.name == "pbft":
+            yield known.frame(FetchProposal(state.view, state.committed)) * COPIES
+        else:
+            yield known.frame(FetchBlocks(block_of(state.high_qc), 0)) * COPIES
+
+
 # --- States and views -------------------------------------------------------------------------------------------------
 
 
@@ -207,6 +264,29 @@ def withheld_snapshots(known: Knowledge) -> Flood:
         else:
             head = msgspec.structs.replace(offer.head, root=os.urandom(32))
             yield known.frame(msgspec.structs.replace(offer, head=head))
+
+
+def old_commits(known: Knowledge) -> Flood:
+    """Yield commits with valid proofs, which the others have already."""
+    while known.commits is None:
+        yield known.frame(FetchCommits(max(0, known.engine.state.committed - COMMITS_BEHIND)))
+        yield b""
+    yield from repeat(known.frame(known.commits))
+
+
+def statuses(known: Knowledge) -> Flood:
+    """Yield statuses that are far ahead and want a reply, and the other short messages of synchronisation."""
+    head, roots = MerkleRoot(1, 1, bytes(32)), (bytes(32),) * 3
+
+    def messages(number: int) -> Iterator[Any]:
+        yield PeerStatus(FAR + number, FAR, 0, wants_reply=True)
+        yield CheckpointVote(Checkpoint((FAR + number) * known.settings.limits.checkpoint_interval, FAR, *roots))
+        yield SnapshotChunk(FAR, head, 0, b"x", ())
+        yield EpochTransitions(())
+        yield NoProgress(voting_paused=False)
+        yield TransitionVote(os.urandom(32))
+
+    return cycle([b"".join(known.frame(message) for number in range(COPIES) for message in messages(number))])
 
 
 def certificates(known: Knowledge) -> Flood:
@@ -227,16 +307,36 @@ def certificates(known: Knowledge) -> Flood:
             yield known.frame(Timeout(state.round, state.high_qc, state.entry_tc))
 
 
+# --- Frames -----------------------------------------------------------------------------------------------------------
+
+
+def empty_frames(known: Knowledge) -> Flood:
+    """Yield proposals without any content."""
+    return repeat(frame_header(FrameType.PROPOSAL, 0) * SHORTEST_COPIES)
+
+
+def pings(known: Knowledge) -> Flood:
+    """Yield PING and PONG frames, which a connection handles itself."""
+    return repeat((frame_header(FrameType.PING, 0) + frame_header(FrameType.PONG, 0)) * SHORTEST_COPIES)
+
+
 FLOODS: dict[str, Callable[[Knowledge], Flood]] = {
     "valid-votes": valid_votes,
     "invalid-votes": invalid_votes,
     "invalid-batches": invalid_batches,
     "valid-batches": valid_batches,
     "large-batches": large_batches,
+    "small-batches": small_batches,
+    "batch-offers": batch_offers,
     "body-requests": body_requests,
     "commit-requests": commit_requests,
     "chunk-requests": chunk_requests,
+    "engine-requests": engine_requests,
     "withheld-snapshots": withheld_snapshots,
+    "old-commits": old_commits,
+    "statuses": statuses,
     "certificates": certificates,
+    "empty-frames": empty_frames,
+    "pings": pings,
 }
 """The floods by their names in `hostile_run`."""

@@ -9,6 +9,7 @@ member (at the end it opens new connections, so that no more of the flood arrive
 ``silent-leader``      does not send its proposals; it votes as it should
 ``slow-leader``        sends its proposals shortly before the others give up
 ``withholding-leader`` proposes its own batches, and sends their bodies to no other member
+``invalid-leader``     proposes full batches of its own, in which only the last request has a wrong signature
 
 When the attack begins and when it ends, the member logs the number of `messages` that it has sent, withheld, delayed or
 left unread for it so far.
@@ -17,10 +18,12 @@ left unread for it so far.
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 from typing import Any
 
 import anyio
@@ -28,13 +31,16 @@ import msgspec
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
+from bftkit.clock import SystemClock
+from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.network.priority_channel import CONTROL, PROPOSALS
 from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import die_with_parent, log_refusal, run_node
 from bftkit.observability.log_lines import JsonLines, log_to_stderr
+from bftkit.replica.inputs import Submission, Submitted
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
-from tests.integration.hostile_floods import FLOODS, Flood, Knowledge
+from tests.integration.hostile_floods import FLOODS, Flood, Knowledge, invalid_request, valid_reads
 
 BEGIN, END = signal.SIGUSR1, signal.SIGUSR2
 TURN_S = 0.01
@@ -48,7 +54,14 @@ PROPOSAL_KINDS = frozenset({"proposal", "pre-prepare"})
 CRAWL_S = 1.0
 """A slow reader's pause after each read, of 256 KiB at most."""
 
-LEADER_ATTACKS = ("silent-leader", "slow-leader", "withholding-leader")
+INVALID_BATCH_S = 0.4
+"""Interval of the invalid batches of a leader: verifying them takes more than its allowance."""
+MOST_UNDECIDED = 2 * MAX_REQUESTS
+"""Its undecided requests up to which it makes another batch. More would go on after the attack has ended."""
+
+SENDER_ATTACKS = ("silent-leader", "slow-leader", "withholding-leader")
+"""Attacks of a leader that withholds or delays its messages."""
+LEADER_ATTACKS = (*SENDER_ATTACKS, "invalid-leader")
 """Attacks of a member that leads."""
 READER_ATTACKS = ("slow-reader", "deaf")
 """Attacks of a member that does not read."""
@@ -65,6 +78,7 @@ class HostileTransport:
         self._attack = attack
         self._rate = rate
         self._flood: Flood | None = FLOODS[attack](self._known) if attack in FLOODS else None
+        self._reads = valid_reads(self._known) if attack == "invalid-leader" else []
         self._is_attacking = False
         self._messages = 0
         """Messages sent, withheld, delayed or left unread for the attack."""
@@ -74,7 +88,7 @@ class HostileTransport:
 
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
         """Send a message of the node, unless the attack withholds or delays it."""
-        if self._is_attacking and self._attack in LEADER_ATTACKS and self._is_target(priority, buffers):
+        if self._is_attacking and self._attack in SENDER_ATTACKS and self._is_target(priority, buffers):
             self._messages += 1
             if self._attack == "slow-leader":
                 self._late.append((anyio.current_time() + LATE_S, peer, priority, buffers))
@@ -107,6 +121,7 @@ class HostileTransport:
             if self._flood is not None:
                 tasks.start_soon(self._pour, self._flood)
             tasks.start_soon(self._send_late)
+            tasks.start_soon(self._submit_invalid, handler)
             await self._inner.run(_Reader(handler, self), task_status=task_status)
 
     # --- The attack ---------------------------------------------------------------------------------------------------
@@ -149,6 +164,18 @@ class HostileTransport:
             while self._late and self._late[0][0] <= anyio.current_time():
                 self._inner.send(*self._late.popleft()[1:])
             self._inner.flush()
+
+    async def _submit_invalid(self, runtime: Any) -> None:
+        """Give the replica invalid batches of requests, as if the node had verified them."""
+        mempool = runtime.replica.mempool
+        for reads in cycle(self._reads):
+            await anyio.sleep(INVALID_BATCH_S)
+            while not self._is_attacking or mempool.waiting_requests + mempool.batched_requests > MOST_UNDECIDED:
+                await anyio.sleep(TURN_S)
+            requests = [*reads[1:], invalid_request(self._known)]
+            submissions = tuple(Submission(-1, os.urandom(16), request, 1) for request in requests)
+            runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), submissions))
+            self._messages += 1
 
     async def _pour(self, flood: Flood) -> None:
         """Send the flood at its rate to each member that reads it."""

@@ -9,11 +9,18 @@ others with ``--mib-per-s``:
 ``invalid-batches``     batches full of requests with wrong signatures
 ``valid-batches``       batches full of valid reads of a client of its own
 ``large-batches``       batches of the greatest length
+``small-batches``       batches of one command
+``batch-offers``        offers of batches that do not exist
 ``body-requests``       requests for the bodies of the last batches
 ``commit-requests``     requests for the last commits
 ``chunk-requests``      requests for the chunks of a snapshot
+``engine-requests``     requests for the last proposal (PBFT) or blocks (HotStuff)
 ``withheld-snapshots``  offers of snapshots that it does not have
+``old-commits``         commits that the others have already
+``statuses``            statuses far ahead, votes for checkpoints, and the other short messages of synchronisation
 ``certificates``        view changes (PBFT), or blocks and timeouts (HotStuff), with as many certificates as fit
+``empty-frames``        proposals without any content
+``pings``               PING and PONG frames
 
 Or it does its own part badly:
 
@@ -22,6 +29,7 @@ Or it does its own part badly:
 ``silent-leader``       it votes, and never proposes
 ``slow-leader``         it proposes so late that the others have almost given up
 ``withholding-leader``  it proposes batches that only it has
+``invalid-leader``      it proposes full batches with one wrong signature each
 
 ``client-flood`` is a client that submits ``--times`` the commands that the cluster executed before. ``none``
 attacks nothing: it shows how much the machine alone changes the figures.
@@ -31,7 +39,7 @@ trust each other, and only ``slow-reader``, ``deaf`` and ``client-flood`` mean a
 
 The speed of a shared machine changes by more than the limits allow, also without an attack. So each attack is made
 ``--runs`` times, each time on a new cluster, and the mean of the runs is judged. A run during which the host of a
-virtual machine has taken much of its processors is repeated, with any result. The report is one JSON document, with
+virtual machine has taken much of its processors is repeated, good or bad. The report is one JSON document, with
 that mean for each attack (see `mean_of`) and, in ``runs``, an object for each run, also for the disturbed ones:
 
 ``attack``, ``engine``, ``hostile``  the attack, and who attacks
@@ -95,6 +103,8 @@ KEPT = 0.7
 """Share of the throughput that must remain during an attack."""
 KEPT_BESIDE_CLIENT = 0.2
 """The same for the other clients during the attack of a client: it may get as much as they do."""
+LEAST = 0.5
+"""Share that each single run must keep, and have again after the attack: a mean must not hide a cluster that stops."""
 RECOVERED = 0.95
 """Share of the throughput with which the others have recovered."""
 RECOVERY_S = 5.0
@@ -367,7 +377,8 @@ def repeated(run: Callable[[int], dict[str, Any]], wanted: int) -> dict[str, Any
 def mean_of(runs: Sequence[dict[str, Any]], wanted: int) -> dict[str, Any]:
     """Return one report for the runs of an attack.
 
-    Throughput and recovery are the mean of the `wanted` least disturbed runs. Memory and safety are the worst of all.
+    Throughput and recovery are the mean of the `wanted` least disturbed runs. `least` is the worst of them, see
+    `LEAST`, and `disturbed` how many were disturbed all the same. Memory and safety are the worst of all runs.
     """
     counted = sorted(runs, key=lambda run: max(run["stolen"]))[:wanted]
     recovery = [fmean(shares) for shares in zip(*(run["recovery"] for run in counted), strict=False)]
@@ -376,6 +387,8 @@ def mean_of(runs: Sequence[dict[str, Any]], wanted: int) -> dict[str, Any]:
         "engine": runs[0]["engine"],
         **{what: round(fmean(run[what] for run in counted), 3) for what in ("kept", "kept_for_others")},
         "recovered_s": _recovered_s(recovery),
+        "least": min(min(run["kept"], max(run["recovery"])) for run in counted),
+        "disturbed": sum(max(run["stolen"]) > STOLEN for run in counted),
         "grown_mib": {name: max(run["grown_mib"][name] for run in runs) for name in runs[0]["grown_mib"]},
         "attacker_messages": min(run["attacker_messages"] for run in runs),
         "safe": all(run["safe"] and not (run.get("flood") or {}).get("missing") for run in runs),
@@ -397,6 +410,7 @@ def is_harmless(report: dict[str, Any]) -> bool:
         (report["attacker_messages"] > 0 or report["attack"] == NO_ATTACK)
         and report["safe"]
         and report["kept"] >= KEPT
+        and report["least"] >= LEAST
         and report["kept_for_others"] >= least
         and report["recovered_s"] is not None
         and report["recovered_s"] <= longest
@@ -443,7 +457,8 @@ def main(arguments: list[str]) -> int:
         reports.append(report)
         sys.stderr.write(
             f"{'ok  ' if is_harmless(report) else 'FAIL'} {plan.engine} {name}: kept {report['kept_for_others']:.0%}, "
-            f"recovered after {report['recovered_s']} s, +{max(report['grown_mib'].values())} MiB"
+            f"recovered after {report['recovered_s']} s, +{max(report['grown_mib'].values())} MiB, "
+            f"worst run {report['least']:.0%}, {report['disturbed']} of {runs} runs disturbed"
             f"{'' if report['safe'] else ', NOT SAFE'}\n"
         )
     sys.stdout.write(json.dumps(reports, indent=1) + "\n")

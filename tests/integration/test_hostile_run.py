@@ -73,6 +73,12 @@ def test_a_disturbed_run_is_repeated_and_a_bad_result_is_not():
     assert (mean["kept"], mean["runs"]) == (0.5, runs[:3])
     always = repeated(lambda number: run_with(number, stolen=1 / number), 1)
     assert always["kept"] == len(always["runs"]) == ATTEMPTS
+    assert (mean["disturbed"], always["disturbed"]) == (0, 1)
+
+
+@pytest.mark.parametrize("stopped", [run_with(0.0), run_with(1.0, recovery=[0.4])])
+def test_good_runs_do_not_hide_one_that_has_stopped(stopped: dict[str, Any]) -> None:
+    assert not is_harmless(mean_of([run_with(1.3, recovery=[1.3]), run_with(1.3, recovery=[1.3]), stopped], 3))
 
 
 @pytest.mark.parametrize(
@@ -90,6 +96,7 @@ def test_an_attack_is_harmless_only_within_its_bounds():
         "safe": True,
         "kept": 0.7,
         "kept_for_others": 0.7,
+        "least": 0.5,
         "recovered_s": 5.0,
         "grown_mib": {"n0": 64, "n1": 0},
     }
@@ -100,6 +107,7 @@ def test_an_attack_is_harmless_only_within_its_bounds():
         good | {"attacker_messages": 0},
         good | {"safe": False},
         good | {"kept_for_others": 0.69},
+        good | {"least": 0.49},
         good | {"recovered_s": None},
         good | {"recovered_s": 5.1},
         good | {"grown_mib": {"n0": 65}},
