@@ -9,7 +9,7 @@ import pytest
 
 from bftkit.errors import WireError
 from bftkit.network.authenticator import Authenticator
-from bftkit.network.connection import STALLED_WRITE_MS, NetworkTuning
+from bftkit.network.connection import SIGNAL_PAUSE_S, STALLED_WRITE_MS, NetworkTuning
 from bftkit.network.dialer import dial
 from bftkit.network.listener import Listener, Refusals, host_and_port
 from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS
@@ -203,6 +203,9 @@ async def test_a_peer_that_did_not_read_gets_no_old_batches_if_some_were_lost_an
         sent = sum(sender.send(batch, PROPOSALS) for _ in range(160 if overflows else 120))
         while sender._write_began is None:
             await anyio.sleep(0.01)
+        waiting = sender.outbox.waiting_messages
+        sender._check(sender._write_began + STALLED_WRITE_MS - 1)
+        assert sender.outbox.waiting_messages == waiting
         sender._check(sender._write_began + STALLED_WRITE_MS)
         sender.send(encode_frame(FrameType.BULK, b"chunk"), BULK)
         sender.send(encode_frame(FrameType.BODY, b"new"), PROPOSALS)
@@ -210,6 +213,17 @@ async def test_a_peer_that_did_not_read_gets_no_old_batches_if_some_were_lost_an
         while not {3, 5} <= set(lengths):
             lengths += [len(frame.payload) for frame in await reader.receive()]
         assert len(lengths) - 2 < sent * 3 // 4 if overflows else len(lengths) - 2 == sent
+
+
+@pytest.mark.parametrize("kind", [FrameType.PING, FrameType.PONG], ids=lambda kind: kind.name)
+async def test_a_flood_of_signals_is_read_slowly(cluster, kind):
+    async with linked(cluster) as (flooder, reader):
+        began = anyio.current_time()
+        flooder.send([*encode_frame(kind, b"") * 100, *vote(b"one")])
+        assert [frame.payload for frame in await reader.receive()] == [b"one"]
+        flooder.send(vote(b"two"))
+        assert [frame.payload for frame in await reader.receive()] == [b"two"]
+        assert anyio.current_time() - began >= 90 * SIGNAL_PAUSE_S
 
 
 async def test_a_slow_reader_does_not_mistake_its_peer_for_dead(cluster):

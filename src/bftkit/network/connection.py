@@ -24,6 +24,10 @@ DIRECT_WRITE_BYTES: Final = 64 * 1024
 """Up to this many bytes are written at once by the sender, if the writer task is idle; this saves a task switch."""
 STALLED_WRITE_MS: Final = 1_000
 """If the send queue has overflowed and a write is blocked for this long, the queued messages are too old to be sent."""
+SIGNAL_PAUSE_S: Final = 0.002
+"""Pause in reading for each PING, PONG or ADDRESSES frame. The owner never sees these, so it cannot limit a flood."""
+LONGEST_PAUSE_S: Final = 1.0
+"""Greatest pause for the frames of one read."""
 FAREWELL_TIMEOUT_S: Final = 0.5
 """Time limit for sending the final frames before the connection is closed, seconds."""
 _PING: Final = (frame_header(FrameType.PING, 0),)
@@ -98,6 +102,8 @@ class FramedConnection:
         self._farewell = b""
         self._arrived: list[Frame] = []
         self._reading = False
+        self._pause_s = 0.0
+        """Pause before the next read."""
         # All times are in milliseconds of the clock.
         self._received_at = self._sent_at = self._clock.now_ms()
         self._frame_began: int | None = None
@@ -147,10 +153,12 @@ class FramedConnection:
         """
         while self.reason is None:
             frames = await self._read()
-            if any(frame.type < _FIRST_MESSAGE for frame in frames):
+            signals = sum(frame.type < _FIRST_MESSAGE for frame in frames)
+            if signals:
                 if on_addresses is not None:
                     await self._handle_addresses(frames, on_addresses)
                 frames = self._handle_signals(frames)
+                self._pause_s = min(signals * SIGNAL_PAUSE_S, LONGEST_PAUSE_S)
             if frames:
                 return frames
         raise WireError(self.reason)
@@ -193,6 +201,11 @@ class FramedConnection:
             frames, self._arrived = self._arrived, []
             self._frame_began = None
             return frames
+        if self._pause_s:
+            with anyio.move_on_after(self._pause_s):
+                await self._ended.wait()
+                return []
+            self._pause_s = 0.0
         # Since the last call nothing was read, perhaps because the owner was busy. The peer's silence counts from now
         # on.
         self._received_at = now = self._clock.now_ms()

@@ -162,7 +162,7 @@ class Outbox:
         return first if type(first) is bytes else b"".join(taken)
 
     def drop_backlog(self) -> None:
-        """Drop the queued votes, proposals and batches; messages of clients and bulk messages stay."""
+        """Drop the queued messages of the protocols, which survive that; clients' messages, addresses and bulk stay."""
         for queue in (self._queues[CONTROL], self._queues[PROPOSALS]):
             self.statistics.dropped_full += len(queue)
             self._messages -= len(queue)

@@ -17,7 +17,6 @@ from bftkit.errors import StorageError
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.record import LAST_COUNTER, AddressRecord, addresses_frame
 from bftkit.network.connection import FramedConnection
-from bftkit.network.priority_channel import CONTROL
 from bftkit.observability.log_lines import log_event
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.interface import Storage
@@ -84,8 +83,9 @@ class AddressExchange:
 
     def greet(self, connection: FramedConnection) -> None:
         """Send the records to a member or client that has just connected, and later changes while it stays."""
+        # Not as control messages: `Outbox.drop_backlog` would drop them, and they are not repeated.
         self._connections.add(connection)
-        connection.send((self._frame,), CONTROL)
+        connection.send((self._frame,))
 
     def on_records(self, peer: str, records: tuple[AddressRecord, ...]) -> None:
         """Store the records that a member has sent; the next round verifies them."""
@@ -139,7 +139,7 @@ class AddressExchange:
         self._records, self._frame = records, addresses_frame(records)
         for connection in list(self._connections):
             if connection.reason is None:
-                connection.send((self._frame,), CONTROL)
+                connection.send((self._frame,))
 
     def _own_record(self) -> AddressRecord:
         """Return the record of this node; sign a new one if the newest has other addresses.
