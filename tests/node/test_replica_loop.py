@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 import anyio
+import msgspec
 import pytest
 
 from bftkit.core.batch import make_batch
@@ -23,8 +24,8 @@ from bftkit.node.ingress.peer_codec import PeerCodec
 from bftkit.node.replica_loop import LoopCallbacks, ReplicaLoop
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replica.inputs import ChunksLost, LinkDown, LinkUp
-from bftkit.replica.message_cost import DATA_BYTES_PER_US
-from bftkit.replica.messages import FetchBodies, PeerStatus, SnapshotChunk
+from bftkit.replica.message_cost import DATA_BYTES_PER_US, SIGNATURE_US
+from bftkit.replica.messages import CheckpointVote, FetchBodies, PeerStatus, SnapshotChunk
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, Report, SendSnapshotChunk, StoreChunk
 from bftkit.replica.recovery import recover
 from bftkit.storage.memory import MemoryStorage
@@ -85,14 +86,17 @@ class Rig:
         disk = ReplicaDisk(self.log, self.payloads, self.snapshots, may_block=True)
         self.outputs = []
         self.charged: dict[str, int] = defaultdict(int)
+        self.short: dict[str, int] = defaultdict(int)
+        """Short messages that each member has paid for."""
         callbacks = LoopCallbacks(on_output=self.outputs.append, on_failure=self.fail, on_answer=self.charge)
         self.shard = ReplicaLoop(self.replica, KEYS[0], disk, self.wire, self.clock, callbacks=callbacks)
 
     def fail(self, error: Exception) -> None:
         raise error
 
-    def charge(self, peer: str, us: int) -> None:
+    def charge(self, peer: str, us: int, is_short: bool) -> None:
         self.charged[peer] += us
+        self.short[peer] += is_short
 
     def start(self, tasks) -> None:
         """Start the shard, and let the others say at once that they have stored the mark of its new log."""
@@ -210,6 +214,16 @@ def test_a_member_that_does_not_read_pays_for_answers_all_the_same():
     for member in (2, 3):
         rig.shard.handle(Received(0, member, FetchBodies((body.ref.digest,))))
     assert rig.charged["n2"] == rig.charged["n3"] > 100_000 // DATA_BYTES_PER_US
+    assert not rig.short["n2"]
+
+
+@pytest.mark.anyio
+async def test_a_member_pays_for_a_short_answer_and_for_its_signature():
+    rig, vote = Rig(), CheckpointVote(checkpoint_at(4, 9))
+    rig.shard._send(Send(2, vote))
+    rig.shard._send(Send(3, msgspec.structs.replace(vote, signature=bytes(64))))
+    assert rig.charged["n2"] == rig.charged["n3"] + SIGNATURE_US
+    assert rig.short == {"n2": 1, "n3": 1}
 
 
 @pytest.mark.anyio

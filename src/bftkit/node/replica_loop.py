@@ -37,7 +37,7 @@ from bftkit.node.timers import TimerHeap, draw
 from bftkit.replica.durability_gate import DurabilityGate
 from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.inputs import Submitted
-from bftkit.replica.message_cost import LONE_MESSAGE_US, data_length, processing_us
+from bftkit.replica.message_cost import LONE_MESSAGE_US, SHORT_BYTES, data_length, processing_us
 from bftkit.replica.messages import PeerStatus, SnapshotChunk
 from bftkit.replica.outputs import (
     Append,
@@ -96,9 +96,8 @@ class LoopCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Performs an output that is not the loop's own."""
     on_final: Callable[[int], None] = lambda delay_ms: None
     """Called with the milliseconds from the creation of each own batch to its decision."""
-    on_answer: Callable[[str, int], None] = lambda peer, us: None
-    """Called with a member and the processor time of a message to it alone, in microseconds: it has requested most of
-    these."""
+    on_answer: Callable[[str, int, bool], None] = lambda peer, us, is_short: None
+    """Called with a member, the microseconds of work for a message to it alone, and whether that message is short."""
     on_failure: Callable[[Exception], None] = _raise
     """Called with the error of a turn that ran in another task than the loop's own."""
     hit: Hit = pass_by
@@ -383,7 +382,7 @@ class ReplicaLoop:
         if output.to == self._epoch_settings.own:
             self._deliver_to_self(message)
             return
-        self._answer(output.to, message)
+        self._answer(output.to, message, int(message is not output.message))
 
     def _broadcast(self, output: Broadcast) -> None:
         message = self._signed(output.message)
@@ -407,15 +406,16 @@ class ReplicaLoop:
             self._callbacks.on_output(Report("oversized", f"{name}: {error}"))
             return None
 
-    def _answer(self, peer: int, message: Any) -> None:
-        """Send a message to one member, and charge it for the work."""
+    def _answer(self, peer: int, message: Any, signatures: int = 0) -> None:
+        """Send a message to one member, and charge it for the work, also for the signatures that were made for it."""
         encoded = self._encoded(partial(self._codec.encode, message), type(message).__name__)
         if encoded is not None:
             name, data = self._epoch_settings.membership.name(peer), data_length(message)
             self._post_message(name, message, encoded)
             # Also if it was dropped because the peer does not read: most of the work was to encode it.
-            us = processing_us(sum(map(len, encoded.buffers)) - data, data=data)
-            self._callbacks.on_answer(name, LONE_MESSAGE_US + us)
+            size = sum(map(len, encoded.buffers))
+            us = LONE_MESSAGE_US + processing_us(size - data, signatures, data=data)
+            self._callbacks.on_answer(name, us, size <= SHORT_BYTES)
 
     def _post_message(self, peer: str, message: Any, encoded: Encoded) -> None:
         if self.deferred.delays_votes and is_vote(self._epoch_settings.spec, message):
@@ -432,7 +432,7 @@ class ReplicaLoop:
 
     def _send_body(self, output: SendBody) -> None:
         peer, ref = self._epoch_settings.membership.name(output.to), output.ref
-        self._callbacks.on_answer(peer, LONE_MESSAGE_US + processing_us(0, data=ref.size))
+        self._callbacks.on_answer(peer, LONE_MESSAGE_US + processing_us(0, data=ref.size), False)
         if self.replica.bodies.is_committed(ref.digest):
             self.deferred.pace(peer, ref.digest, ref.size, partial(self._post_body, peer, ref.digest))
         else:

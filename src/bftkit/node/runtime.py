@@ -212,7 +212,6 @@ class NodeRuntime:
             self.workers,
             PipelineCallbacks(
                 on_work=self.limits.charge,
-                on_message=self.limits.charge_message,
                 on_relayed_work=self.limits.charge_relayed,
                 may_offer=self.limits.may_offer,
                 is_wanted=replica.bodies.is_wanted,

@@ -7,7 +7,7 @@ core of an AMD EPYC with Python 3.11.
 from typing import Any
 
 from bftkit.core.batch import BatchBody
-from bftkit.replica.messages import SnapshotChunk
+from bftkit.replica.messages import FetchBodies, OfferBodies, SnapshotChunk
 
 MESSAGE_US = 20
 """Microseconds to decode a message and to check its form, without its signatures. Measured with PBFT votes that pass
@@ -36,6 +36,26 @@ changes that hold 256 certificates."""
 
 REQUEST_US = 30
 """Microseconds to execute one request and to answer it, without the state machine. Measured with reads that fail."""
+
+BATCH_US = 150
+"""Microseconds to store, to order and to execute one batch, without its requests. Estimated from a profile of a flood
+of batches with one request."""
+
+LISTED_US = 2
+"""Microseconds to check and to look up one batch in an offer or a request. Estimated with lists of 512."""
+
+SHORT_BYTES = 65_536
+"""Greatest length of a short message: a vote, a proposal, a request or its answer, but never a batch."""
+
+
+def listed_us(message: Any) -> int:
+    """Return the microseconds for the batches that a message lists."""
+    match message:
+        case OfferBodies():
+            return LISTED_US * len(message.refs)
+        case FetchBodies():
+            return LISTED_US * len(message.digests)
+    return 0
 
 
 def data_length(message: Any) -> int:

@@ -1,7 +1,9 @@
 """What a member keeps, on its disk and in memory, without an end: the library, broken on purpose."""
 
 from typing import Any
+from unittest.mock import patch
 
+import anyio
 import msgspec
 
 from bftkit.core.batch import BatchRef
@@ -9,9 +11,9 @@ from bftkit.node.ingress.rate_limiter import SAVED_US, Allowance
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
-from tests.mutants.library.schedules import BUSY, CRASHES, REPEATING, SPLIT
+from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
-from tests.node.ingress.test_rate_limiter import Clock, Heard
+from tests.node.ingress.test_rate_limiter import VOTE, Clock, Heard
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -117,11 +119,54 @@ def _check_votes_beside_batches() -> str | None:
     """A member that floods with votes is in debt, however many batches the others send."""
     limits = Heard(Clock()).limits
     limits.charge("n1", 4 * SAVED_US)
-    limits.charge_message("n3", 2 * SAVED_US)
-    return "its votes pass" if limits._can_afford(limits._messages["n3"], limits._messages) else None
+    limits.charge("n3", 2 * SAVED_US, is_short=True)
+    return "its votes pass" if limits._can_afford(limits._short["n3"], limits._short) else None
+
+
+def _check_proposals_of_a_flooding_member() -> str | None:
+    """A member that has waited for its own debt pays in full for the batches that it proposes."""
+    heard = Heard(Clock())
+    heard.limits.charge("n3", SAVED_US + 1)
+    anyio.run(_hear_while_time_passes, heard)
+    heard.limits.charge_relayed("n3", SAVED_US, True)
+    return None if heard.limits._own["n3"].left_us < 0 else "it pays a part, from another allowance"
+
+
+async def _hear_while_time_passes(heard: Heard) -> None:
+    with patch.object(anyio, "sleep", heard.clock.sleep):
+        await heard.hear(VOTE)
 
 
 MUTANTS = (
+    Mutant(
+        "work: a flooding member proposes at a discount",
+        "Its proposals bring a correct leader more batches than that one can afford to propose again.",
+        "bftkit.node.ingress.rate_limiter:SUSPECTED_MS",
+        lambda original: 0,
+        (DirectCheck(_check_proposals_of_a_flooding_member),),
+    ),
+    *(
+        Mutant(
+            f"work: {what} are never sent",
+            "A limit on answers must not leave a correct member without them.",
+            f"bftkit.replica.{target}",
+            doing_nothing,
+            (Schedules(profile=profile),),
+        )
+        for what, target, profile in (
+            ("requested batches", "batching.dissemination:Dissemination._on_fetch_bodies", SPLIT),
+            ("requested commits", "sync.serving:SyncServer.on_fetch_commits", AWAY),
+            ("offers of a snapshot", "sync.serving:SyncServer.offer_state", AWAY),
+            ("requested chunks", "sync.serving:SyncServer.send_chunks", AWAY),
+        )
+    ),
+    Mutant(
+        "sizes: committed batches are kept for ever",
+        "A durable snapshot does not free the batches whose effect it contains.",
+        "bftkit.replica.batching.dissemination:Dissemination.trim",
+        doing_nothing,
+        (Schedules(profile=BUSY),),
+    ),
     Mutant(
         "work: votes are compared with batches",
         "The batches of correct members raise how many votes a flooding member may send.",

@@ -21,7 +21,16 @@ from bftkit.node.ingress.pipeline import QUEUED_BYTES, PipelineCallbacks, Verify
 from bftkit.node.ingress.signature_workers import SignatureWorkers
 from bftkit.plugins import load_engine
 from bftkit.reconfig.commands import encode_control
-from bftkit.replica.message_cost import KNOWN_SIGNATURE_US, LONE_MESSAGE_US, REQUEST_US, SIGNATURE_US, processing_us
+from bftkit.replica.message_cost import (
+    BATCH_US,
+    KNOWN_SIGNATURE_US,
+    LISTED_US,
+    LONE_MESSAGE_US,
+    REQUEST_US,
+    SHORT_BYTES,
+    SIGNATURE_US,
+    processing_us,
+)
 from bftkit.replica.messages import CheckpointVote, Commits, FetchBodies, OfferBodies, PeerStatus, StableCheckpoint
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.commit_log import CommitLog
@@ -214,7 +223,7 @@ async def test_redundant_votes_are_dropped_without_verification():
         asked.append((settings.epoch, sender, message))
         return message.position == 1
 
-    stage = Stage(is_redundant=is_redundant, on_message=lambda peer, us: work.append(us))
+    stage = Stage(is_redundant=is_redundant, on_work=lambda peer, us, is_short: work.append(us))
     forged = msgspec.structs.replace(engine_vote(1), signature=bytes(64))
     heard = await stage.through(2, *map(frame_of, (engine_vote(1), forged, engine_vote(2), vote())))
     assert [event.message for event in heard] == [engine_vote(2), vote()]
@@ -309,7 +318,7 @@ async def test_a_member_has_to_wait_while_much_of_its_messages_does():
 
 async def test_all_work_is_charged_to_the_sender():
     work = []
-    stage = Stage(on_message=lambda peer, us: work.append((peer, us)))
+    stage = Stage(on_work=lambda peer, us, is_short: work.append((peer, us, is_short)))
     forged = frame_of(msgspec.structs.replace(engine_vote(1), signature=bytes(64)))
     malformed = Frame(FrameType.VOTE, b"?")
     long = frame_of(OfferBodies((make_batch(0, 1, [b"x"], 1).ref,) * 500, 0))
@@ -317,14 +326,14 @@ async def test_all_work_is_charged_to_the_sender():
     assert len(await stage.through(2, forged, malformed, *good)) == 3
     lengths = [len(frame.payload) for frame in (forged, malformed, *good)]
     signatures = (1, 0, 1, 0, 0)
-    alone = (0, 0, 0, LONE_MESSAGE_US, LONE_MESSAGE_US)
+    alone = (0, 0, 0, LONE_MESSAGE_US + LISTED_US, LONE_MESSAGE_US + 500 * LISTED_US)
     prices = [processing_us(*one) + more for *one, more in zip(lengths, signatures, alone, strict=True)]
-    assert work == [(PBFT.membership.name(2), price) for price in prices]
+    assert work == [(PBFT.membership.name(2), price, True) for price in prices]
 
 
 async def test_a_known_signature_costs_little():
     work = []
-    stage = Stage(on_message=lambda peer, us: work.append(us))
+    stage = Stage(on_work=lambda peer, us, is_short: work.append(us))
     view_change = next(kind for kind in MESSAGE if kind.__name__ == "ViewChange")
     for view in (1, 2):
         unsigned = view_change(view, certificate(), ())
@@ -359,15 +368,26 @@ async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_tak
         is_wanted=lambda digest: is_wanted,
     )
     await stage.through(sender, frame)
-    requests = [(name(payer[0]), 100 * (REQUEST_US + SIGNATURE_US), *payer[1:])] if payer else []
-    assert work == [*requests, (name(sender), processing_us(len(frame.payload) - len(body.blob), data=len(body.blob)))]
+    price = BATCH_US + 100 * (REQUEST_US + SIGNATURE_US)
+    requests = [(name(payer[0]), price, *(payer[1:] or [False]))] if payer else []
+    transfer = processing_us(len(frame.payload) - len(body.blob), data=len(body.blob))
+    assert work == [*requests, (name(sender), transfer, False)]
+
+
+async def test_a_batch_is_no_short_message_even_if_it_is_dropped():
+    """A correct member sends batches of the next epoch to one that lags."""
+    short = []
+    stage = Stage(on_work=lambda peer, us, is_short: short.append(is_short))
+    frames = frame_of(make_batch(1, 1, [b"\xc4\x01x"], 1)), Frame(FrameType.BULK, bytes(SHORT_BYTES + 1))
+    assert await stage.through(1, *frames, Frame(FrameType.BULK, b"?")) == []
+    assert short == [False, False, True]
 
 
 async def test_a_batch_costs_no_more_than_the_requests_that_fit_into_it():
     work, body = [], make_batch(0, 1, [], 1)
-    stage = Stage(on_work=lambda peer, us: work.append(us))
+    stage = Stage(on_work=lambda peer, us, is_short: work.append(us))
     await stage.through(1, frame_of(parse_body(body.header, b"\xdd\xff\xff\xff\xff")))
-    assert work[0] == MAX_REQUESTS * (REQUEST_US + SIGNATURE_US)
+    assert work[0] == BATCH_US + MAX_REQUESTS * (REQUEST_US + SIGNATURE_US)
 
 
 @pytest.mark.parametrize("can_pay", [True, False])
@@ -391,7 +411,7 @@ def decided(position: int, signers=(0, 1, 2)) -> CommitEntry:
 async def test_new_signatures_for_known_decisions_are_charged():
     """A hostile member can sign its votes under old decisions again each time, and send them unasked."""
     told = []
-    stage = Stage(on_message=lambda peer, us: told.append(us))
+    stage = Stage(on_work=lambda peer, us, is_short: told.append(us))
     assert stage.commits.position == 2
 
     async def work(*entries: CommitEntry) -> int:

@@ -12,11 +12,13 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.ingress.rate_limiter import (
     ALONE_BATCHES,
     ALONE_MS,
-    MESSAGE_WEIGHT,
     OWED_US,
     PORTION_BYTES,
+    PORTION_FRAMES,
     SAVED_US,
     SHARE_US_PER_MS,
+    SHORT_WEIGHT,
+    SUSPECTED_MS,
     Allowance,
     Backlog,
     RateLimiter,
@@ -77,8 +79,7 @@ class Heard:
     async def take(self, peer: str, frames: Sequence[Frame]) -> None:
         self.parts.append(list(frames))
         for frame in frames:
-            charge = self.limits.charge if frame.type is FrameType.BODY else self.limits.charge_message
-            charge(peer, self._costs.get(frame, 0))
+            self.limits.charge(peer, self._costs.get(frame, 0), is_short=frame.type is not FrameType.BODY)
 
     async def hear(self, *frames: Frame, peer: str = "n3") -> int:
         """Return how long the member has waited, in milliseconds."""
@@ -175,8 +176,19 @@ async def test_frames_of_a_member_with_little_left_pass_in_small_portions(clock)
     heard = Heard(clock)
     heard.limits.charge("n3", SAVED_US // 2)
     long = Frame(FrameType.VOTE, bytes(PORTION_BYTES))
-    await heard.hear(VOTE, VOTE, long, long, BODY, BODY)
-    assert heard.parts == [[VOTE, VOTE, long], [long], [BODY], [BODY]]
+    batch = Frame(FrameType.BODY, bytes(PORTION_BYTES + 1))
+    await heard.hear(VOTE, VOTE, long, long, batch, batch)
+    assert heard.parts == [[VOTE, VOTE, long], [long], [batch], [batch]]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("frame", [VOTE, PROPOSAL, BODY, BULK], ids=lambda frame: frame.type.name)
+async def test_thousands_of_empty_frames_are_charged_as_they_pass(clock, frame):
+    """In one portion they would cost far more than the greatest debt."""
+    heard = Heard(clock, costs={frame: 100})
+    await heard.hear(*[frame] * 10_000)
+    assert max(map(len, heard.parts)) == PORTION_FRAMES
+    assert len(heard.frames) * 100 <= SAVED_US + OWED_US + (clock.now - 1000) * SHARE_US_PER_MS
 
 
 @pytest.mark.anyio
@@ -255,14 +267,14 @@ async def test_a_flood_of_votes_gets_less_than_the_share_and_its_sender_is_heard
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("flood", [VOTE, PROPOSAL, CONTROL, BULK], ids=lambda frame: frame.type.name)
-async def test_the_batches_of_others_excuse_no_flood_of_other_messages(clock, flood):
+async def test_the_batches_of_others_excuse_no_flood_of_short_messages(clock, flood):
     heard = Heard(clock, costs={flood: 1_000})
     began = clock.now
     for _ in range(2_000):
         heard.limits.charge("n1", 10_000)
         heard.limits.charge("n2", 10_000)
         await heard.hear(flood)
-    assert (clock.now - began) * SHARE_US_PER_MS >= MESSAGE_WEIGHT * 2_000 * 1_000 - SAVED_US - OWED_US
+    assert (clock.now - began) * SHARE_US_PER_MS >= SHORT_WEIGHT * 2_000 * 1_000 - SAVED_US - OWED_US
 
 
 @pytest.mark.anyio
@@ -271,3 +283,27 @@ async def test_the_votes_of_a_member_with_more_batches_than_its_share_do_not_wai
     for _ in range(10_000):
         clock.now += 1
         assert await heard.hear(BODY, VOTE, peer="n1") + await heard.hear(BODY, VOTE, peer="n2") == 0
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("since_ms", "waits"), [(SUSPECTED_MS // 2, True), (SUSPECTED_MS + 1, False)])
+async def test_a_member_that_has_flooded_lately_pays_in_full_for_the_batches_that_it_proposes(clock, since_ms, waits):
+    heard = Heard(clock, costs={BODY: 2 * SAVED_US})
+    await heard.hear(BODY)
+    await heard.hear(VOTE)
+    clock.now += since_ms
+    await heard.hear(VOTE)
+    heard.limits.charge_relayed("n3", 3 * SAVED_US // 2, True)
+    assert (await heard.hear(PROPOSAL) > 0) is waits
+
+
+@pytest.mark.anyio
+async def test_a_leader_that_has_waited_only_for_batches_of_others_still_pays_a_part(clock):
+    """Faulty members can cause that wait."""
+    heard = Heard(clock)
+    heard.limits.charge_relayed("n3", 10 * SAVED_US, True)
+    assert await heard.hear(PROPOSAL)
+    clock.now += SUSPECTED_MS // 2
+    await heard.hear(VOTE)
+    heard.limits.charge_relayed("n3", 3 * SAVED_US // 2, True)
+    assert await heard.hear(PROPOSAL) == 0

@@ -33,10 +33,13 @@ from bftkit.node.ingress.shard_router import ShardRouter
 from bftkit.node.ingress.signature_workers import MIN_BATCH, SignatureWorkers
 from bftkit.observability.stage_times import StageTimes
 from bftkit.replica.message_cost import (
+    BATCH_US,
     LONE_MESSAGE_US,
     REQUEST_US,
+    SHORT_BYTES,
     SIGNATURE_US,
     data_length,
+    listed_us,
     processing_us,
 )
 from bftkit.replica.message_validation import (
@@ -89,12 +92,10 @@ class PipelineCounters(msgspec.Struct):
 class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """What a pipeline calls in the other parts of its node."""
 
-    on_work: Callable[[str, int], None] = lambda peer, us: None
-    """Called with a member and the processor time that it has caused, in microseconds."""
-    on_message: Callable[[str, int], None] = lambda peer, us: None
-    """Called in its place for a message that is neither a batch nor a chunk of a snapshot."""
+    on_work: Callable[[str, int, bool], None] = lambda peer, us, is_short: None
+    """Called with a member, the processor time that it has caused in microseconds, and whether by a short message."""
     on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
-    """The same for the requests in a batch of another member, which this one has proposed or else offered."""
+    """Called for the requests in a batch of another member, which this one has proposed or else offered."""
     may_offer: Callable[[str], bool] = lambda peer: True
     """Returns whether a member can pay for another batch that it offers."""
     is_wanted: Callable[[bytes], bool] = lambda digest: False
@@ -239,8 +240,8 @@ class VerifyPipeline:
             data = data_length(message)
             us = processing_us(len(frame.payload) - data, new, known, data=data)
             if frame.type is FrameType.CONTROL:
-                us += LONE_MESSAGE_US  # the rate limiter passes each request alone
-            (self._callbacks.on_work if data else self._callbacks.on_message)(peer, us)
+                us += LONE_MESSAGE_US + listed_us(message)  # the rate limiter passes each request alone
+            self._callbacks.on_work(peer, us, frame.type is not FrameType.BODY and len(frame.payload) <= SHORT_BYTES)
             if event is not None:
                 events.append((_PRIORITIES.get(frame.type, CONTROL), event))
         return events
@@ -267,13 +268,13 @@ class VerifyPipeline:
         """
         callbacks, ref = self._callbacks, body.ref
         # A batch that claims more requests is malformed, and has no effect.
-        us = min(request_count(body.blob), MAX_REQUESTS) * (SIGNATURE_US + REQUEST_US)
+        us = BATCH_US + min(request_count(body.blob), MAX_REQUESTS) * (SIGNATURE_US + REQUEST_US)
         proposer = callbacks.proposer_of(ref.digest)
         relayer = proposer or self._relayer(sender, ref)
         if relayer is not None:
             callbacks.on_relayed_work(relayer, us, proposer is not None)
         elif sender == ref.origin and (callbacks.offerer_of(ref.digest) or not callbacks.is_wanted(ref.digest)):
-            callbacks.on_work(self._settings.membership.name(sender), us)
+            callbacks.on_work(self._settings.membership.name(sender), us, False)
 
     def _extends_log(self, message: Commits) -> bool:
         """Return whether decisions continue those known here; true only once for the same decisions."""

@@ -14,8 +14,9 @@ An allowance must never silence a correct member. It only acts like a slow link,
   take all the time that there is, as long as execution keeps up.
 * A member that causes no more than twice what others do never waits. So correct members share a slow node, however much
   they need, and also a leader, which sends more than the others.
-* Messages without raw data, such as votes, take from a second, smaller allowance as well, and are compared only with
-  the same messages of others. Batches are most of the work of a busy group: they must not excuse a flood of votes.
+* Short messages, such as votes, requests and their answers, take from a second, smaller allowance as well, where they
+  are compared with the short messages of others. Batches are most of the work of a busy group: they must not excuse a
+  flood of votes.
 * Batches of others that a member proposes or offers are charged to allowances of their own. A correct member must pass
   on what faulty ones send to it alone. That must neither put it into debt, nor raise what the faulty ones are compared
   with. And a debt for offers never holds back a member's votes: only the offered batches are dropped.
@@ -47,17 +48,21 @@ SAVED_US = 160_000
 """Most that a member can save up: the price of about two batches of 1,024 requests."""
 OWED_US = 100_000
 """Greatest debt, more than one such batch: a member waits for a second at most, on a slower processor longer."""
-MESSAGE_WEIGHT = 2
-"""Factor on the prices in the second allowance: messages without raw data get half of the share and of the savings."""
+SHORT_WEIGHT = 2
+"""Factor on the prices in the allowance for short messages: they get half of the share and of the savings."""
 
+PORTION_FRAMES = 32
+"""Most frames that pass before their work is charged. One read may bring thousands, and the debt is limited."""
 PORTION_BYTES = 8_192
-"""Length of the votes that a member with little left may send before they are charged: about 50 short ones."""
+"""Most bytes of these frames if the member has little left; a longer frame passes alone."""
 HALVED_MS = 1_000
 """Time after which work counts half as much when members are compared."""
 ALONE_MS = 1_000
 """Time without a waiting batch of others after which a member in debt need not wait."""
 ALONE_BATCHES = 16
 """Most waiting batches of that member itself: a correct one makes only a few before the first is ordered."""
+SUSPECTED_MS = 5_000
+"""Time after a wait for its own debt in which a member pays in full for the batches that it proposes."""
 PAUSE_S = 0.01
 """Pause before a member in debt is looked at again."""
 PATIENCE = 50
@@ -122,29 +127,36 @@ class RateLimiter:
         self._backlog = backlog
         self._verifier = verifier
         self._own = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
-        self._messages = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
+        self._short = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
         self._proposed = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
         self._offered = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
         self._contended_at: defaultdict[str, int] = defaultdict(int)
         """For each member, when a batch of others was last seen waiting."""
+        self._suspected_until: defaultdict[str, int] = defaultdict(int)
         self.dropped: int = 0
         """Votes and requests dropped because their sender was in debt."""
 
-    def charge(self, peer: str, us: int) -> None:
-        """Charge a member for work that it has caused; `us` is its price in microseconds."""
-        self._own[peer].spend(us)
+    def charge(self, peer: str, us: int, is_short: bool = False) -> None:
+        """Charge a member for work that it has caused; `us` is its price in microseconds.
 
-    def charge_message(self, peer: str, us: int) -> None:
-        """Charge a member for a message that is neither a batch nor a chunk of a snapshot, in both allowances."""
-        self.charge(peer, us)
-        self._messages[peer].spend(MESSAGE_WEIGHT * us)
+        `is_short` is whether the work was to receive or to send a short message, see `message_cost.SHORT_BYTES`.
+        """
+        self._own[peer].spend(us)
+        if is_short:
+            self._short[peer].spend(SHORT_WEIGHT * us)
 
     def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
         """Charge a member for a batch of another one that it has proposed, or else offered.
 
-        It pays one part in f + 1, so it can afford to pass on all that f faulty members may send to it.
+        It pays one part in f + 1, so it can afford to pass on all that f faulty members may send to it. But a member
+        that has exceeded its own allowance lately pays in full, and from that: its proposals would bring more batches
+        to a correct leader than that leader can afford to propose again.
         """
-        (self._proposed if is_proposed else self._offered)[peer].spend(us // self._settings().membership.quorum.weak)
+        if is_proposed and self._clock.now_ms() < self._suspected_until[peer]:
+            self.charge(peer, us)
+        else:
+            allowances = self._proposed if is_proposed else self._offered
+            allowances[peer].spend(us // self._settings().membership.quorum.weak)
 
     def may_offer(self, peer: str) -> bool:
         """Return whether a member can pay for another batch that it offers."""
@@ -158,11 +170,13 @@ class RateLimiter:
         if self._trusts_members():
             await submit(peer, frames)
             return
-        own, messages, pauses = self._own[peer], self._messages[peer], 0
+        own, short, pauses = self._own[peer], self._short[peer], 0
         while frames:
-            can_pay = self._can_afford(own, self._own) and self._can_afford(messages, self._messages)
-            if (can_pay or self._is_alone(peer)) and self._can_afford(self._proposed[peer], self._own):
-                passing = _portion(frames, has_plenty=min(own.left_us, messages.left_us) > SAVED_US // 2)
+            can_pay = self._can_afford(own, self._own) and self._can_afford(short, self._short)
+            if not can_pay and not self._is_alone(peer):
+                self._suspected_until[peer] = self._clock.now_ms() + SUSPECTED_MS
+            elif self._can_afford(self._proposed[peer], self._own):
+                passing = _portion(frames, has_plenty=min(own.left_us, short.left_us) > SAVED_US // 2)
                 await submit(peer, frames[:passing])
                 frames = frames[passing:]
                 if frames:
@@ -177,7 +191,7 @@ class RateLimiter:
             if pauses == PATIENCE:
                 others = [frame for frame in frames if not _may_be_lost(frame)]
                 self.dropped += len(frames) - len(others)
-                self.charge_message(peer, (len(frames) - len(others)) * SIGNATURE_US)
+                self.charge(peer, (len(frames) - len(others)) * SIGNATURE_US, is_short=True)
                 frames = others
 
     def _trusts_members(self) -> bool:
@@ -210,14 +224,13 @@ def _may_be_lost(frame: Frame) -> bool:
 def _portion(frames: Sequence[Frame], *, has_plenty: bool) -> int:
     """Return how many frames from the first on to pass before their work is charged.
 
-    A request ends a portion, because its answer may cost a thousand times as much. Of a member that has little left,
-    only short votes pass together.
+    A request ends a portion, because its answer may cost a thousand times as much.
     """
     size = 0
-    for place, frame in enumerate(frames):
+    for place, frame in enumerate(frames[:PORTION_FRAMES]):
         if frame.type is FrameType.CONTROL:
             return place + 1
         size += len(frame.payload)
-        if not has_plenty and (size > PORTION_BYTES or frame.type is not FrameType.VOTE):
+        if not has_plenty and size > PORTION_BYTES:
             return max(1, place)
-    return len(frames)
+    return min(len(frames), PORTION_FRAMES)
