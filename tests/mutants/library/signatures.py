@@ -6,17 +6,18 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchBody
+from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.errors import MalformedMessage
 from bftkit.execution import executor
 from bftkit.execution.executor import Executor
-from bftkit.execution.requests import OpenSession, open_session_statement
+from bftkit.execution.requests import OpenSession, SignedCommands, open_session_statement
 from bftkit.replica import message_validation
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.outputs import Execute
 from bftkit.testing import Profile, World
 from bftkit.wire.auth import verify
-from tests.mutants.library.schedules import REPEATING
+from tests.mutants.library.schedules import CHANGING, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
 from tests.replica.parts import CLIENT, Journal, batch_of, genesis_of, settings_of
 
@@ -69,6 +70,28 @@ def _look_at_trust() -> str | None:
     return f"members {sorted(set(trusted))} do not verify signatures" if trusted else None
 
 
+def _look_at_an_unknown_session() -> str | None:
+    """Commands of an unknown session are refused alone: the other requests of their batch are executed."""
+    genesis = genesis_of()
+    signed = open_session_statement(executor.client_domain(genesis), CLIENT.public_key, bytes(16))
+    stray = SignedCommands((9, 0), 1, 1, 0, msgspec.Raw(canonical([b"x"])), bytes(64))
+    opening = OpenSession(CLIENT.public_key, bytes(16), CLIENT.sign(signed))
+    return None if _execute(Executor(Journal(), genesis, verify), stray, opening) else "the batch has no effect"
+
+
+def _any_session_has_an_owner(original: Any) -> Any:
+    return lambda requests, domain, owner_of: original(requests, domain, lambda one: owner_of(one) or CLIENT.public_key)
+
+
+def _by_epoch(original: Any) -> Any:
+    def enter_epoch(self: Executor, epoch: int) -> None:
+        original(self, epoch)
+        if epoch:
+            self._domain = sha256(canonical(epoch)).digest()
+
+    return enter_epoch
+
+
 def _by_name(original: Any) -> Any:
     return lambda first: sha256(first.config.cluster.encode()).digest()
 
@@ -91,6 +114,20 @@ MUTANTS = (
         "bftkit.execution.executor:client_domain",
         _by_name,
         (DirectCheck(_look_at_another_cluster),),
+    ),
+    Mutant(
+        "requests: signatures are bound to the current epoch",
+        "A client's signature stays valid when the epoch changes (decision 0054).",
+        "bftkit.execution.executor:Executor.enter_epoch",
+        _by_epoch,
+        (Schedules(profile=CHANGING),),
+    ),
+    Mutant(
+        "executor: an unknown session voids its batch",
+        "Commands of a session that is not open are refused alone (decision 0054).",
+        "bftkit.execution.executor:request_claims",
+        _any_session_has_an_owner,
+        (DirectCheck(_look_at_an_unknown_session),),
     ),
     Mutant(
         "replica: batches are taken unverified",
