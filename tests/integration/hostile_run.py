@@ -103,8 +103,8 @@ KEPT = 0.7
 """Share of the throughput that must remain during an attack."""
 KEPT_BESIDE_CLIENT = 0.2
 """The same for the other clients during the attack of a client: it may get as much as they do."""
-LEAST = 0.5
-"""Share that each single run must keep, and have again after the attack: a mean must not hide a cluster that stops."""
+LEAST = 0.4
+"""Share that each run, also a disturbed one, must keep and have again: a mean must not hide a cluster that stops."""
 RECOVERED = 0.95
 """Share of the throughput with which the others have recovered."""
 RECOVERY_S = 5.0
@@ -377,8 +377,8 @@ def repeated(run: Callable[[int], dict[str, Any]], wanted: int) -> dict[str, Any
 def mean_of(runs: Sequence[dict[str, Any]], wanted: int) -> dict[str, Any]:
     """Return one report for the runs of an attack.
 
-    Throughput and recovery are the mean of the `wanted` least disturbed runs. `least` is the worst of them, see
-    `LEAST`, and `disturbed` how many were disturbed all the same. Memory and safety are the worst of all runs.
+    Throughput and recovery are the mean of the `wanted` least disturbed runs; `disturbed` says how many of these were
+    disturbed all the same. Memory, safety and `least` (see `LEAST`) are the worst of all runs.
     """
     counted = sorted(runs, key=lambda run: max(run["stolen"]))[:wanted]
     recovery = [fmean(shares) for shares in zip(*(run["recovery"] for run in counted), strict=False)]
@@ -387,7 +387,7 @@ def mean_of(runs: Sequence[dict[str, Any]], wanted: int) -> dict[str, Any]:
         "engine": runs[0]["engine"],
         **{what: round(fmean(run[what] for run in counted), 3) for what in ("kept", "kept_for_others")},
         "recovered_s": _recovered_s(recovery),
-        "least": min(min(run["kept"], max(run["recovery"])) for run in counted),
+        "least": min(min(run["kept"], max(run["recovery"])) for run in runs),
         "disturbed": sum(max(run["stolen"]) > STOLEN for run in counted),
         "grown_mib": {name: max(run["grown_mib"][name] for run in runs) for name in runs[0]["grown_mib"]},
         "attacker_messages": min(run["attacker_messages"] for run in runs),

@@ -36,6 +36,8 @@ def test_the_others_continue_and_nothing_is_lost(attack: str, tmp_path: Path) ->
     assert report["attacker_messages"] > 0
     # The folder of the tests may be in memory, where nothing is synced to a disk.
     assert is_safe(report | {"fsync": True})
+    if attack in ("small-batches", "batch-offers", "engine-requests", "old-commits", "statuses"):
+        assert not any(report["rejected"].values()), "these floods are valid, so they reach the replica"
     if attack == CLIENT_ATTACK:
         flood = report["flood"]
         assert (flood["missing"], flood["too_many"], flood["unknown"]) == (0, 0, 0)
@@ -76,9 +78,9 @@ def test_a_disturbed_run_is_repeated_and_a_bad_result_is_not():
     assert (mean["disturbed"], always["disturbed"]) == (0, 1)
 
 
-@pytest.mark.parametrize("stopped", [run_with(0.0), run_with(1.0, recovery=[0.4])])
+@pytest.mark.parametrize("stopped", [run_with(0.0), run_with(1.0, recovery=[0.3]), run_with(0.0, stolen=0.5)])
 def test_good_runs_do_not_hide_one_that_has_stopped(stopped: dict[str, Any]) -> None:
-    assert not is_harmless(mean_of([run_with(1.3, recovery=[1.3]), run_with(1.3, recovery=[1.3]), stopped], 3))
+    assert not is_harmless(mean_of([run_with(1.3, recovery=[1.3]), run_with(1.3, recovery=[1.3]), stopped], 2))
 
 
 @pytest.mark.parametrize(
@@ -96,7 +98,7 @@ def test_an_attack_is_harmless_only_within_its_bounds():
         "safe": True,
         "kept": 0.7,
         "kept_for_others": 0.7,
-        "least": 0.5,
+        "least": 0.4,
         "recovered_s": 5.0,
         "grown_mib": {"n0": 64, "n1": 0},
     }
@@ -107,7 +109,7 @@ def test_an_attack_is_harmless_only_within_its_bounds():
         good | {"attacker_messages": 0},
         good | {"safe": False},
         good | {"kept_for_others": 0.69},
-        good | {"least": 0.49},
+        good | {"least": 0.39},
         good | {"recovered_s": None},
         good | {"recovered_s": 5.1},
         good | {"grown_mib": {"n0": 65}},
