@@ -198,7 +198,7 @@ async def test_a_peer_that_does_not_read_is_disconnected(cluster):
 @pytest.mark.parametrize("overflows", [True, False])
 async def test_a_peer_that_did_not_read_gets_no_old_batches_if_some_were_lost_anyway(cluster, overflows):
     mib, batch = 1 << 20, encode_frame(FrameType.BODY, bytes(256 * 1024))
-    tuning = msgspec.structs.replace(QUICK, outbox_bytes=32 * mib)
+    tuning = msgspec.structs.replace(QUICK, outbox_bytes=32 * mib, ping_interval_ms=60_000)
     async with linked(cluster, tuning) as (sender, reader):
         sent = sum(sender.send(batch, PROPOSALS) for _ in range(160 if overflows else 120))
         while sender._write_began is None:

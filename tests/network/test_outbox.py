@@ -87,6 +87,7 @@ def test_the_backlog_is_dropped_and_counted_and_bulk_and_replies_stay():
 def test_an_overflow_is_remembered_until_the_writer_has_emptied_the_queue():
     outbox = Outbox(max_bytes=20, write_bytes=10)
     assert outbox.push(PROPOSALS, [bytes(10)]) and outbox.push(PROPOSALS, [bytes(10)])
+    assert not outbox.push(BULK, [bytes(10)])
     seen = [outbox.has_overflowed]
     assert not outbox.push(PROPOSALS, [bytes(10)])
     while outbox.take():

@@ -297,6 +297,7 @@ class FramedConnection:
             self.close(f"the other side did not read for {tuning.write_timeout_ms} ms")
         elif self.outbox.has_overflowed and _passed(self._write_began, now, STALLED_WRITE_MS):
             # The peer has lost messages, and will fetch what it needs. The answers would wait behind the old messages.
+            # This is repeated at each tick while the write stays blocked.
             self.outbox.drop_backlog()
         elif self._write_began is None and now - self._sent_at >= tuning.ping_interval_ms:
             # While a write is blocked, a PING would only wait behind it. The writer task may send this one later, so

@@ -66,7 +66,7 @@ class Outbox:
         self.closed: bool = False
         """Whether the connection has ended; further messages are dropped."""
         self.has_overflowed: bool = False
-        """Whether a message has found the queue full, and the writer has not emptied it since."""
+        """Whether the full queue has refused a message other than bulk, and the writer has not emptied it since."""
         self.statistics: LinkStatistics = statistics if statistics is not None else LinkStatistics()
         """Counters; all outboxes of one link may share them."""
 
@@ -87,9 +87,9 @@ class Outbox:
             return False
         size = sum(map(len, buffers))
         full = self._bytes + size > self._max_bytes or self._messages >= self._max_messages
-        self.has_overflowed |= full
         if full and (priority == BULK or not self._make_room(size)):
             self.statistics.dropped_full += 1
+            self.has_overflowed |= priority != BULK
             return False
         self._queues[priority].append((size, buffers))
         self._bytes += size
