@@ -368,6 +368,7 @@ class NodeRuntime:
 
     def on_peer_down(self, peer: str, reason: str) -> None:
         """Handle the end of a connection to a member."""
+        self.limits.on_disconnected(peer)
         index = self.settings.membership.index(peer)
         if index is not None and self.failure is None and self._tasks is not None:
             self.replica_loop.handle(LinkDown(self._parts.clock.now_ms(), index))

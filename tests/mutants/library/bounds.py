@@ -128,8 +128,8 @@ def _check_proposals_of_a_flooding_member() -> str | None:
     heard = Heard(Clock())
     heard.limits.charge("n3", SAVED_US + 1)
     anyio.run(_hear_while_time_passes, heard)
-    heard.limits.charge_relayed("n3", SAVED_US, True)
-    return None if heard.limits._own["n3"].left_us < 0 else "it pays a part, from another allowance"
+    heard.limits.charge_relayed("n3", SAVED_US + 1, True)
+    return None if heard.limits._proposed["n3"].left_us < 0 else "it pays only a part"
 
 
 async def _hear_while_time_passes(heard: Heard) -> None:

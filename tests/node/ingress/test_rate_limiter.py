@@ -307,3 +307,33 @@ async def test_a_leader_that_has_waited_only_for_batches_of_others_still_pays_a_
     await heard.hear(VOTE)
     heard.limits.charge_relayed("n3", 3 * SAVED_US // 2, True)
     assert await heard.hear(PROPOSAL) == 0
+
+
+@pytest.mark.anyio
+async def test_a_leader_that_has_waited_once_can_soon_propose_what_a_faulty_member_may_send_again(clock):
+    heard = Heard(clock)
+    heard.limits.charge("n3", 2 * SAVED_US)
+    assert await heard.hear(PROPOSAL)
+    waits = []
+    for _ in range(40):
+        heard.limits.charge_relayed("n3", 800 * SHARE_US_PER_MS, True)
+        heard.limits.charge("n3", 20_000)
+        waits.append(await heard.hear(PROPOSAL))
+        clock.now += 800 - waits[-1]
+    assert not any(waits[10:])
+
+
+@pytest.mark.anyio
+async def test_frames_that_wait_for_a_debt_are_dropped_when_their_connection_ends(clock, monkeypatch):
+    heard = Heard(clock, costs={PROPOSAL: SAVED_US})
+
+    async def disconnect(seconds: float) -> None:
+        await clock.sleep(seconds)
+        heard.limits.on_disconnected("n3")
+
+    monkeypatch.setattr(anyio, "sleep", disconnect)
+    assert await heard.hear(*[PROPOSAL] * 100) < 100
+    assert len(heard.frames) == PORTION_FRAMES
+    monkeypatch.setattr(anyio, "sleep", clock.sleep)
+    await heard.hear(BULK)
+    assert heard.frames[-1] == BULK

@@ -12,8 +12,8 @@ An allowance must never silence a correct member. It only acts like a slow link,
   reconfiguration a correct member may send some.
 * A member in debt waits only while others need this node. If all clients are connected to one member, its batches may
   take all the time that there is, as long as execution keeps up.
-* A member that causes no more than twice what others do never waits. So correct members share a slow node, however much
-  they need, and also a leader, which sends more than the others.
+* A debt does not count while the member causes at most twice what others do. So correct members share a slow node,
+  however much they need, and also a leader, which sends more than the others.
 * Short messages, such as votes, requests and their answers, take from a second, smaller allowance as well, where they
   are compared with the short messages of others. Batches are most of the work of a busy group: they must not excuse a
   flood of votes.
@@ -27,7 +27,7 @@ An allowance must never silence a correct member. It only acts like a slow link,
 There are no allowances in a group that tolerates crashes only: there, a Byzantine member could do worse than flood.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -133,6 +133,7 @@ class RateLimiter:
         self._contended_at: defaultdict[str, int] = defaultdict(int)
         """For each member, when a batch of others was last seen waiting."""
         self._suspected_until: defaultdict[str, int] = defaultdict(int)
+        self._disconnects = Counter[str]()
         self.dropped: int = 0
         """Votes and requests dropped because their sender was in debt."""
 
@@ -148,15 +149,17 @@ class RateLimiter:
     def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
         """Charge a member for a batch of another one that it has proposed, or else offered.
 
-        It pays one part in f + 1, so it can afford to pass on all that f faulty members may send to it. But a member
-        that has exceeded its own allowance lately pays in full, and from that: its proposals would bring more batches
-        to a correct leader than that leader can afford to propose again.
+        It pays one part in f + 1, so it can afford to pass on all that f faulty members may send to it. But a proposer
+        that has waited for its own debt lately pays in full: else its own batches and those in its proposals would
+        together be more than a correct leader can afford to propose again.
         """
-        if is_proposed and self._clock.now_ms() < self._suspected_until[peer]:
-            self.charge(peer, us)
-        else:
-            allowances = self._proposed if is_proposed else self._offered
-            allowances[peer].spend(us // self._settings().membership.quorum.weak)
+        in_full = is_proposed and self._clock.now_ms() < self._suspected_until[peer]
+        parts = 1 if in_full else self._settings().membership.quorum.weak
+        (self._proposed if is_proposed else self._offered)[peer].spend(us // parts)
+
+    def on_disconnected(self, peer: str) -> None:
+        """Drop the frames of a member that wait for its debt: they would keep its next connection from being read."""
+        self._disconnects[peer] += 1
 
     def may_offer(self, peer: str) -> bool:
         """Return whether a member can pay for another batch that it offers."""
@@ -171,6 +174,7 @@ class RateLimiter:
             await submit(peer, frames)
             return
         own, short, pauses = self._own[peer], self._short[peer], 0
+        disconnects = self._disconnects[peer]
         while frames:
             can_pay = self._can_afford(own, self._own) and self._can_afford(short, self._short)
             if not can_pay and not self._is_alone(peer):
@@ -187,6 +191,8 @@ class RateLimiter:
             if not pauses:
                 frames = sorted(frames, key=_may_be_lost)  # a flood must not delay the proposals behind it
             await anyio.sleep(PAUSE_S)
+            if self._disconnects[peer] != disconnects:
+                return
             pauses += 1
             if pauses == PATIENCE:
                 others = [frame for frame in frames if not _may_be_lost(frame)]
