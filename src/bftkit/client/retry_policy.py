@@ -88,7 +88,7 @@ class ReplicaSelector:
 
     def __init__(self, preferred: int, avoided: AvoidedReplicas | None = None) -> None:
         self.reachable: set[int] = set()
-        self._preferred = preferred
+        self.preferred = preferred
         self._avoided = avoided or AvoidedReplicas()
 
     def first(self, is_suitable: Callable[[int], bool]) -> int | None:
@@ -96,10 +96,18 @@ class ReplicaSelector:
 
         # False sorts before True: silent replicas come last, before them unavailable ones, then smaller indices.
         def rank(replica: int) -> tuple[bool, bool, bool, int]:
-            return replica in avoided.silent, replica in avoided.unavailable, replica < self._preferred, replica
+            return replica in avoided.silent, replica in avoided.unavailable, replica < self.preferred, replica
 
         avoided = self._avoided
         return next(filter(is_suitable, sorted(self.reachable, key=rank)), None)
+
+    def diverted_to(self) -> int | None:
+        """Return the replica that gets new requests in place of the preferred one; None if there is none."""
+        avoided, preferred = self._avoided, self.preferred
+        if preferred in self.reachable and preferred not in avoided.silent and preferred not in avoided.unavailable:
+            return None
+        contact = self.first(lambda replica: True)
+        return None if contact == preferred else contact
 
     def substitute(self, holders: set[int], refusers: Container[int]) -> tuple[int, ...]:
         """Return an available replica, if there is one, for a request that only unavailable ones hold."""

@@ -174,7 +174,7 @@ class ClientSession:
         """The thresholds for replies; the client replaces them when the group changes."""
         self._policy = policy or SessionPolicy()
         self._timer = RetransmissionTimer(self._policy)
-        self._replicas = ReplicaSelector(contact % quorum.members, avoided)
+        self.replicas: ReplicaSelector = ReplicaSelector(contact % quorum.members, avoided)
         self._opens_at = opens_at
         self._next_sequence = 1
         self._queue: list[CommandRun] = []
@@ -271,7 +271,7 @@ class ClientSession:
 
     def flush(self, now: int) -> list[Transmit]:
         """Sign the queued runs, as far as the window allows, and return what to send."""
-        if not self.is_open or self.lost or not self._replicas.reachable:
+        if not self.is_open or self.lost or not self.replicas.reachable:
             return []
         sends: list[Transmit] = []
         # Replicas refuse sequences beyond the window for good, so later runs wait until earlier ones are acknowledged.
@@ -304,12 +304,12 @@ class ClientSession:
 
     def _next_contact(self, run: CommandRun) -> tuple[int, ...]:
         """Return the preferred replica that neither has the run nor refused it; empty where there is none."""
-        contact = self._replicas.first(lambda replica: replica not in run.refusals and replica not in run.sent_to)
+        contact = self.replicas.first(lambda replica: replica not in run.refusals and replica not in run.sent_to)
         return () if contact is None else (contact,)
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
         """Record that a replica is reachable, and send it the requests that no replica has."""
-        self._replicas.reachable.add(replica)
+        self.replicas.reachable.add(replica)
         self.congested_until = 0
         sends: list[Transmit] = []
         for run in self._open_requests() if self.is_open or now >= self._opens_at else ():
@@ -319,7 +319,7 @@ class ClientSession:
 
     def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
         """Record that a replica is unreachable, and send the requests that only it had to another one."""
-        self._replicas.reachable.discard(replica)
+        self.replicas.reachable.discard(replica)
         sends: list[Transmit] = []
         for run in self._open_requests():
             if replica in run.sent_to:
@@ -330,7 +330,7 @@ class ClientSession:
 
     def on_availability(self, now: int) -> list[Transmit]:
         """Send the requests that only unavailable replicas have to an available one too."""
-        moves = ((run, self._replicas.substitute(run.sent_to, run.refusals)) for run in self._open_requests())
+        moves = ((run, self.replicas.substitute(run.sent_to, run.refusals)) for run in self._open_requests())
         return [send for run, contact in moves if contact for send in self._send(run, contact, now)]
 
     def discard_replies(self, replica: int) -> None:
@@ -348,9 +348,9 @@ class ClientSession:
     def on_tick(self, now: int) -> list[Transmit]:
         """Retransmit overdue requests, to all replicas if one has them already; call it every few milliseconds."""
         sends: list[Transmit] = []
-        due = [run for run in self._open_requests() if self._replicas.reachable and self._is_due(run, now)]
+        due = [run for run in self._open_requests() if self.replicas.reachable and self._is_due(run, now)]
         # A replica that alone had a request may be withholding it. If several had it, the delay is no evidence.
-        self._replicas.avoid((replica for run in due if len(run.sent_to) == 1 for replica in run.sent_to), now)
+        self.replicas.avoid((replica for run in due if len(run.sent_to) == 1 for replica in run.sent_to), now)
         for run in due:
             run.refusals.clear()  # Replicas that refused the run may accept it now.
             if not run.sent_to:
@@ -358,7 +358,7 @@ class ClientSession:
                 sends += self._send(run, self._next_contact(run), now)
                 continue
             run.retry_ms = min(2 * run.retry_ms, self._policy.longest_retry_ms)
-            sends += self._send(run, tuple(sorted(self._replicas.reachable)), now)
+            sends += self._send(run, tuple(sorted(self.replicas.reachable)), now)
         return sends
 
     def _is_due(self, run: CommandRun, now: int) -> bool:

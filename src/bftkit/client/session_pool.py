@@ -120,10 +120,16 @@ class SessionPool:
     def _take_turn(self) -> None:
         """Choose the session for the next commands: the least busy one, and among equals the next in turn.
 
-        A session waits for the replica that it prefers. If that one is slow, the others must not wait with it.
+        A session waits for the replica that it prefers. If that one is slow, the others must not wait with it. A
+        session that is diverted to the replica of another one comes last: that replica would get twice the load.
         """
-        places = range(self._turn + 1 - len(self._sessions), self._turn + 1)
-        chosen = min(places, key=lambda place: self._sessions[place].open_runs, default=0)
+        preferred = {session.replicas.preferred for session in self._sessions}
+
+        def rank(place: int) -> tuple[bool, int]:
+            session = self._sessions[place]
+            return session.replicas.diverted_to() in preferred, session.open_runs
+
+        chosen = min(range(self._turn + 1 - len(self._sessions), self._turn + 1), key=rank, default=0)
         self._turn, self._turn_bytes = chosen % max(1, len(self._sessions)), 0
 
     def on_tick(self, now: int) -> list[Transmit]:

@@ -1,0 +1,54 @@
+"""The sessions of one client spread its commands over the replicas."""
+
+from collections import Counter
+
+import pytest
+
+from bftkit.client.config import ClientSettings
+from bftkit.client.connector import Reachability
+from bftkit.client.session_pool import SessionPool
+from bftkit.core.ids import canonical
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.execution.requests import SessionOpened, decode_request
+from tests.replica.parts import CLIENT, DOMAIN
+
+
+def open_pool(sessions: int, *, opened_at: int = 0) -> SessionPool:
+    """Return a pool that is connected to four replicas, whose answers to its openings come at a time."""
+    quorum, names = Quorum.of(FaultModel.BYZANTINE, 4), ("n0", "n1", "n2", "n3")
+    pool = SessionPool(CLIENT, DOMAIN, quorum, ClientSettings(sessions=sessions), Reachability(names))
+    openings = [send for replica in range(4) for send in pool.on_connected(replica, 0)]
+    pool.on_tick(opened_at)
+    for index, send in enumerate(openings):
+        reply = SessionOpened(decode_request(send.data).nonce, (1, index))
+        for replica in (1, 2):
+            pool.on_reply(replica, reply, canonical(reply), opened_at)
+    assert pool.is_open
+    return pool
+
+
+def receivers(pool: SessionPool, commands: int, now: int = 0) -> dict[int, int]:
+    """Submit commands one after the other; return how many each replica gets."""
+    pool.flush(now)
+    sent = Counter[int]()
+    for _ in range(commands):
+        pool.next_session(now, 1).submit_one(b"command")
+        sent.update(replica for send in pool.flush(now) for replica in send.replicas)
+    return dict(sent)
+
+
+@pytest.mark.parametrize(
+    ("sessions", "down", "expected"),
+    [
+        (4, (), {0: 3, 1: 3, 2: 3, 3: 3}),
+        (4, (3,), {0: 4, 1: 4, 2: 4}),
+        (2, (1,), {0: 6, 2: 6}),
+        (2, (0, 1), {2: 12}),
+        (1, (0,), {1: 12}),
+    ],
+)
+def test_the_load_of_replicas_that_are_down_is_spread_evenly(sessions, down, expected):
+    pool = open_pool(sessions)
+    for replica in down:
+        pool.on_disconnected(replica, 0)
+    assert receivers(pool, 12) == expected
