@@ -6,6 +6,7 @@ import pytest
 
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
+from bftkit.client.retry_policy import AVOIDED_AT_OPENING_MS, SessionPolicy
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
@@ -52,3 +53,11 @@ def test_the_load_of_replicas_that_are_down_is_spread_evenly(sessions, down, exp
     for replica in down:
         pool.on_disconnected(replica, 0)
     assert receivers(pool, 12) == expected
+
+
+def test_a_replica_that_was_slow_to_open_a_session_soon_gets_commands_again():
+    late = SessionPolicy().open_retry_ms
+    assert receivers(open_pool(1, opened_at=late), 1, late) == {1: 1}
+    pool = open_pool(1, opened_at=late)
+    pool.on_tick(late + AVOIDED_AT_OPENING_MS)
+    assert receivers(pool, 1, late + AVOIDED_AT_OPENING_MS) == {0: 1}

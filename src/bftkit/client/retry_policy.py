@@ -16,6 +16,8 @@ COMMAND_HEADER_BYTES = 5
 
 AVOIDED_MS = 60_000
 """How long a client avoids a replica that has kept a request without an answer."""
+AVOIDED_AT_OPENING_MS = 5_000
+"""The same for the request that opens a session. Its timeout is short, and a correct replica may miss it."""
 
 _MOST_DOUBLINGS = 16
 """Bounds the shift in `reopening_pause_ms`; every policy reaches its longest pause earlier."""
@@ -117,8 +119,8 @@ class ReplicaSelector:
         contact = self.first(lambda replica: replica not in unavailable and replica not in refusers)
         return () if contact is None else (contact,)
 
-    def avoid(self, silent: Iterable[int], now: int) -> None:
-        """Avoid replicas for `AVOIDED_MS`, so that a faulty one costs a client one timeout, and not each session.
+    def avoid(self, silent: Iterable[int], now: int, *, is_opening: bool = False) -> None:
+        """Avoid replicas for a while, so that a faulty one costs a client one timeout, and not each session.
 
         Replicas that were avoided for so long get another chance.
         """
@@ -126,7 +128,8 @@ class ReplicaSelector:
         for replica in [replica for replica, until in avoided.items() if until <= now]:
             del avoided[replica]
         for replica in silent:
-            avoided[replica] = now + AVOIDED_MS
+            until = now + (AVOIDED_AT_OPENING_MS if is_opening else AVOIDED_MS)
+            avoided[replica] = max(until, avoided.get(replica, 0))
 
 
 def pause_after_refusals_ms(refusals: Iterable[Busy], quorum: Quorum, longest_ms: int) -> int:

@@ -350,7 +350,8 @@ class ClientSession:
         sends: list[Transmit] = []
         due = [run for run in self._open_requests() if self.replicas.reachable and self._is_due(run, now)]
         # A replica that alone had a request may be withholding it. If several had it, the delay is no evidence.
-        self.replicas.avoid((replica for run in due if len(run.sent_to) == 1 for replica in run.sent_to), now)
+        silent = (replica for run in due if len(run.sent_to) == 1 for replica in run.sent_to)
+        self.replicas.avoid(silent, now, is_opening=not self.is_open)
         for run in due:
             run.refusals.clear()  # Replicas that refused the run may accept it now.
             if not run.sent_to:
