@@ -146,14 +146,14 @@ def test_every_public_module_says_what_it_is_for():
 
 
 def test_parts_of_a_replica_get_what_they_use():
-    """Only what looks at a whole replica from outside may name it, and no part changes the fields of another."""
+    """Only what builds or exports a replica may name it, and no part changes the fields of another."""
 
     def offences() -> Iterator[str]:
         folder = ROOT / "src/bftkit/replica"
         for source in product():
             if folder not in source.path.parents:
                 continue
-            parts = source.path.name not in {"__init__.py", "explain.py", "recovery.py", "recovery_check.py"}
+            parts = source.path.name not in {"__init__.py", "recovery.py"}
             for node in ast.walk(source.tree):
                 if parts and isinstance(node, ast.ImportFrom) and node.module == "bftkit.replica.replica":
                     yield f"{source.at(node)} imports the replica"
@@ -165,7 +165,7 @@ def test_parts_of_a_replica_get_what_they_use():
 
 
 def test_parts_of_the_simulator_get_what_they_use():
-    """Only what drives a whole simulated run may name its `World`."""
+    """Only what drives a whole simulated run may name its `World`, and no part of a node its `Replica`."""
     folders = [ROOT / "src/bftkit/testing" / name for name in ("sim", "faults", "checks", "byzantine")]
     check(
         (
@@ -173,7 +173,13 @@ def test_parts_of_the_simulator_get_what_they_use():
             for source in product()
             if source.path.parent in folders
             for node in ast.walk(source.tree)
-            if isinstance(node, ast.ImportFrom) and node.module == "bftkit.testing.sim.world"
+            if isinstance(node, ast.ImportFrom)
+            if node.module == "bftkit.testing.sim.world"
+            or (
+                node.module == "bftkit.replica.replica"
+                and source.path.parent.name == "sim"
+                and source.path.stem != "node"
+            )
         ),
         "Give a part of the simulator what it uses as arguments.",
     )

@@ -7,7 +7,6 @@ import msgspec
 from bftkit.core.engine import EngineStatus
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import FetchBatches
-from bftkit.replica.explain import explain
 from bftkit.replica.inputs import LinkUp, Submission
 from bftkit.replica.messages import CheckpointVote, PeerStatus, SnapshotAvailable, StableCheckpoint
 from bftkit.replica.settings import ReplicaTuning
@@ -23,7 +22,7 @@ def fresh(connected: tuple[int, ...] = (1, 2, 3), **tuning) -> Host:
 
 
 def test_at_rest_nothing_is_pending():
-    assert explain(fresh().replica) == [
+    assert fresh().replica.explain() == [
         "It is in view 0 (normal), led by n0; position 0 is decided.",
         "Nothing is pending.",
     ]
@@ -32,38 +31,38 @@ def test_at_rest_nothing_is_pending():
 def test_what_the_engine_waits_for_and_from_whom():
     host = fresh()
     host.engine.status_now = EngineStatus(3, None, 0, "view change", "a new view", (1, 2))
-    lines = explain(host.replica)
+    lines = host.replica.explain()
     assert lines[0] == "It is in view 3 (view change), without a leader; position 0 is decided."
     assert "The engine waits for a new view from n1, n2." in lines
     host.engine.status_now = EngineStatus(3, 1, 0, "normal", "nothing in particular")
-    assert "The engine waits for nothing in particular." in explain(host.replica)
+    assert "The engine waits for nothing in particular." in host.replica.explain()
 
 
 def test_bodies_that_are_missing():
     host = fresh()
     host.do(FetchBatches((body_of("a").ref, body_of("b").ref), (1,)))
-    assert "It is fetching 2 missing batch bodies." in explain(host.replica)
+    assert "It is fetching 2 missing batch bodies." in host.replica.explain()
 
 
 def test_positions_that_wait_to_be_executed():
     host = fresh()
     host.executing = False
     host.commit()
-    assert "1 decided positions have not been executed yet." in explain(host.replica)
+    assert "1 decided positions have not been executed yet." in host.replica.explain()
 
 
 def test_votes_that_a_checkpoint_lacks():
     host = fresh()
     for _ in range(4):
         host.commit()
-    assert "The checkpoint at position 4 lacks votes from n1, n2, n3." in explain(host.replica)
+    assert "The checkpoint at position 4 lacks votes from n1, n2, n3." in host.replica.explain()
 
 
 def test_a_full_window_waits_for_those_whose_votes_are_missing():
     host = fresh()
     full = "a stable checkpoint above 0: the window is full"
     host.engine.status_now = EngineStatus(0, 0, 4, "normal", full)
-    assert f"The engine waits for {full}." in explain(host.replica)
+    assert f"The engine waits for {full}." in host.replica.explain()
     host.executing = False
     for _ in range(4):
         host.commit()
@@ -76,7 +75,7 @@ def test_a_full_window_waits_for_those_whose_votes_are_missing():
     assert own is not None
     host.hear(2, CheckpointVote(own, SIGNATURE))
     assert host.replica.status().waiting_on == (1, 3)
-    assert f"The engine waits for {full} from n1, n3." in explain(host.replica)
+    assert f"The engine waits for {full} from n1, n3." in host.replica.explain()
     host.engine.status_now = EngineStatus(0, 0, 4, "normal", "something else", (2,))
     assert host.replica.status().waiting_on == (2,)
     host.engine.status_now = EngineStatus(0, 0, 4, "normal")
@@ -90,39 +89,39 @@ def test_members_that_have_come_to_another_state():
     own = host.replica.checkpoints.own_checkpoint(4)
     assert own is not None
     host.hear(1, CheckpointVote(own, SIGNATURE))
-    assert not any("differs from the state" in line for line in explain(host.replica))
+    assert not any("differs from the state" in line for line in host.replica.explain())
     host.hear(2, CheckpointVote(msgspec.structs.replace(own, state_root=b"x" * 32), SIGNATURE))
-    assert "The state at that position differs from the state of n2." in explain(host.replica)
+    assert "The state at that position differs from the state of n2." in host.replica.explain()
     assert host.replica.checkpoints.disagreeing(8) == ()
 
 
 def test_a_state_on_its_way():
     host = fresh()
     host.hear(2, SnapshotAvailable(certified(checkpoint_at(8, 3)), MerkleRoot(100, 262_144, bytes(32))))
-    assert "It is fetching a snapshot from n2: 0 of 1 chunks." in explain(host.replica)
+    assert "It is fetching a snapshot from n2: 0 of 1 chunks." in host.replica.explain()
     transfer = host.replica.state_transfer
     transfer.installing, transfer.download = transfer.download, None
-    assert "It is installing a snapshot that it fetched." in explain(host.replica)
+    assert "It is installing a snapshot that it fetched." in host.replica.explain()
 
 
 def test_peers_that_are_further():
     host = fresh()
     host.hear(2, PeerStatus(7, 7, 0))
-    assert "A peer reports position 7, which is ahead." in explain(host.replica)
+    assert "A peer reports position 7, which is ahead." in host.replica.explain()
 
 
 def test_channels_that_are_closed_and_too_few_members():
-    assert "There is no connection to n3." in explain(fresh((1, 2)).replica)
-    lines = explain(fresh((1,)).replica)
+    assert "There is no connection to n3." in fresh((1, 2)).replica.explain()
+    lines = fresh((1,)).replica.explain()
     assert "There is no connection to n2, n3." in lines
     assert "Only 2 of 4 members are connected, but 3 are needed to decide." in lines
-    assert not any("are connected" in line for line in explain(fresh((1, 2)).replica))
+    assert not any("are connected" in line for line in fresh((1, 2)).replica.explain())
 
 
 def test_commands_that_wait():
     host = fresh(batches_in_flight=0)
     host.submit(Submission(1, b"k", b"x", 5))
-    lines = explain(host.replica)
+    lines = host.replica.explain()
     assert "5 commands wait for a batch." in lines
     assert "Nothing is pending." not in lines
 
@@ -132,5 +131,5 @@ def test_a_replica_that_has_stopped_says_only_that():
     for _ in range(4):
         host.commit()
     host.hear(1, StableCheckpoint(certified(checkpoint_at(4))))
-    (line,) = explain(host.replica)
+    (line,) = host.replica.explain()
     assert line.startswith("It has stopped for good: the state at position 4 differs")

@@ -41,21 +41,26 @@ def parts(
     return recovered.replica, executor
 
 
+def problem_of(first: Genesis, replica: Replica, executor: Executor) -> str | None:
+    snapshot = replica.serving.snapshot[0] if replica.serving.snapshot else None
+    return start_problem(first, replica.context, replica.commits, snapshot, replica.engine.status().position, executor)
+
+
 def test_parts_of_one_day_fit_together():
-    assert start_problem(FIRST, *parts()) is None
+    assert problem_of(FIRST, *parts()) is None
     # A handoff vouches for the state that an epoch starts from: it is of that epoch, though its position is not.
-    assert start_problem(FIRST, *parts(snapshot=CheckpointCertificate(LINKS[1].start, None))) is None
+    assert problem_of(FIRST, *parts(snapshot=CheckpointCertificate(LINKS[1].start, None))) is None
 
 
 def test_a_member_that_joined_later_has_its_own_first_epoch():
     joined = LINKS[0].genesis()
     replica, executor = parts(first=joined)
     assert replica.settings.epoch == 2
-    assert start_problem(joined, replica, executor) is None
+    assert problem_of(joined, replica, executor) is None
     replica, executor = parts(first=LINKS[1].genesis())
-    assert start_problem(LINKS[1].genesis(), replica, executor) is None
+    assert problem_of(LINKS[1].genesis(), replica, executor) is None
     other = LINKS[0].genesis()
-    assert start_problem(replace(other, parent=bytes(32)), *parts(first=other)) is not None
+    assert problem_of(replace(other, parent=bytes(32)), *parts(first=other)) is not None
 
 
 def test_every_prefix_of_a_log_fits_an_empty_state():
@@ -67,13 +72,13 @@ def test_every_prefix_of_a_log_fits_an_empty_state():
         host.commit(body)
     for length in range(len(host.records) + 1):
         again = host.restarted(length)
-        assert start_problem(host.settings.genesis, again.replica, again.executor) is None
+        assert problem_of(host.settings.genesis, again.replica, again.executor) is None
 
 
 def test_handoffs_of_another_group_are_refused():
     other = governed(5)
     replica, executor = parts()
-    problem = start_problem(other, replica, executor)
+    problem = problem_of(other, replica, executor)
     assert problem is not None
     assert other.digest().hex()[:16] in problem
     assert FIRST.digest().hex()[:16] in problem
@@ -82,39 +87,37 @@ def test_handoffs_of_another_group_are_refused():
 def test_a_chain_with_a_gap_is_refused():
     replica, executor = parts()
     replica.context.transitions = (LINKS[0], replace(LINKS[1], parent=FIRST.digest()))
-    assert start_problem(FIRST, replica, executor) == "the transition to epoch 2 does not follow the one to epoch 1"
+    assert problem_of(FIRST, replica, executor) == "the transition to epoch 2 does not follow the one to epoch 1"
 
 
 def test_an_engine_of_another_epoch_than_the_chain_leads_to_is_refused():
     replica, executor = parts()
     replica.context.transitions = LINKS[:1]
-    assert (
-        start_problem(FIRST, replica, executor) == "the epoch transitions lead to epoch 1, but the engine is of epoch 2"
-    )
+    assert problem_of(FIRST, replica, executor) == "the epoch transitions lead to epoch 1, but the engine is of epoch 2"
 
 
 def test_a_log_that_ends_before_its_epoch_is_refused():
     replica, executor = parts(snapshot=certified(checkpoint_at(8, 7)))
-    assert start_problem(FIRST, replica, executor) == "epoch 2 begins after position 20, but the log ends at 8"
+    assert problem_of(FIRST, replica, executor) == "epoch 2 begins after position 20, but the log ends at 8"
 
 
 def test_a_log_that_ends_before_its_snapshot_is_refused():
     replica, executor = parts()
     replica.serving.snapshot = certified(checkpoint_at(28, 18)), 100
-    assert start_problem(FIRST, replica, executor) == "the snapshot is of position 28, but the log ends at 24"
+    assert problem_of(FIRST, replica, executor) == "the snapshot is of position 28, but the log ends at 24"
 
 
 def test_an_engine_that_knows_of_more_than_the_log_is_refused():
     replica, executor = parts()
     replica.engine.status_now = replace(replica.engine.status(), position=25)  # type: ignore[attr-defined]
-    assert start_problem(FIRST, replica, executor) == "the engine has decided up to position 25, but the log ends at 24"
+    assert problem_of(FIRST, replica, executor) == "the engine has decided up to position 25, but the log ends at 24"
 
 
 @pytest.mark.parametrize("epoch", [0, 1, 3])
 def test_a_state_of_another_epoch_is_refused(epoch):
     replica, executor = parts()
     executor.changes = ChangeStateMachine(ChangeState(epoch))
-    assert start_problem(FIRST, replica, executor) == f"the state is of epoch {epoch}, but in the log it is of epoch 2"
+    assert problem_of(FIRST, replica, executor) == f"the state is of epoch {epoch}, but in the log it is of epoch 2"
 
 
 @pytest.mark.parametrize("height", [0, 17, 19])
@@ -122,12 +125,12 @@ def test_a_state_of_another_height_is_refused(height):
     replica, executor = parts()
     executor.height = height
     problem = f"the state is of height {height}, but the log continues after height 18"
-    assert start_problem(FIRST, replica, executor) == problem
+    assert problem_of(FIRST, replica, executor) == problem
 
 
 def test_a_replica_that_waits_for_a_snapshot_may_be_behind_the_log_but_not_ahead():
     replica, executor = parts()
     replica.commits.skip_to_checkpoint(checkpoint_at(32, 25))
-    assert start_problem(FIRST, replica, executor) is None
+    assert problem_of(FIRST, replica, executor) is None
     executor.height = 26
-    assert start_problem(FIRST, replica, executor) == "the state is of height 26, but the log continues after height 25"
+    assert problem_of(FIRST, replica, executor) == "the state is of height 26, but the log continues after height 25"

@@ -105,15 +105,17 @@ def recover_replica(
         find_engine=find_engine,
         has_executed=lambda ref, blob: restored is not None and executor.has_executed(ref, blob),
     )
-    arrived = snapshots.arrived()
+    replica, arrived = recovered.replica, snapshots.arrived()
     if arrived is not None:
-        recovered.replica.state_transfer.partial = PartialDownload(*arrived)
-    problem = start_problem(settings.genesis, recovered.replica, executor)
+        replica.state_transfer.partial = PartialDownload(*arrived)
+    snapshot = restored.certificate if restored is not None else None
+    decided = replica.engine.status().position
+    problem = start_problem(settings.genesis, replica.context, replica.commits, snapshot, decided, executor)
     if problem is not None:
         raise ConfigurationError(f"the data of this node does not fit together: {problem}")
-    if executor.durable is not None and not recovered.replica.commits.lacks_state:
-        executor.durable.resume(recovered.replica.commits.height)
-    lost = lost_height(recovered.replica, executor.height)
+    if executor.durable is not None and not replica.commits.lacks_state:
+        executor.durable.resume(replica.commits.height)
+    lost = lost_height(replica.settings, replica.commits, replica.bodies, executor.height)
     if lost is not None:
         raise CorruptLog(f"the batch at height {lost} is damaged, and no other member has it: restore a backup")
     return recovered

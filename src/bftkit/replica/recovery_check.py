@@ -6,39 +6,51 @@ another member, each is valid and their combination is not.
 
 from itertools import pairwise
 
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.execution.executor import Executor
 from bftkit.reconfig.epoch_chain import epoch_at
-from bftkit.replica.replica import Replica
+from bftkit.replica.batching.body_index import BodyIndex
+from bftkit.replica.context import ReplicaContext
+from bftkit.replica.settings import ReplicaSettings
+from bftkit.replica.sync.commit_log import CommitLog
 
 
-def start_problem(first: Genesis, replica: Replica, executor: Executor) -> str | None:
+def start_problem(
+    first: Genesis,
+    context: ReplicaContext,
+    commits: CommitLog,
+    snapshot: CheckpointCertificate | None,
+    decided: int,
+    executor: Executor,
+) -> str | None:
     """Return how the first two parts contradict each other, or None.
 
-    Call it after `recover` and before `Replica.start`. `first` is the genesis of the replica's first epoch.
+    Call it after `recover` and before `Replica.start`. `first` is the genesis of the replica's first epoch, and
+    `decided` the last position that the engine has decided.
     """
     return (
-        _chain_problem(first, replica)
-        or _log_problem(replica)
-        or _engine_problem(replica)
-        or _executor_problem(first, replica, executor)
+        _chain_problem(first, context)
+        or _log_problem(context.settings, commits, snapshot)
+        or _engine_problem(decided, commits.position)
+        or _executor_problem(first, context, commits, snapshot, executor)
     )
 
 
-def lost_height(replica: Replica, executed: int) -> int | None:
+def lost_height(settings: ReplicaSettings, commits: CommitLog, bodies: BodyIndex, executed: int) -> int | None:
     """Return the first unexecuted height whose batch is lost for good, or None.
 
     Other groups fetch a damaged batch from another member. In a group of one, the replica would wait for ever.
     """
-    if replica.settings.others:
+    if settings.others:
         return None
-    unexecuted = ((height, ref) for height, ref in replica.commits.unexecuted() if height > executed)
-    return next((height for height, ref in unexecuted if not replica.bodies.holds(ref)), None)
+    unexecuted = ((height, ref) for height, ref in commits.unexecuted() if height > executed)
+    return next((height for height, ref in unexecuted if not bodies.holds(ref)), None)
 
 
-def _chain_problem(first: Genesis, replica: Replica) -> str | None:
+def _chain_problem(first: Genesis, context: ReplicaContext) -> str | None:
     """Compare the epoch transitions of snapshot and log with each other and with the genesis."""
-    links, settings = replica.transitions, replica.settings
+    links, settings = context.transitions, context.settings
     later = links[first.config.epoch :]
     if later and later[0].parent != first.digest():
         own, other = first.digest().hex()[:16], later[0].parent.hex()[:16]
@@ -53,36 +65,38 @@ def _chain_problem(first: Genesis, replica: Replica) -> str | None:
     return None
 
 
-def _log_problem(replica: Replica) -> str | None:
+def _log_problem(settings: ReplicaSettings, commits: CommitLog, snapshot: CheckpointCertificate | None) -> str | None:
     """Compare the log with the start of the epoch and with the snapshot."""
-    commits, settings = replica.commits, replica.settings
     if commits.position < settings.start:
         return f"epoch {settings.epoch} begins after position {settings.start}, but the log ends at {commits.position}"
-    snapshot = replica.serving.snapshot
-    if snapshot is not None and commits.position < snapshot[0].position:
-        return f"the snapshot is of position {snapshot[0].position}, but the log ends at {commits.position}"
+    if snapshot is not None and commits.position < snapshot.position:
+        return f"the snapshot is of position {snapshot.position}, but the log ends at {commits.position}"
     return None
 
 
-def _engine_problem(replica: Replica) -> str | None:
+def _engine_problem(decided: int, logged: int) -> str | None:
     """Compare the last decision of the engine with the log."""
-    engine, logged = replica.engine.status().position, replica.commits.position
-    if engine > logged:
-        return f"the engine has decided up to position {engine}, but the log ends at {logged}"
+    if decided > logged:
+        return f"the engine has decided up to position {decided}, but the log ends at {logged}"
     return None
 
 
-def _executor_problem(first: Genesis, replica: Replica, executor: Executor) -> str | None:
+def _executor_problem(
+    first: Genesis,
+    context: ReplicaContext,
+    commits: CommitLog,
+    snapshot: CheckpointCertificate | None,
+    executor: Executor,
+) -> str | None:
     """Compare the application state with the log that continues it."""
-    commits, snapshot = replica.commits, replica.serving.snapshot
     epoch = first.config.epoch
     if snapshot is not None:
         # A snapshot without a certificate is the start of an epoch, which the previous epoch's transition certifies.
         # The start of a restored cluster follows no transition.
-        follows_transition = snapshot[0].certificate is None and not (
-            first.is_restored and snapshot[0].checkpoint == first.start
+        follows_transition = snapshot.certificate is None and not (
+            first.is_restored and snapshot.checkpoint == first.start
         )
-        epoch = epoch_at(replica.transitions, snapshot[0].position) + follows_transition
+        epoch = epoch_at(context.transitions, snapshot.position) + follows_transition
     if executor.changes.state.epoch != epoch:
         return f"the state is of epoch {executor.changes.state.epoch}, but in the log it is of epoch {epoch}"
     expected = commits.next_height - 1

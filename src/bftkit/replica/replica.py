@@ -41,6 +41,7 @@ from bftkit.replica.epochs.fallback import EpochFallback
 from bftkit.replica.epochs.readiness import Readiness
 from bftkit.replica.epochs.stall_detector import StallDetector
 from bftkit.replica.epochs.transition import NextEpoch
+from bftkit.replica.explain import ExplainedParts, explain
 from bftkit.replica.messages import (
     CROSS_EPOCH_MESSAGES,
     CheckpointVote,
@@ -178,6 +179,19 @@ class Replica:
         pending = self.checkpoints.waiting_on()
         missing = pending[1] if pending is not None else (self.settings.own,) if self.commits.waiting else ()
         return structs.replace(status, waiting_on=missing)
+
+    def explain(self) -> list[str]:
+        """Return sentences that say what this replica waits for, and from which members."""
+        parts = ExplainedParts(
+            self.incarnations,
+            self.bodies,
+            self.checkpoints,
+            self.commits,
+            self.peers,
+            self.state_transfer,
+            self.mempool,
+        )
+        return explain(self.context, self.status(), parts)
 
     def readable_position(self, entered: int) -> int:
         """Return the position up to which readers may be answered from the state; -1 after the end of the epoch.

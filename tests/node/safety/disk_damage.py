@@ -3,7 +3,6 @@
 from functools import partial
 from random import Random
 
-from bftkit.replica.explain import explain
 from bftkit.storage.wal.record import HEADER_BYTES
 from bftkit.storage.wal.segment import segment_name
 from bftkit.testing.faults.disk import SimulatedDisk
@@ -128,7 +127,7 @@ def outcome_of(group: DamagedGroup, node: SimulatedNode) -> str:
         assert any(word in node.stopped for word in ("damaged", "cut short", "says that", "follow")), node.stopped
         return "refused"
     if not group.is_complete(node):
-        assert any("missing batch bodies" in line for line in explain(node.replica))
+        assert any("missing batch bodies" in line for line in node.replica.explain())
         return "waits"
     for _, index in node.replica.bodies.indices():
         node.log.read(index)

@@ -5,7 +5,6 @@ from itertools import combinations
 import pytest
 
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.replica.explain import explain
 from bftkit.replica.messages import PeerStatus
 from bftkit.replica.rollback.incarnation import NO_MARK
 from tests.replica.parts import Host, Note
@@ -39,7 +38,7 @@ def test_the_first_vote_waits_for_the_witnesses(members, fault_model, needed):
     for peer in range(1, needed + 1):
         assert not host.messages(Note)
         assert host.replica.status().waiting_on == tuple(range(peer, members))
-        assert f"so {needed} of the {members - 1} other members must be up" in " ".join(explain(host.replica))
+        assert f"so {needed} of the {members - 1} other members must be up" in " ".join(host.replica.explain())
         host.hear(peer, returns(FIRST_MARK))
     assert host.messages(Note)
 

@@ -27,7 +27,6 @@ from bftkit.node.replica_loop import DISK_IS_FULL
 from bftkit.node.safety.freeze import FROZEN_VERBS
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import MissingLink, NodeStatus
-from bftkit.replica.explain import explain
 
 Reply = Callable[[AdminResponse], None]
 """Called with the response to one request, now or later."""
@@ -74,7 +73,7 @@ class AdminHandler:
             return AdminResponse(ask.id, True, msgspec.json.encode(node.machine()), height)
         if ask.verb == "explain":
             full = [f"It waits for {DISK_IS_FULL}."] if node.replica_loop.disk_is_full else []
-            sentences = [*node.health.explain(), *explain(node.replica), *full, *node.freezer.explain()]
+            sentences = [*node.health.explain(), *node.replica.explain(), *full, *node.freezer.explain()]
             return AdminResponse(ask.id, True, msgspec.json.encode(sentences), height)
         if ask.verb == "query" and node.apply_loop.is_replaying:
             return AdminResponse(ask.id, False, REPLAYING.encode(), height, retry=True)

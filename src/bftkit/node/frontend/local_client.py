@@ -100,7 +100,8 @@ class LocalClient:
         try:
             yield
         except (NotReady, OutcomeUnknown) as error:
-            lack = lack_of_members(self._replica) or lack_of_witnesses(self._replica)
+            replica, settings = self._replica, self._replica.settings
+            lack = lack_of_members(settings, replica.peers) or lack_of_witnesses(settings, replica.incarnations)
             if not lack or self._requests.closed:
                 raise
             if isinstance(error, OutcomeUnknown):

@@ -1,5 +1,6 @@
 """The client frontend of a simulated member: it checks requests, and answers reads from one member alone."""
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -21,7 +22,6 @@ from bftkit.execution.requests import (
 from bftkit.node.frontend.local_reads import query_state
 from bftkit.node.frontend.request_handler import LAGGING_RETRY_MS, check_problem
 from bftkit.replica.inputs import Submission, Submitted
-from bftkit.replica.replica import Replica
 from bftkit.replica.sync.read_index import TOKEN_BITS, ReadQueue
 from bftkit.testing.byzantine.client_replies import false_replies
 from bftkit.testing.checks.safety import Violation
@@ -45,7 +45,7 @@ class SimulatedFrontend:
         self,
         member: MemberContext,
         links: ClientLinks,
-        replica: Replica,
+        readable_position: Callable[[int], int],
         executor: Executor,
         machine: TaggedMachine,
         verify: VerifySignature,
@@ -53,7 +53,7 @@ class SimulatedFrontend:
     ) -> None:
         self._member = member
         self._links = links
-        self._replica = replica
+        self._readable_position = readable_position
         self._executor = executor
         self._machine = machine
         self._verify = verify
@@ -143,9 +143,7 @@ class SimulatedFrontend:
     def serve(self) -> None:
         """Answer the reads whose read index this member has executed."""
         executor = self._executor
-        for public_key, ask in self._readers.due(
-            self._replica.readable_position(self._member.epoch_context.settings.epoch)
-        ):
+        for public_key, ask in self._readers.due(self._readable_position(self._member.epoch_context.settings.epoch)):
             self._reply(public_key, query_state(executor, ask.body).answer(ask))
 
     def _tick(self) -> None:

@@ -167,8 +167,8 @@ class SimulatedNode(MemberContext):
         stage = ApplyLoop(
             self.executor, self._payloads, self._snapshots, self.clock, lambda outcome: None, self.crash_plan.reached
         )
-        parts = (self.links, self.replica, self.executor, self.machine, self.processor.verify, client_domain(genesis))
-        self.frontend: SimulatedFrontend = SimulatedFrontend(self, *parts)
+        parts = (self.executor, self.machine, self.processor.verify, client_domain(genesis))
+        self.frontend: SimulatedFrontend = SimulatedFrontend(self, self.links, self.replica.readable_position, *parts)
         self.application: SimulatedApplyLoop = SimulatedApplyLoop(self, self.links, stage, self.frontend)
         self._output_handlers = self._handlers()
         self.gate = DurabilityGate(self._append, self.log.durable_index)
