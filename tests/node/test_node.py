@@ -30,7 +30,8 @@ from bftkit.observability.node_status import NodeStatus
 from bftkit.storage.memory import MemoryStorage
 from bftkit.testing.sim.workload import Sum
 from bftkit.wire.auth import SigningKey
-from tests.node.parts import Channel, admin_answer
+from bftkit.wire.framing import Frame, FrameType
+from tests.node.parts import Channel, Hands, admin_answer
 from tests.replica.parts import CLIENT, KEYS, genesis_of, open_session, settings_of
 
 pytestmark = pytest.mark.anyio
@@ -253,6 +254,26 @@ async def test_connections_of_non_members_are_ignored():
         assert (await node.status()).peers == ("n2",)
         node.runtime.on_peer_down("n2", "gone")
         assert (await node.status()).peers == ()
+
+
+async def test_frames_that_wait_for_a_debt_are_dropped_when_their_member_disconnects():
+    node, _ = lone(clock=Hands())  # The clock stands still, so a debt never ends.
+    async with node:
+        runtime, returned = node.runtime, anyio.Event()
+
+        async def receive() -> None:
+            await runtime.on_frames("n2", [Frame(FrameType.PROPOSAL, b"nonsense")])
+            returned.set()
+
+        runtime.on_peer_up("n2")
+        runtime.limits.charge_relayed("n2", 10_000_000, is_proposed=True)
+        with anyio.fail_after(10):
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(receive)
+                await anyio.wait_all_tasks_blocked()
+                assert not returned.is_set()
+                runtime.on_peer_down("n2", "gone")
+        assert (await node.status()).counters["rejected"] == 0, "the frame has not reached the pipeline"
 
 
 async def test_all_local_calls_share_one_session():
