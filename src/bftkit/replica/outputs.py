@@ -162,7 +162,7 @@ class Report(msgspec.Struct, frozen=True, gc=False):
 
     event: str
     """The kind of event: "view", "stable", "rejected", "accused", "unsigned", "behind", "caught up", "diverged",
-    "states differ", "change", "unready", "epoch", "left", "forgot", "disk scarce"."""
+    "states differ", "change", "unready", "epoch", "left", "forgot", "disk scarce", "quota full"."""
     detail: str
     data: Any = None
 

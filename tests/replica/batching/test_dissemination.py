@@ -114,12 +114,12 @@ def test_a_member_beyond_its_quota_is_reported_once_until_it_has_room():
     refused = []
     for number in range(12):
         host.hear(1, body_of(f"batch {number}", origin=1))
-        refused.append(len(host.reports("rejected")))
+        refused.append(len(host.reports("quota full")))
     assert refused[-1] == 1
     host.commit(body_of("batch 0", origin=1))
     host.hear(1, body_of("one more", origin=1))
     host.hear(1, body_of("too many again", origin=1))
-    assert len(host.reports("rejected")) == 2
+    assert len(host.reports("quota full")) == 2
 
 
 def test_own_batches_follow_the_speed_of_execution():

@@ -422,5 +422,5 @@ def test_only_a_suspect_may_be_accused_and_rejected():
 
 def test_quotas_and_changes_of_state_are_no_fault():
     checkers = Checkers()
-    checkers.reported(0, Report("rejected", "a batch beyond its origin's quota", 1))
+    checkers.reported(0, Report("quota full", "a batch beyond its origin's quota", 1))
     checkers.reported(0, Report("view", "view 3", None))

@@ -177,7 +177,8 @@ class Dissemination:
                 return
         self._bodies.cancel_fetch(ref.digest)
         if sender == ref.origin and self._mempool.note_verdict(sender, rejected=True):
-            self._context.emit(Report("rejected", BEYOND_QUOTA, sender))
+            # No proof of misbehaviour: if this replica lags, it still counts batches that the others have committed.
+            self._context.emit(Report("quota full", BEYOND_QUOTA, sender))
 
     def _store(self, body: BatchBody, charged: ReplicaIndex | None) -> None:
         """Append a body to the log; until it is committed, it counts against the quota of member `charged`.

@@ -3,10 +3,9 @@
 from collections.abc import Mapping
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.replica.batching.dissemination import BEYOND_QUOTA
 from bftkit.replica.outputs import Report
 
-HARMLESS_REJECTIONS = (BEYOND_QUOTA, "a snapshot: this replica is further already")
+HARMLESS_REJECTIONS = ("a snapshot: this replica is further already",)
 """Reasons for which one correct member may reject a message of another."""
 
 
