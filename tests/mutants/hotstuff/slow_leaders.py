@@ -1,23 +1,9 @@
 """How long replicas wait for a skipped leader, broken on purpose (decision 0044)."""
 
-from collections.abc import Callable
-
-import msgspec
-
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal, Timeout, Vote
+from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
 from tests.mutants.runner import Mutant, doing_nothing
-from tests.plugins.hotstuff.parts import group_of
-
-
-def committed_under_load(group: EngineGroup, duration_ms: int, pause_ms: int = 2) -> int:
-    """Give a group a batch after each pause; return how many blocks it has committed meanwhile."""
-    state = group.instances[0].engine.state
-    before, until = state.committed, group.now + duration_ms
-    while group.now < until:
-        group.submit(f"w{group.now}", 0, (0, 1, 2, 3))
-        group.run(pause_ms)
-    return int(state.committed - before)
 
 
 def beside_a_silent_leader(group: EngineGroup) -> str | None:
@@ -70,24 +56,6 @@ def with_late_messages(group: EngineGroup) -> str | None:
         group.delay_ms = (1, 1)
         committed_under_load(group, 150)
     return f"{len(timed_out)} rounds of correct leaders have timed out" if timed_out else None
-
-
-class UnderLoad(msgspec.Struct, frozen=True):
-    """A hunt in groups of four bare engines under load, from consecutive seeds."""
-
-    trial: Callable[[EngineGroup], str | None]
-    """Returns what is wrong, or None."""
-    first: int = 0
-    count: int = 3
-
-    def describe(self) -> str:
-        """Say where it looks."""
-        return f"hotstuff, 4 members, {self.trial.__name__.replace('_', ' ')}"
-
-    def run(self, until: float) -> str | None:
-        """Return the first finding, or None."""
-        groups = (group_of(4, seed, interval=64) for seed in range(self.first, self.first + self.count))
-        return next(filter(None, map(self.trial, groups)), None)
 
 
 MUTANTS = (
