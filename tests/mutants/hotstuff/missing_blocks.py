@@ -1,0 +1,47 @@
+"""What a replica does about blocks that do not reach it, broken on purpose."""
+
+from bftkit.core.log import CommitEntry
+from bftkit.testing.engines.group import EngineGroup
+from bftkit_hotstuff.validation import window_length
+from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
+from tests.mutants.runner import Mutant, doing_nothing
+
+
+def with_a_cut_link(group: EngineGroup) -> str | None:
+    """Cut the link between two successive leaders. That may cost the detours of their messages, and little more."""
+    usual = committed_under_load(group, 300)
+    group.deliverable = lambda sender, receiver, what: {sender, receiver} != {2, 3}
+    committed_under_load(group, 100)
+    beside = committed_under_load(group, 300)
+    return None if beside >= 0.8 * usual else f"{beside} blocks are committed in the time of {usual}"
+
+
+def with_a_member_that_waits_for_a_state(group: EngineGroup) -> str | None:
+    """Let a member that was away get new blocks, and no committed positions. It may keep one window of blocks."""
+    window = window_length(group.instances[3].engine.state.context)
+    group.crash(3)
+    committed_under_load(group, 2_000)
+    group.deliverable = lambda sender, receiver, what: receiver != 3 or not isinstance(what, CommitEntry)
+    group.restart(3)
+    committed_under_load(group, 500)
+    kept = group.instances[3].engine.state.tree.uncommitted
+    return None if kept <= window + 1 else f"it keeps {kept} blocks, and a window has {window}"
+
+
+MUTANTS = (
+    Mutant(
+        "hotstuff: proposals are not relayed",
+        "A member that a leader does not reach has to fetch each of its blocks.",
+        "bftkit_hotstuff.block_sync:relay_proposal",
+        doing_nothing,
+        (UnderLoad(with_a_cut_link),),
+    ),
+    Mutant(
+        "hotstuff: blocks pile up beside a state transfer",
+        "A replica that waits for a state keeps all new blocks, also those that catch-up will bring.",
+        "bftkit_hotstuff.block_tree:BlockTree.discard_through",
+        doing_nothing,
+        (UnderLoad(with_a_member_that_waits_for_a_state),),
+    ),
+)
+"""All of them."""
