@@ -13,6 +13,7 @@ from bftkit.core.membership import Member, Membership
 from bftkit.core.outputs import Broadcast, Commit, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
+from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import block_sync as fetching
 from bftkit_hotstuff import proposing, voting
 from bftkit_hotstuff.commit import commits_last, follows
@@ -30,7 +31,8 @@ from bftkit_hotstuff.messages import (
 from bftkit_hotstuff.request_timers import next_height
 from bftkit_hotstuff.state import State, initial_state
 from bftkit_hotstuff.voting import cast_vote
-from tests.mutants.hotstuff.schedules import THREE_CHAIN, calm, changing, rough
+from tests.mutants.hotstuff.missing_blocks import with_a_cut_link
+from tests.mutants.hotstuff.schedules import THREE_CHAIN, UnderLoad, calm, changing, committed_under_load, rough
 from tests.mutants.runner import DirectCheck, Mutant, ScenarioHunt, doing_nothing
 
 GAPS = """
@@ -140,6 +142,16 @@ def _leader(**options: Any) -> State:
     return initial_state(context, CheckpointCertificate(EMPTY_CHECKPOINT, None))
 
 
+def after_the_last_batch(group: EngineGroup) -> str | None:
+    """End the load. Once all batches are committed, no further round may begin."""
+    state = group.instances[0].engine.state
+    committed_under_load(group, 20)
+    group.run(200)
+    last = state.round
+    group.run(200)
+    return None if state.round == last else f"an idle group goes through {state.round - last} rounds"
+
+
 def _silence_follows() -> str | None:
     """A leader with nothing to order and nothing to bring to its end proposes nothing."""
     out: list[Any] = []
@@ -221,7 +233,7 @@ MUTANTS = (
         "Leaders propose empty blocks though nothing waits for them (diem#262).",
         "bftkit_hotstuff.proposing:broadcast_new_qc",
         _endless,
-        (DirectCheck(_silence_follows),),
+        (UnderLoad(after_the_last_batch), DirectCheck(_silence_follows)),
     ),
     Mutant(
         "hotstuff: blocks are kept for ever",
@@ -242,7 +254,7 @@ MUTANTS = (
         "A replica never requests a certified block that it lacks.",
         "bftkit_hotstuff.block_sync:_ask",
         doing_nothing,
-        (DirectCheck(_missing_blocks_are_asked_for),),
+        (UnderLoad(with_a_cut_link), DirectCheck(_missing_blocks_are_asked_for)),
     ),
     Mutant(
         "hotstuff: every epoch begins with one block",

@@ -9,15 +9,16 @@ from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import Limits
 from bftkit.core.inputs import Received
 from bftkit.core.membership import Member, Membership
-from bftkit.core.outputs import Broadcast, Send, SetTimer
+from bftkit.core.outputs import Broadcast, ForwardBatches, Send, SetTimer
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
+from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import pacemaker as synchronizer
 from bftkit_hotstuff import request_timers as watching
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Timeout
 from bftkit_hotstuff.state import initial_state
-from tests.mutants.hotstuff.schedules import aimed, calm, rough
+from tests.mutants.hotstuff.schedules import UnderLoad, aimed, calm, rough
 from tests.mutants.runner import DirectCheck, Mutant
 
 
@@ -38,6 +39,15 @@ def _ignoring_the_others(original: Any) -> Any:
             original(state, out)
 
     return count_timeouts
+
+
+def with_a_member_that_waits_for_nothing(group: EngineGroup) -> str | None:
+    """Crash the leader, and offer one member no batch. It runs no timer, and the others need its TIMEOUT."""
+    group.crash(1)
+    group.deliverable = lambda sender, receiver, what: receiver != 3 or not isinstance(what, ForwardBatches)
+    group.submit("a", 0, (0, 2))
+    group.run(10_000)
+    return None if group.instances[0].log else "the batch is not committed"
 
 
 def _two_members_take_a_third_along() -> str | None:
@@ -125,7 +135,7 @@ MUTANTS = (
         "A replica waits for its own clock, though f + 1 members have given the round up (Bracha's amplification).",
         "bftkit_hotstuff.pacemaker:count_timeouts",
         _ignoring_the_others,
-        (DirectCheck(_two_members_take_a_third_along),),
+        (UnderLoad(with_a_member_that_waits_for_nothing), DirectCheck(_two_members_take_a_third_along)),
     ),
     Mutant(
         "hotstuff: a timeout is said once",

@@ -15,6 +15,7 @@ from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Block
 from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING, MAX_LINKS, State, initial_state
 from bftkit_hotstuff.voting import may_vote
+from tests.mutants.hotstuff.schedules import rough
 from tests.mutants.runner import DirectCheck, Mutant
 
 
@@ -101,7 +102,7 @@ MUTANTS = (
         "A block high above what is committed is refused though its parent is here.",
         "bftkit_hotstuff.block_sync:is_in_reach",
         _by_height_alone,
-        (DirectCheck(_what_stands_on_blocks_that_are_here_is_near),),
+        (rough(), DirectCheck(_what_stands_on_blocks_that_are_here_is_near)),
     ),
     Mutant(
         "hotstuff: the newest branch is cut",
