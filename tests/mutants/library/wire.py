@@ -1,6 +1,10 @@
 """Frames, encodings and who is at the other end, broken on purpose."""
 
+from hashlib import sha512
 from typing import Any
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel
@@ -8,11 +12,12 @@ from bftkit.errors import MalformedMessage, WireError
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.record import AddressRecord
 from bftkit.replica.messages import FetchCommits
-from bftkit.wire.auth import SigningKey
+from bftkit.wire.auth import SigningKey, verify
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import FrameDecoder, FrameType, frame_header
 from bftkit.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
+from tests.wire.test_auth import GROUP_ORDER, TORSION, secret_scalar
 
 
 def _look_at_long_frames() -> str | None:
@@ -93,6 +98,47 @@ def _look_at_small_keys() -> str | None:
     return "a member has the neutral point as its key"
 
 
+def _without_the_cofactor(original: Any) -> Any:
+    def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
+        try:
+            Ed25519PublicKey.from_public_bytes(public_key).verify(signature, statement)
+        except (InvalidSignature, ValueError):
+            return False
+        return True
+
+    return verify
+
+
+def _look_at_the_cofactor() -> str | None:
+    """A signature is valid if it fits the equation with the cofactor, also where R is a point of order 8."""
+    key = _KEYS["n0"]
+    k = int.from_bytes(sha512(TORSION + key.public_key + b"statement").digest(), "little")
+    signature = TORSION + (k * secret_scalar(key) % GROUP_ORDER).to_bytes(32, "little")
+    return None if verify(key.public_key, b"statement", signature) else "a signature that others accept is refused"
+
+
+def _with_s(signature: bytes, s: int) -> bytes:
+    return signature[:32] + s.to_bytes(32, "little")
+
+
+def _s_of(signature: bytes) -> int:
+    return int.from_bytes(signature[32:], "little")
+
+
+def _reducing_s(original: Any) -> Any:
+    return lambda key, statement, signature: original(
+        key, statement, _with_s(signature, _s_of(signature) % GROUP_ORDER)
+    )
+
+
+def _look_at_a_large_s() -> str | None:
+    """Adding L to the S of a valid signature does not make a second one."""
+    key = _KEYS["n0"]
+    signature = key.sign(b"statement")
+    second = _with_s(signature, _s_of(signature) + GROUP_ORDER)
+    return "a signature with S >= L is accepted" if verify(key.public_key, b"statement", second) else None
+
+
 def _look_at_forged_addresses() -> str | None:
     """Only a member itself can announce its address."""
     key, book = SigningKey.generate().public_key, AddressBook(bytes(32))
@@ -142,6 +188,20 @@ MUTANTS = (
         "bftkit.core.membership:public_key_problem",
         doing_nothing,
         (DirectCheck(_look_at_small_keys),),
+    ),
+    Mutant(
+        "auth: the equation has no cofactor",
+        "Signatures are verified by the rules of OpenSSL, so replicas may differ on one (ZIP-215).",
+        "bftkit.wire.auth:verify",
+        _without_the_cofactor,
+        (DirectCheck(_look_at_the_cofactor),),
+    ),
+    Mutant(
+        "auth: S may be L or more",
+        "A second valid signature can be made from a first one, without the key (ZIP-215).",
+        "bftkit.wire.auth:verify",
+        _reducing_s,
+        (DirectCheck(_look_at_a_large_s),),
     ),
 )
 """All of them."""
