@@ -1,0 +1,64 @@
+"""What the work for a message costs, in a node and in the simulator, broken on purpose."""
+
+from typing import Any
+
+import msgspec
+
+from bftkit.core.inputs import Received
+from bftkit.core.outputs import Send
+from bftkit.replica.message_cost import processing_us
+from bftkit.replica.messages import FetchBodies
+from bftkit.testing import Profile, World
+from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
+from tests.node.test_replica_loop import Rig
+from tests.replica.parts import Note, body_of
+
+
+def _answering_for_free(original: Any) -> Any:
+    def init(self: Any, *arguments: Any, **options: Any) -> None:
+        original(self, *arguments, **options)
+        self._callbacks = msgspec.structs.replace(self._callbacks, on_answer=lambda peer, us, is_short: None)
+
+    return init
+
+
+def _look_at_answers() -> str | None:
+    """A member pays for a batch that it has requested, and for a message to it alone."""
+    rig, body = Rig(), body_of("one")
+    rig.shard.handle(Received(0, 1, body))
+    rig.shard._turn([], rig.shard._gate.durable(rig.shard._sync.sync()))
+    rig.charged.clear()
+    rig.shard.handle(Received(0, 2, FetchBodies((body.ref.digest,))))
+    rig.let(Send(3, Note("answer")))
+    free = [name for name in ("n2", "n3") if not rig.charged[name]]
+    return f"{free} pay nothing for their answers" if free else None
+
+
+def _look_at_a_busy_member() -> str | None:
+    """The next event of a simulated member waits until it has verified the signatures of the last one."""
+    world, handled_at = World(1, Profile(clients=1, envelopes=1), engine="pbft"), list[int]()
+    world.start()
+    node = world.nodes[0]
+    node.later(0, lambda: [node.processor.verify(bytes(32), b"statement", bytes(64)) for _ in range(1_000)])
+    node.later(1, lambda: handled_at.append(world.events.now_us))
+    world.events.run(1_000_000)
+    return None if handled_at[0] >= processing_us(0, 1_000) else f"1,000 signatures take {handled_at[0]} us"
+
+
+MUTANTS = (
+    Mutant(
+        "work: answers are free",
+        "A member may have a node encode one answer after the other, and pays only for its short requests.",
+        "bftkit.node.replica_loop:ReplicaLoop.__init__",
+        _answering_for_free,
+        (DirectCheck(_look_at_answers),),
+    ),
+    Mutant(
+        "work: simulated members need no time for it",
+        "The work for a message takes no virtual time, so no run shows an attack on the processor.",
+        "bftkit.testing.sim.processor:SimulatedProcessor.end_event",
+        doing_nothing,
+        (DirectCheck(_look_at_a_busy_member),),
+    ),
+)
+"""All of them."""
