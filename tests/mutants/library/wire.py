@@ -56,7 +56,7 @@ def _look_at_second_encodings() -> str | None:
     return f"{longer.hex()} and {data.hex()} are both {message}"
 
 
-def _shake_hands(claimed: str, signed_with: str, certificate: str) -> Handshake:
+def shake_hands(claimed: str, signed_with: str, certificate: str) -> Handshake:
     """Let somebody dial n1 under a name, with the key and over the connection of whomever; return n1's side."""
 
     def identity(name: str, key: str) -> LocalIdentity:
@@ -79,13 +79,13 @@ def _shake_hands(claimed: str, signed_with: str, certificate: str) -> Handshake:
 
 def _look_at_strangers() -> str | None:
     """Whoever calls himself a member must have that member's key."""
-    side = _shake_hands("n0", "stranger", "n0")
+    side = shake_hands("n0", "stranger", "n0")
     return f"another key is taken for {side.result.name}'s" if side.failure is None else None
 
 
 def _look_at_borrowed_names() -> str | None:
     """Whoever speaks over a connection is the one whose certificate made it."""
-    side = _shake_hands("n0", "n0", "stranger")
+    side = shake_hands("n0", "n0", "stranger")
     return f"a stranger's connection is taken for {side.result.name}'s" if side.failure is None else None
 
 

@@ -35,12 +35,13 @@ def _look_at_answers() -> str | None:
 
 
 def _look_at_a_busy_member() -> str | None:
-    """The next event of a simulated member waits until it has verified the signatures of the last one."""
+    """A message to a simulated member waits until that member has verified the signatures of its last event."""
     world, handled_at = World(1, Profile(clients=1, envelopes=1), engine="pbft"), list[int]()
     world.start()
     node = world.nodes[0]
     node.later(0, lambda: [node.processor.verify(bytes(32), b"statement", bytes(64)) for _ in range(1_000)])
-    node.later(1, lambda: handled_at.append(world.events.now_us))
+    node.receive = lambda sender, message: handled_at.append(world.events.now_us)
+    world.events.after(1, node.deliver, 1, Note("next"))
     world.events.run(1_000_000)
     return None if handled_at[0] >= processing_us(0, 1_000) else f"1,000 signatures take {handled_at[0]} us"
 
