@@ -16,6 +16,7 @@ from bftkit.plugins import load_engine
 from bftkit.replica import durability_gate as gate
 from bftkit.testing.faults.profile import Profile
 from tests.house.sources import product
+from tests.mutants.hotstuff.schedules import UnderLoad
 from tests.mutants.runner import (
     ConformanceHunt,
     DirectCheck,
@@ -257,7 +258,7 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
     match each:
         case DirectCheck():
             assert each.look() is None
-        case ScenarioHunt():
+        case ScenarioHunt() | UnderLoad():
             assert each.run(float("inf")) is None
         case Schedules():
             assert msgspec.structs.replace(each, first=UNHARMED, count=2).run(float("inf")) is None
