@@ -366,10 +366,15 @@ def _recovered_s(recovery: Sequence[float]) -> float | None:
     return next((tenth / 10 for tenth, share in enumerate(recovery) if share >= RECOVERED), None)
 
 
+def _most_stolen(run: dict[str, Any]) -> float:
+    """Return the share of the processors that the host has taken in the worst part of a run."""
+    return float(max(run["stolen"]))
+
+
 def repeated(run: Callable[[int], dict[str, Any]], wanted: int) -> dict[str, Any]:
     """Call `run` with 1, 2 and so on until enough runs were undisturbed; return their mean."""
     runs = list[dict[str, Any]]()
-    while len(runs) < ATTEMPTS * wanted and sum(max(one["stolen"]) <= STOLEN for one in runs) < wanted:
+    while len(runs) < ATTEMPTS * wanted and sum(_most_stolen(one) <= STOLEN for one in runs) < wanted:
         runs.append(run(len(runs) + 1))
     return mean_of(runs, wanted)
 
@@ -380,7 +385,7 @@ def mean_of(runs: Sequence[dict[str, Any]], wanted: int) -> dict[str, Any]:
     Throughput and recovery are the mean of the `wanted` least disturbed runs; `disturbed` says how many of these were
     disturbed all the same. Memory, safety and `least` (see `LEAST`) are the worst of all runs.
     """
-    counted = sorted(runs, key=lambda run: max(run["stolen"]))[:wanted]
+    counted = sorted(runs, key=_most_stolen)[:wanted]
     recovery = [fmean(shares) for shares in zip(*(run["recovery"] for run in counted), strict=False)]
     return {
         "attack": runs[0]["attack"],
@@ -388,7 +393,7 @@ def mean_of(runs: Sequence[dict[str, Any]], wanted: int) -> dict[str, Any]:
         **{what: round(fmean(run[what] for run in counted), 3) for what in ("kept", "kept_for_others")},
         "recovered_s": _recovered_s(recovery),
         "least": min(min(run["kept"], max(run["recovery"])) for run in runs),
-        "disturbed": sum(max(run["stolen"]) > STOLEN for run in counted),
+        "disturbed": sum(_most_stolen(run) > STOLEN for run in counted),
         "grown_mib": {name: max(run["grown_mib"][name] for run in runs) for name in runs[0]["grown_mib"]},
         "attacker_messages": min(run["attacker_messages"] for run in runs),
         "safe": all(run["safe"] and not (run.get("flood") or {}).get("missing") for run in runs),
