@@ -27,6 +27,7 @@ from bftkit.execution.requests import (
     client_domain,
     request_statement,
 )
+from bftkit.network.addresses.record import AddressRecord
 from bftkit.node.components import NodeComponents
 from bftkit.node.ingress.peer_codec import ENGINE_KIND, PeerCodec
 from bftkit.replica.messages import (
@@ -45,7 +46,7 @@ from bftkit.replica.messages import (
     TransitionVote,
 )
 from bftkit.wire.envelope import decode_envelope
-from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit.wire.framing import CAPS, Frame, FrameType, frame_header
 from bftkit_hotstuff.messages import Blocks, FetchBlocks, Timeout, Vote, block_of
 from bftkit_hotstuff.validation import MAX_BLOCKS
 from bftkit_pbft.messages import FetchProposal, Prepare, ViewChange
@@ -63,6 +64,8 @@ SHORTEST_COPIES = 1_024
 """The same for frames without a payload."""
 COMMITS_BEHIND = 64
 """Positions that each request for commits asks for."""
+MOVES = 10_000
+"""Address records that are signed in advance: enough for more than a minute at 8 MiB a second."""
 
 
 class Knowledge:
@@ -71,6 +74,7 @@ class Knowledge:
     def __init__(self, parts: NodeComponents) -> None:
         self.settings, self.key, self.first_genesis = parts.settings, parts.key, parts.first_genesis
         self.codec = PeerCodec(parts.settings)
+        self.addresses = parts.addresses
         self.digests: deque[bytes] = deque(maxlen=MAX_LISTED)
         """The batches that were proposed last."""
         self.offer: SnapshotAvailable | None = None
@@ -320,6 +324,29 @@ def pings(known: Knowledge) -> Flood:
     return repeat((frame_header(FrameType.PING, 0) + frame_header(FrameType.PONG, 0)) * SHORTEST_COPIES)
 
 
+def addresses(known: Knowledge) -> Flood:
+    """Yield ever newer valid records of this member, each with as many short records of strangers as fit in a frame.
+
+    A member has only one valid record at a time. The others in the frame are never verified, but must be decoded.
+    """
+    exchange = known.addresses
+    assert exchange is not None
+
+    def move(number: int) -> bytes:
+        # Nothing listens at this port. The counters leave room for the true records with which the node answers.
+        address = f"127.1.{number // 250}.{number % 250 + 1}:1"
+        record = AddressRecord(exchange.name, known.key.public_key, FAR + 2 * number, address, address)
+        return canonical(record.signed(exchange.book.cluster, known.key))
+
+    def stranger(number: int) -> bytes:
+        return canonical(AddressRecord(f"{number:04x}", b"", 0, "", ""))
+
+    moves = [move(number) for number in range(MOVES)]
+    fitting = (CAPS[FrameType.ADDRESSES] - 2 * len(moves[-1])) // len(stranger(0))
+    start = array_header(fitting + 1) + b"".join(map(stranger, range(fitting)))
+    return (frame_header(FrameType.ADDRESSES, len(start) + len(record)) + start + record for record in cycle(moves))
+
+
 FLOODS: dict[str, Callable[[Knowledge], Flood]] = {
     "valid-votes": valid_votes,
     "invalid-votes": invalid_votes,
@@ -338,5 +365,6 @@ FLOODS: dict[str, Callable[[Knowledge], Flood]] = {
     "certificates": certificates,
     "empty-frames": empty_frames,
     "pings": pings,
+    "addresses": addresses,
 }
 """The floods by their names in `hostile_run`."""

@@ -53,6 +53,8 @@ PROPOSAL_KINDS = frozenset({"proposal", "pre-prepare"})
 """Statements of the engines' proposals."""
 CRAWL_S = 1.0
 """A slow reader's pause after each read, of 256 KiB at most."""
+CONNECTED_S = 1.5
+"""How long a member that floods with addresses keeps its connections: after that the others dial without delay."""
 
 INVALID_BATCH_S = 0.4
 """Interval of the invalid batches of a leader: verifying them takes more than its allowance."""
@@ -120,6 +122,8 @@ class HostileTransport:
             tasks.start_soon(self._obey)
             if self._flood is not None:
                 tasks.start_soon(self._pour, self._flood)
+            if self._attack == "addresses":
+                tasks.start_soon(self._get_dialled)
             tasks.start_soon(self._send_late)
             tasks.start_soon(self._submit_invalid, handler)
             await self._inner.run(_Reader(handler, self), task_status=task_status)
@@ -146,16 +150,24 @@ class HostileTransport:
             async for number in signals:
                 self._is_attacking = number == BEGIN
                 if number == END and self._flood is not None:
-                    self._discard_flood()
+                    # Their buffers hold megabytes of the flood, which would go on for half a minute.
+                    self._close_connections()
                 about = {"attack": self._attack, "begins": self._is_attacking, "messages": self._messages}
                 logging.getLogger("hostile").info("%s", self._attack, extra={"event": "attack", **about})
 
-    def _discard_flood(self) -> None:
-        """Replace the connections. Their buffers hold megabytes of the flood, which would go on for half a minute."""
+    def _close_connections(self) -> None:
+        """Close the connections to all other members, which dial again."""
         inner: Any = self._inner
         for link in inner._links.values():
             if link.connection is not None:
-                link.connection.close("the attack has ended")
+                link.connection.close("closed for the attack")
+
+    async def _get_dialled(self) -> None:
+        """Disconnect again and again: the others dial the addresses of a member only while it is not connected."""
+        while True:
+            await anyio.sleep(CONNECTED_S)
+            if self._is_attacking:
+                self._close_connections()
 
     async def _send_late(self) -> None:
         """Send the delayed proposals."""

@@ -21,6 +21,7 @@ others with ``--mib-per-s``:
 ``certificates``        view changes (PBFT), or blocks and timeouts (HotStuff), with as many certificates as fit
 ``empty-frames``        proposals without any content
 ``pings``               PING and PONG frames
+``addresses``           ever newer addresses of its own, in the longest frames; it disconnects so that they are dialled
 
 Or it does its own part badly:
 

@@ -7,9 +7,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
+from bftkit.network.addresses.exchange import ADDRESSES_FILE
+from bftkit.network.addresses.record import AddressRecord
 from tests.integration.endurance_run import is_safe
+from tests.integration.hostile_floods import FAR
 from tests.integration.hostile_run import (
     ATTACKS,
     ATTEMPTS,
@@ -38,10 +42,21 @@ def test_the_others_continue_and_nothing_is_lost(attack: str, tmp_path: Path) ->
     assert is_safe(report | {"fsync": True})
     if attack in ("small-batches", "batch-offers", "engine-requests", "old-commits", "statuses"):
         assert not any(report["rejected"].values()), "these floods are valid, so they reach the replica"
+    if attack == "addresses":
+        saved = [saved_record(file, report["hostile"]) for file in tmp_path.rglob(ADDRESSES_FILE)]
+        assert len(saved) == plan.replicas
+        assert all(record.counter > FAR for record in saved), "the flood is valid"
+        assert all(record.address.startswith("127.0.0.1:") for record in saved), "the member is reachable again"
     if attack == CLIENT_ATTACK:
         flood = report["flood"]
         assert (flood["missing"], flood["too_many"], flood["unknown"]) == (0, 0, 0)
         assert flood["executed"] + flood["refused"] + flood["held_back"] == flood["offered"]
+
+
+def saved_record(file: Path, name: str) -> AddressRecord:
+    """Return the address record of a member in a node's file."""
+    records = msgspec.convert(json.loads(file.read_bytes())["records"], list[AddressRecord])
+    return next(record for record in records if record.name == name)
 
 
 def test_throughput_is_counted_for_each_part_of_the_measurement():
