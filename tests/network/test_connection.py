@@ -9,7 +9,7 @@ import pytest
 
 from bftkit.errors import WireError
 from bftkit.network.authenticator import Authenticator
-from bftkit.network.connection import SIGNAL_PAUSE_S, STALLED_WRITE_MS, NetworkTuning
+from bftkit.network.connection import SIGNAL_BYTES, SIGNAL_PAUSE_S, STALLED_WRITE_MS, NetworkTuning
 from bftkit.network.dialer import dial
 from bftkit.network.listener import Listener, Refusals, host_and_port
 from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS
@@ -220,6 +220,16 @@ async def test_a_flood_of_signals_is_read_slowly(cluster, kind):
     async with linked(cluster) as (flooder, reader):
         began = anyio.current_time()
         flooder.send([*encode_frame(kind, b"") * 100, *vote(b"one")])
+        assert [frame.payload for frame in await reader.receive()] == [b"one"]
+        flooder.send(vote(b"two"))
+        assert [frame.payload for frame in await reader.receive()] == [b"two"]
+        assert anyio.current_time() - began >= 90 * SIGNAL_PAUSE_S
+
+
+async def test_long_address_frames_are_read_more_slowly(cluster):
+    async with linked(cluster) as (flooder, reader):
+        began = anyio.current_time()
+        flooder.send([*encode_frame(FrameType.ADDRESSES, bytes(25 * SIGNAL_BYTES)) * 4, *vote(b"one")])
         assert [frame.payload for frame in await reader.receive()] == [b"one"]
         flooder.send(vote(b"two"))
         assert [frame.payload for frame in await reader.receive()] == [b"two"]

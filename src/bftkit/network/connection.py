@@ -26,6 +26,8 @@ STALLED_WRITE_MS: Final = 1_000
 """If the send queue has overflowed and a write is blocked for this long, the queued messages are too old to be sent."""
 SIGNAL_PAUSE_S: Final = 0.002
 """Pause in reading for each PING, PONG or ADDRESSES frame. The owner never sees these, so it cannot limit a flood."""
+SIGNAL_BYTES: Final = 2 * 1024
+"""Such a frame counts once more for each this many bytes: decoding the longest one takes milliseconds."""
 LONGEST_PAUSE_S: Final = 1.0
 """Greatest pause for the frames of one read."""
 FAREWELL_TIMEOUT_S: Final = 0.5
@@ -153,7 +155,7 @@ class FramedConnection:
         """
         while self.reason is None:
             frames = await self._read()
-            signals = sum(frame.type < _FIRST_MESSAGE for frame in frames)
+            signals = sum(1 + len(frame.payload) // SIGNAL_BYTES for frame in frames if frame.type < _FIRST_MESSAGE)
             if signals:
                 if on_addresses is not None:
                     await self._handle_addresses(frames, on_addresses)

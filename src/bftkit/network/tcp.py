@@ -9,7 +9,7 @@ from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.clock import Clock
 from bftkit.errors import BftkitError, HandshakeRefused, WireError
-from bftkit.network.addresses.exchange import ROUND_S, AddressExchange
+from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.addresses.record import AddressRecord
 from bftkit.network.addresses.search import MemberSearch
 from bftkit.network.authenticator import Authenticator, HelloFactory, NoHandshake
@@ -26,8 +26,6 @@ _REKEYED = "it is known by a new key"
 _DUPLICATE = "both sides have dialled, and the other connection stays"
 _SAME_MOMENT_MS = 2_000
 """Two connections of a pair that are established within this time count as dialled at the same moment."""
-_HASTY_PAUSE_S = 0.02
-"""How long a connection is not read after address records that follow the previous ones too soon."""
 
 
 class TcpTransport:
@@ -267,10 +265,6 @@ class TcpTransport:
 
     async def _on_addresses(self, link: "_Link", records: tuple[AddressRecord, ...]) -> None:
         self._addresses.on_records(link.name, records)
-        before, link.records_at = link.records_at, anyio.current_time()
-        # A correct member sends once in a round. These frames bypass the node's rate limit, so a flood is slowed here.
-        if link.records_at - before < ROUND_S / 2:
-            await anyio.sleep(_HASTY_PAUSE_S)
 
     def _mark_up(self, link: "_Link") -> None:
         link.down, link.has_waited = anyio.Event(), False
@@ -304,7 +298,6 @@ class _Link:
         self.has_waited = False
         """Whether the peer has had its head start since the last connection."""
         self.preferred_until_ms = 0
-        self.records_at = -ROUND_S
         self.dialling: anyio.CancelScope | None = None
         self.free = anyio.Event()
         """Set while no connection is being read: the node has handled all frames of the previous one."""
