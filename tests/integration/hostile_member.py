@@ -6,13 +6,14 @@ member (at the end it opens new connections, so that no more of the flood arrive
 
 ``slow-reader``        reads what the others send so slowly that their queues fill, but they do not disconnect
 ``deaf``               does not read it at all
+``reconnects``         closes its connections and opens new ones, as fast as it can
 ``silent-leader``      does not send its proposals; it votes as it should
 ``slow-leader``        sends its proposals shortly before the others give up
 ``withholding-leader`` proposes its own batches, and sends their bodies to no other member
 ``invalid-leader``     proposes full batches of its own, in which only the last request has a wrong signature
 
 When the attack begins and when it ends, the member logs the number of `messages` that it has sent, withheld, delayed or
-left unread for it so far.
+left unread for it so far; for ``reconnects``, the number of its handshakes.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import signal
 import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import cycle
 from typing import Any
 
@@ -32,7 +34,10 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.clock import SystemClock
+from bftkit.errors import HandshakeRefused, WireError
 from bftkit.execution.requests import MAX_REQUESTS
+from bftkit.network.connection import NetworkTuning
+from bftkit.network.dialer import dial
 from bftkit.network.priority_channel import CONTROL, PROPOSALS
 from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
 from bftkit.node.components import NodeComponents
@@ -67,6 +72,10 @@ LEADER_ATTACKS = (*SENDER_ATTACKS, "invalid-leader")
 """Attacks of a member that leads."""
 READER_ATTACKS = ("slow-reader", "deaf")
 """Attacks of a member that does not read."""
+RECONNECTS = "reconnects"
+"""The attack of a member that keeps no connection."""
+DIALLERS = NetworkTuning().max_unauthenticated_per_address
+"""Its simultaneous handshakes with each member: as many as one machine may have. One by one they are too few."""
 REQUESTS = ("body-requests", "commit-requests", "chunk-requests")
 """Floods of requests. The member drops the answers, to save its own processor time."""
 
@@ -124,6 +133,9 @@ class HostileTransport:
                 tasks.start_soon(self._pour, self._flood)
             if self._attack == "addresses":
                 tasks.start_soon(self._get_dialled)
+            if self._attack == RECONNECTS:
+                for name in [*self.statistics()] * DIALLERS:
+                    tasks.start_soon(self._reconnect, name)
             tasks.start_soon(self._send_late)
             tasks.start_soon(self._submit_invalid, handler)
             await self._inner.run(_Reader(handler, self), task_status=task_status)
@@ -168,6 +180,24 @@ class HostileTransport:
             await anyio.sleep(CONNECTED_S)
             if self._is_attacking:
                 self._close_connections()
+
+    async def _reconnect(self, name: str) -> None:
+        """Connect to a member again and again, and close as soon as it has begun to use the connection."""
+        inner: Any = self._inner
+        link = inner._links[name]
+        while True:
+            while not self._is_attacking:
+                await anyio.sleep(TURN_S)
+            # Beside a connection that the other member has dialled, it would refuse a new one without more work.
+            if link.connection is not None:
+                link.connection.close("closed for the attack")
+            with suppress(HandshakeRefused):
+                connection = await dial(inner._endpoint, inner._addresses.known()[name], name)
+                self._messages += 1
+                with suppress(WireError), anyio.move_on_after(TURN_S):
+                    await connection.receive()
+                connection.close("closed for the attack")
+                await connection.run()
 
     async def _send_late(self) -> None:
         """Send the delayed proposals."""
