@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import anyio
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
+from msgspec.structs import replace
 
 from bftkit.errors import HandshakeRefused
 from bftkit.network.authenticator import Authenticator
@@ -262,3 +263,33 @@ async def test_renewed_certificates_are_used_from_the_next_connection_on(cluster
             connection = await dial(dialler, second.transport.address, "n1")
             connection.close("enough")
             await connection.run()
+
+
+async def connect_and_close(cluster, victim):
+    """Connect as n2, and close when the victim has accepted the connection."""
+    endpoint = Authenticator(
+        cluster.identity("n2"), cluster.members, credentials=cluster.files("node", "n2"), tuning=QUICK
+    )
+    before = victim.seen.ups.count("n2")
+    connection = await dial(endpoint, victim.transport.address, "n1")
+    await victim.seen.until(lambda: victim.seen.ups.count("n2") > before)
+    connection.close("enough")
+    await connection.run()
+
+
+async def test_a_member_that_reconnects_at_once_waits_and_is_accepted(cluster):
+    with anyio.fail_after(60):
+        async with running(cluster.transport("n1", tuning=replace(QUICK, reconnect_pause_ms=200))) as (victim,):
+            began = anyio.current_time()
+            for _ in range(3):
+                await connect_and_close(cluster, victim)
+            assert anyio.current_time() - began >= 0.39
+
+
+async def test_neither_another_member_nor_a_failed_handshake_makes_a_member_wait(cluster):
+    tuning = replace(QUICK, reconnect_pause_ms=3_600_000)
+    with anyio.fail_after(60):
+        async with running(cluster.transport("n0"), cluster.transport("n1", tuning=tuning)) as (_, victim):
+            await victim.seen.until(lambda: victim.seen.ups)
+            await try_to_connect(cluster, victim, key=SigningKey.generate())
+            await connect_and_close(cluster, victim)

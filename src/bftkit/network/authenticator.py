@@ -88,6 +88,8 @@ class Authenticator:
         self._checks_members = checks_members
         self._refused_keys: dict[str, bytes] = {}
         """The own public key that each member has refused last; under "" for members whose name was not known yet."""
+        self._paused_until: dict[str, float] = {}
+        """For each member that has dialled this side, when its next handshakes may continue; in the loop's time."""
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
         self._digest = b""
@@ -154,6 +156,9 @@ class Authenticator:
         if self.is_secure:
             stream, channel = await self._secure(stream, local.cluster, initiator=initiator)
         peer = channel.name if channel is not None else expected_name or ""
+        if not initiator and peer in self._paused_until:
+            # A waiting handshake keeps its place in the listener, which so limits how often a member can reconnect.
+            await anyio.sleep_until(self._paused_until[peer])
         key = self._key_for(peer, local)
         handshake = Handshake(
             msgspec.structs.replace(local, key=key, nonce=secrets.token_bytes(NONCE_BYTES), certificate_digest=digest),
@@ -172,6 +177,9 @@ class Authenticator:
             # Clients always get the current key: they do without a node that lags.
             if handshake.is_key_refused and "peer" in self._accepted_roles and (not peer or peer in self.members):
                 self._refused_keys[peer] = key.public_key
+        # Only after the proof: no other party can delay a member. Clients may share a name, and are not delayed.
+        if not initiator and handshake.result.role == "peer":
+            self._paused_until[handshake.result.name] = anyio.current_time() + self.tuning.reconnect_pause_ms / 1_000
         connection = FramedConnection(stream, decoder, handshake, address, self.tuning, self.clock)
         accepted = _FRAMES_OF_ROLE[handshake.result.role] if local.role in _REPLICAS else REPLY_FRAMES
         # The other side may send its first messages right behind its proof, so they may be in the decoder already.

@@ -68,6 +68,8 @@ class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
     """The same for one remote address; loopback addresses are exempt."""
     unauthenticated_grace_ms: int = 1_000
     """Age from which an unauthenticated connection is closed to make room for a new one."""
+    reconnect_pause_ms: int = 500
+    """How long after accepting a member its next handshakes wait; far less than `handshake_timeout_ms`."""
 
 
 class FramedConnection:
