@@ -41,10 +41,14 @@ def advance_window(state: State, checkpoint: CheckpointCertificate) -> None:
 
 
 def take_back(state: State, refs: list[BatchRef]) -> None:
-    """Return batches without a proposal to the pending ones."""
+    """Return batches without a proposal to the pending ones; forget those that were held for their proposal alone."""
     for ref in refs:
-        if ref.digest not in state.ordered:
+        if ref.digest in state.ordered:
+            continue
+        if ref.digest in state.tracked[ref.origin]:
             state.pending.add(ref)
+        else:
+            state.held.pop(ref.digest, None)
 
 
 def snapshot(state: State) -> CompactedState:
@@ -82,7 +86,7 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
             if ref.digest not in decided and state.ordered.get(ref.digest) == position:
                 del state.ordered[ref.digest]
                 if (held := state.held.get(ref.digest)) is not None:
-                    state.pending.add(held)
+                    take_back(state, [held])
     note_progress(state, out)
     state.next_position = max(state.next_position, event.position + 1)
     for position in range(event.position + 1, state.top + 1):

@@ -46,8 +46,9 @@ def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
     for ref in event.refs:
         complete = state.body_arrived(ref)
         position = state.ordered.get(ref.digest)
-        if event.decided and position is None:
-            del state.held[ref.digest]  # the replica learnt its commit from peers
+        if event.decided:
+            if position is None:
+                del state.held[ref.digest]  # no proposal needs it
         elif position is None:
             state.pending.add(ref)
             track_request(state, ref)

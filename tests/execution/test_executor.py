@@ -87,6 +87,7 @@ def test_a_batch_counts_as_executed_only_if_all_its_requests_had_their_effect():
     assert has_executed(open_session(), first)
     assert not has_executed(first, second)
     assert not has_executed(envelope((9, 0), 1, [b"c"])), "its session may be opened later"
+    assert has_executed(second, msgspec.structs.replace(first, signature=bytes(64))), "it can never have an effect"
 
 
 def test_heights_follow_each_other():

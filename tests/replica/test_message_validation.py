@@ -195,16 +195,18 @@ def test_a_member_verifies_the_requests_in_a_batch_that_its_maker_sends():
     bodies.want((named.ref,), ())
     bodies.want_offered((offered.ref,), 1)
 
-    def problem(sender, body, settings=settings):
+    def verdict(sender, body, settings=settings):
         try:
-            validate_requests(settings, verify, sender, body, bodies=bodies, claims_in=executor.claims_in)
+            checked = validate_requests(settings, verify, sender, body, bodies=bodies, claims_in=executor.claims_in)
         except MalformedMessage as error:
             return str(error)
-        return None
+        return "dropped" if checked is None else "void" if checked.is_void else "taken"
 
-    assert problem(1, batch_of(valid, origin=1)) is None
-    assert problem(1, sent) == problem(1, offered) == "a batch with an invalid signature of a client"
-    assert problem(1, body_of("no requests")).startswith("a batch that does not hold requests")
-    assert problem(2, named) is None
-    assert problem(3, sent) is None, "a body that nobody asked for is dropped, not verified"
-    assert problem(1, sent, settings_of(spec=scripted_spec(fault_model=FaultModel.CRASH))) is None
+    assert verdict(1, batch_of(valid, origin=1)) == "taken"
+    assert verdict(1, sent) == verdict(1, offered) == "a batch with an invalid signature of a client"
+    assert verdict(1, body_of("no requests")).startswith("a batch that does not hold requests")
+    assert verdict(2, named) == verdict(3, named) == "void"
+    assert verdict(3, sent) == "dropped", "a proposal that waits in the same queue could name it"
+    bodies.record_commit(named.ref, 1)
+    assert verdict(3, named) == "taken"
+    assert verdict(1, sent, settings_of(spec=scripted_spec(fault_model=FaultModel.CRASH))) == "taken"

@@ -53,6 +53,8 @@ class BatchBody(msgspec.Struct, frozen=True, gc=False):
     """Canonical encoding of `BatchHeader`."""
     blob: bytes | memoryview
     """Msgpack array of encoded client requests."""
+    is_void: bool = False
+    """Whether its receiver has found an invalid request in it. This is neither sent nor stored."""
 
 
 class CommittedBatch(msgspec.Struct, frozen=True, gc=False):

@@ -37,8 +37,8 @@ class BatchesAvailable(msgspec.Struct, frozen=True, gc=False):
     refs: tuple[BatchRef, ...]
     # Only the replica knows for how long it keeps its decisions, so an engine could take such a batch for a new one.
     decided: bool = False
-    """True if the engine requested these batches with `FetchBatches` and they are decided already. A proposal may name
-    them again, but the engine must neither propose them nor watch that they are ordered."""
+    """True if the engine requested these batches with `FetchBatches` and they are decided already, or invalid. A
+    proposal may name them, but the engine must neither propose them nor watch that they are ordered."""
 
 
 class TimerFired(msgspec.Struct, frozen=True, gc=False):

@@ -286,14 +286,17 @@ class Executor:
         """Return whether the state contains the effect of a batch, so that executing it again would change nothing.
 
         A replica that takes over a state has not seen which batches led to it. The sessions show which requests did.
-        Reads leave no trace and count as executed: clients repeat them until they have an answer.
+        Reads leave no trace and count as executed: clients repeat them until they have an answer. So does a batch with
+        an invalid signature.
         """
         if ref.control:
             return self.changes.is_obsolete(self.height, decode_control(blob))
         try:
-            return all(map(self._is_obsolete, decode_batch(blob)))
+            requests = decode_batch(blob)
         except (msgspec.DecodeError, RecursionError):
             return True  # a malformed batch never has an effect
+        is_obsolete = all(map(self._is_obsolete, requests))
+        return is_obsolete or not all(self._verify(*claim) for claim in self._claims(requests))
 
     def _is_obsolete(self, request: AnyRequest) -> bool:
         """Return whether a request was executed, or can never be executed any more."""

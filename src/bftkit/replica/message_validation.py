@@ -182,24 +182,34 @@ def validate_requests(
     *,
     bodies: BodyIndex,
     claims_in: ClaimsIn,
-) -> None:
-    """Verify the clients' signatures in a batch that a member wants to have ordered; raise MalformedMessage.
+) -> BatchBody | None:
+    """Verify the clients' signatures in a batch; return it, None if it is of no use, or raise MalformedMessage.
 
-    So a correct member stores, relays and proposes valid batches only. A batch that a proposal or a commit names is not
-    verified here, since the replica needs it in any case: if it is invalid, its execution has no effect. The members of
-    a crash-tolerant epoch trust each other.
+    So a correct member relays and proposes valid batches only. An invalid one that a proposal names is returned with
+    `is_void`: the replica needs it in any case. The members of a crash-tolerant epoch trust each other.
     """
-    digest, offered_by = body.ref.digest, bodies.offered_by(body.ref.digest)
-    if settings.spec.fault_model is FaultModel.CRASH or body.ref.control or bodies.is_known(digest):
-        return
-    if offered_by is None and (sender != body.ref.origin or bodies.is_wanted(digest)):
-        return
+    digest, is_wanted = body.ref.digest, bodies.is_wanted(body.ref.digest)
+    if settings.spec.fault_model is FaultModel.CRASH or body.ref.control:
+        return body
+    if bodies.is_known(digest) or not (is_wanted or sender == body.ref.origin):
+        # The replica would take it unverified if a proposal or an offer before it in the same queue names it.
+        return None
+    if bodies.is_committed(digest):
+        return body  # it is verified when it is executed
+    problem = _requests_problem(verify, claims_in, body.blob)
+    if problem is None:
+        return body
+    if is_wanted and bodies.offered_by(digest) is None:
+        return msgspec.structs.replace(body, is_void=True)
+    raise MalformedMessage(problem)
+
+
+def _requests_problem(verify: VerifySignature, claims_in: ClaimsIn, blob: bytes | memoryview) -> str | None:
     try:
-        claims = claims_in(body.blob)
+        claims = claims_in(blob)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise MalformedMessage(f"a batch that does not hold requests: {error}") from error
-    if not all(verify(*claim) for claim in claims):
-        raise MalformedMessage("a batch with an invalid signature of a client")
+        return f"a batch that does not hold requests: {error}"
+    return None if all(verify(*claim) for claim in claims) else "a batch with an invalid signature of a client"
 
 
 def validate_body(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody, epoch: int) -> BatchBody:

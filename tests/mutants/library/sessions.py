@@ -140,14 +140,14 @@ MUTANTS = (
         "The origin of a batch may invent requests of any client.",
         "bftkit.execution.executor:Executor._claims",
         _unverified(SignedCommands),
-        (Schedules(profile=REPEATING, behaviour="inventing requests"),),
+        (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
     Mutant(
         "sessions: opening needs no signature",
         "The origin of a batch may open sessions in the name of any client.",
         "bftkit.execution.executor:Executor._claims",
         _unverified(OpenSession),
-        (Schedules(profile=REPEATING, behaviour="inventing requests"),),
+        (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
     Mutant(
         "sessions: the window moves under an envelope",

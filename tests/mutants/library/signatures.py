@@ -96,6 +96,10 @@ def _by_name(original: Any) -> Any:
     return lambda first: sha256(first.config.cluster.encode()).digest()
 
 
+def _never_void(original: Any) -> Any:
+    return lambda self, sender, body: original(self, sender, msgspec.structs.replace(body, is_void=False))
+
+
 def _trusting(original: Any) -> Any:
     return lambda self, schedule, epoch, trusted: original(self, schedule, epoch, True)
 
@@ -106,7 +110,7 @@ MUTANTS = (
         "One invalid signature voids the whole batch (decision 0054).",
         "bftkit.execution.executor:request_claims",
         lambda original: lambda *arguments: (),
-        (Schedules(profile=REPEATING, behaviour="inventing requests"),),
+        (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
     Mutant(
         "requests: signatures are bound to the name of the cluster alone",
@@ -137,11 +141,18 @@ MUTANTS = (
         (DirectCheck(_look_at_received_batches),),
     ),
     Mutant(
+        "replica: invalid batches of a failed proposal are relayed",
+        "A member verifies a batch before it relays or proposes it (decision 0054).",
+        "bftkit.replica.batching.dissemination:Dissemination.on_body",
+        _never_void,
+        (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
+    ),
+    Mutant(
         "replica: every member is trusted to have verified signatures",
         "Only the members of a crash-tolerant epoch trust each other (decision 0054).",
         "bftkit.replica.sync.commit_log:CommitLog.execute_next",
         _trusting,
-        (Schedules(profile=REPEATING, behaviour="inventing requests"), DirectCheck(_look_at_trust)),
+        (Schedules(profile=REPEATING, behaviour="proposing invented batches"), DirectCheck(_look_at_trust)),
     ),
 )
 """All of them."""

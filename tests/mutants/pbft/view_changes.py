@@ -34,6 +34,13 @@ def _leave_without_p(original: Any) -> Any:
     return leave_view
 
 
+def _take_back_all(state: Any, refs: list[Any]) -> None:
+    for ref in refs:
+        if ref.digest not in state.ordered:
+            state.pending.add(ref)
+            watching.track_request(state, ref)
+
+
 def _joins_one(original: Any) -> Any:
     def join(state: Any, out: list[Any]) -> None:
         wanted = [view for view in view_change.highest_views(state) if view > state.view]
@@ -158,6 +165,13 @@ MUTANTS = (
         "bftkit_pbft.request_timers:deadline",
         _undecided_only,
         (Schedules(profile=CALM, behaviour="proposing nothing"),),
+    ),
+    Mutant(
+        "pbft: invalid batches outlive their proposal",
+        "A batch that was here for a failed proposal alone is offered to the next primary (decision 0054).",
+        "bftkit_pbft.new_view:take_back",
+        lambda original: _take_back_all,
+        (Schedules(profile=CALM, behaviour="proposing invented batches"),),
     ),
     Mutant(
         "pbft: the next primary is waited for",

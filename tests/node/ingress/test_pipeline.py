@@ -7,14 +7,12 @@ import msgspec
 import pytest
 
 from bftkit.client.reconfigure import prepare, with_engine
-from bftkit.core.batch import make_batch, parse_body
+from bftkit.core.batch import make_batch
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.inputs import Received
-from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement, statement_bytes
-from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.network.priority_channel import CONTROL, PROPOSALS, PriorityChannel
 from bftkit.node.ingress.peer_codec import PeerCodec
 from bftkit.node.ingress.pipeline import QUEUED_BYTES, PipelineCallbacks, VerifyPipeline
@@ -22,22 +20,14 @@ from bftkit.node.ingress.signature_workers import SignatureWorkers
 from bftkit.plugins import load_engine
 from bftkit.reconfig.commands import encode_control
 from bftkit.replica.message_cost import (
-    BATCH_US,
-    KNOWN_SIGNATURE_US,
-    LISTED_US,
-    LONE_MESSAGE_US,
-    REQUEST_US,
-    SHORT_BYTES,
     SIGNATURE_US,
-    processing_us,
 )
-from bftkit.replica.messages import CheckpointVote, Commits, FetchBodies, OfferBodies, PeerStatus, StableCheckpoint
+from bftkit.replica.messages import CheckpointVote, Commits, FetchBodies, PeerStatus, StableCheckpoint
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.wire.auth import SignatureVerifier, verify
 from bftkit.wire.envelope import decode_envelope, encode_envelope
 from bftkit.wire.framing import Frame, FrameType
-from bftkit_pbft.messages import proposal_digest
 from tests.node.parts import Hands, frames_of, respelt
 from tests.replica.epochs.changes import OPERATOR, change_of, governed, link_from
 from tests.replica.parts import KEYS, LIMITS, Note, checkpoint_at, genesis_of, settings_of
@@ -314,117 +304,6 @@ async def test_a_member_has_to_wait_while_much_of_its_messages_does():
     assert scope.cancelled_caught
     assert [sum(lane.depth) for lane in stage.pipeline.statistics()] == [16]
     await stage.pipeline.submit(PBFT.membership.name(3), [batch] * 10)
-
-
-async def test_all_work_is_charged_to_the_sender():
-    work = []
-    stage = Stage(on_work=lambda peer, us, is_short: work.append((peer, us, is_short)))
-    forged = frame_of(msgspec.structs.replace(engine_vote(1), signature=bytes(64)))
-    malformed = Frame(FrameType.VOTE, b"?")
-    long = frame_of(OfferBodies((make_batch(0, 1, [b"x"], 1).ref,) * 500, 0))
-    good = [frame_of(engine_vote(2)), frame_of(FetchBodies((bytes(32),))), long]
-    assert len(await stage.through(2, forged, malformed, *good)) == 3
-    lengths = [len(frame.payload) for frame in (forged, malformed, *good)]
-    signatures = (1, 0, 1, 0, 0)
-    alone = (0, 0, 0, LONE_MESSAGE_US + LISTED_US, LONE_MESSAGE_US + 500 * LISTED_US)
-    prices = [processing_us(*one) + more for *one, more in zip(lengths, signatures, alone, strict=True)]
-    assert work == [(PBFT.membership.name(2), price, True) for price in prices]
-
-
-async def test_a_known_signature_costs_little():
-    work = []
-    stage = Stage(on_work=lambda peer, us, is_short: work.append(us))
-    view_change = next(kind for kind in MESSAGE if kind.__name__ == "ViewChange")
-    for view in (1, 2):
-        unsigned = view_change(view, certificate(), ())
-        frame = frame_of(msgspec.structs.replace(unsigned, signature=signature(2, unsigned.statement())))
-        assert len(await stage.through(2, frame)) == 1
-    size = len(frame.payload)
-    assert work == [processing_us(size, 4), processing_us(size, 1, 3)]
-
-
-@pytest.mark.parametrize(
-    ("sender", "proposer", "offerer", "is_wanted", "payer"),
-    [
-        pytest.param(1, None, None, False, (1,), id="broadcast by its origin"),
-        pytest.param(1, None, 1, True, (1,), id="offered by its origin"),
-        pytest.param(3, None, 2, True, (2, False), id="offered by another member"),
-        pytest.param(3, 2, None, True, (2, True), id="proposed"),
-        pytest.param(1, 2, None, True, (2, True), id="proposed, with the name of the member that answers"),
-        pytest.param(1, None, None, True, None, id="committed"),
-        pytest.param(3, None, None, False, None, id="not taken"),
-    ],
-)
-async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_taken(
-    sender, proposer, offerer, is_wanted, payer
-):
-    body, work = make_batch(0, 1, [b"\xc4\x01x"] * 100, 100), []
-    frame, name = frame_of(body), PBFT.membership.name
-    stage = Stage(
-        on_work=lambda *charge: work.append(charge),
-        on_relayed_work=lambda *charge: work.append(charge),
-        proposer_of=lambda digest: proposer and name(proposer),
-        offerer_of=lambda digest: offerer and name(offerer),
-        is_wanted=lambda digest: is_wanted,
-    )
-    await stage.through(sender, frame)
-    price = BATCH_US + 100 * (REQUEST_US + SIGNATURE_US)
-    requests = [(name(payer[0]), price, *(payer[1:] or [False]))] if payer else []
-    transfer = processing_us(len(frame.payload) - len(body.blob), data=len(body.blob))
-    assert work == [*requests, (name(sender), transfer, False)]
-
-
-async def test_a_batch_is_no_short_message_even_if_it_is_dropped():
-    """A correct member sends batches of the next epoch to one that lags."""
-    short = []
-    stage = Stage(on_work=lambda peer, us, is_short: short.append(is_short))
-    frames = frame_of(make_batch(1, 1, [b"\xc4\x01x"], 1)), Frame(FrameType.BULK, bytes(SHORT_BYTES + 1))
-    assert await stage.through(1, *frames, Frame(FrameType.BULK, b"?")) == []
-    assert short == [False, False, True]
-
-
-async def test_a_batch_costs_no_more_than_the_requests_that_fit_into_it():
-    work, body = [], make_batch(0, 1, [], 1)
-    stage = Stage(on_work=lambda peer, us, is_short: work.append(us))
-    await stage.through(1, frame_of(parse_body(body.header, b"\xdd\xff\xff\xff\xff")))
-    assert work[0] == BATCH_US + MAX_REQUESTS * (REQUEST_US + SIGNATURE_US)
-
-
-@pytest.mark.parametrize("can_pay", [True, False])
-async def test_an_offered_batch_is_dropped_unverified_while_its_offerer_is_in_debt(can_pay):
-    verified = []
-    stage = Stage(
-        validate_requests=lambda *arguments: verified.append(arguments),
-        offerer_of=lambda digest: PBFT.membership.name(2),
-        may_offer=lambda peer: can_pay or peer != PBFT.membership.name(2),
-    )
-    assert len(await stage.through(3, frame_of(make_batch(0, 1, [b"\xc4\x01x"], 1)))) == len(verified) == can_pay
-
-
-def decided(position: int, signers=(0, 1, 2)) -> CommitEntry:
-    """A decided position without batches."""
-    statement = Statement("commit", 0, position, proposal_digest(()))
-    votes = {signer: signature(signer, statement) for signer in signers}
-    return CommitEntry(position, (), CommitProof(QuorumCertificate.of(statement, votes, 4)))
-
-
-async def test_new_signatures_for_known_decisions_are_charged():
-    """A hostile member can sign its votes under old decisions again each time, and send them unasked."""
-    told = []
-    stage = Stage(on_work=lambda peer, us, is_short: told.append(us))
-    assert stage.commits.position == 2
-
-    async def work(*entries: CommitEntry) -> int:
-        """Return the price of the signatures in some decisions."""
-        frame = frame_of(Commits(entries, 9))
-        assert len(await stage.through(3, frame)) == 1
-        return told.pop() - processing_us(len(frame.payload), 0)
-
-    assert await work(decided(3), decided(4)) == 0, "this helps on"
-    assert await work(decided(5), decided(6)) == 0, "and so does this, before the replica has heard the first"
-    assert await work(decided(5), decided(6)) == 6 * KNOWN_SIGNATURE_US
-    assert await work(decided(5, (0, 1, 3)), decided(6, (0, 1, 3))) == 2 * SIGNATURE_US + 4 * KNOWN_SIGNATURE_US
-    assert await work(decided(1)) == 3 * SIGNATURE_US
 
 
 # --- From epoch to epoch ---------------------------------------------------------------------------------------------

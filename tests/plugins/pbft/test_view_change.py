@@ -2,7 +2,7 @@
 
 import pytest
 
-from bftkit.core.inputs import CaughtUp, CheckpointStable
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable
 from bftkit.core.outputs import Broadcast, ForwardBatches, Persist, ReportEquivocation, Send, SetTimer
 from bftkit_pbft.messages import (
     CommitVote,
@@ -64,6 +64,16 @@ def test_a_view_that_enough_members_suspect_is_left():
     (message,) = sent(out, ViewChange)
     assert message.view == 1
     assert index_of(out, Persist, ViewLeft) < index_of(out, Broadcast, ViewChange)
+
+
+@pytest.mark.parametrize("decided", [False, True])
+def test_the_next_primary_proposes_the_batches_of_a_failed_proposal_unless_they_need_no_order(decided):
+    backup = Lone(own=1)
+    backup.hear(0, PrePrepare(0, 1, (A,)))
+    assert sent(backup.step(BatchesAvailable(backup.now, (A,), decided=decided)), Prepare)
+    out = [output for index in (2, 3) for output in backup.hear(index, view_change(index, 1))]
+    assert backup.engine.status().leader == 1
+    assert [one.refs for one in sent(out, PrePrepare)] == ([] if decided else [(A,)])
 
 
 def test_suspicion_that_is_not_repeated_is_forgotten():

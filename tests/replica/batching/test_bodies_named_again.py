@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from bftkit.core.inputs import BatchesAvailable
 from bftkit.core.outputs import FetchBatches
-from bftkit.replica.messages import StableCheckpoint
+from bftkit.replica.messages import OfferBodies, StableCheckpoint
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.parts import Host, body_of, certified, scripted_spec, settings_of
 
@@ -47,3 +49,33 @@ def test_bodies_are_kept_a_window_longer_than_their_commit():
         assert own is not None
         host.hear(2, StableCheckpoint(certified(own)))
         assert host.replica.bodies.holds(body.ref) is kept
+
+
+def host_with_an_invalid_batch():
+    """Return a replica whose window is 8 positions, and an invalid batch that it has fetched for a proposal."""
+    host = Host(settings_of(tuning=ReplicaTuning(snapshot_positions=4), spec=scripted_spec(window=8)))
+    host.start()
+    body = body_of("invalid")
+    host.do(FetchBatches((body.ref,), (1,)))
+    host.hear(1, replace(body, is_void=True))
+    return host, body
+
+
+def test_an_invalid_batch_is_there_for_its_proposal_and_is_not_ordered_otherwise():
+    host, body = host_with_an_invalid_batch()
+    host.hear(1, OfferBodies((body.ref,), 99))
+    assert [(event.refs, event.decided) for event in host.engine.told(BatchesAvailable)] == [((body.ref,), True)]
+    assert host.replica.mempool.idle
+    host.commit(body)
+    assert host.replica.commits.executed == 1
+
+
+def test_an_invalid_batch_is_discarded_once_its_proposal_cannot_be_committed_any_more():
+    host, body = host_with_an_invalid_batch()
+    for number in range(16):
+        other = body_of(f"other {number}")
+        host.hear(1, other)
+        host.commit(other)
+        if number % 4 == 3:
+            host.hear(2, StableCheckpoint(certified(host.replica.checkpoints.own_checkpoint(number + 1))))
+        assert host.replica.bodies.holds(body.ref) is (number < 15)

@@ -6,8 +6,8 @@ import pytest
 
 from bftkit.plugins import load_engine
 from bftkit.testing.byzantine import unsolicited
+from bftkit.testing.checks import invalid_batches
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim import node
 from bftkit.testing.simulation import make_world
 
 BUSY = Profile(clients=3, envelopes=10, think_ms=1)
@@ -21,17 +21,18 @@ def served_after_ms(engine: str, behaviour: str) -> int:
     return world.events.now_us // 1_000
 
 
-def verify_all(settings, verify, sender, body, *, bodies, claims_in) -> None:
+def verify_all(settings, verify, sender, body, *, bodies, claims_in):
     """Verify every signature in a batch, and accept it: what replicas must not do."""
     for claim in claims_in(body.blob):
         verify(*claim)
+    return body
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 def test_wrongly_signed_batches_delay_clients_unless_the_first_invalid_signature_ends_the_check(monkeypatch, engine):
     monkeypatch.setattr(unsolicited, "FLOOD_OF_BODIES", 60)
     assert served_after_ms(engine, "flooding wrong signatures") < 200
-    monkeypatch.setattr(node, "validate_requests", verify_all)
+    monkeypatch.setattr(invalid_batches, "validate_requests", verify_all)
     assert served_after_ms(engine, "flooding wrong signatures") > 300
 
 

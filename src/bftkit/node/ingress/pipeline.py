@@ -105,8 +105,8 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     proposer_of: Callable[[bytes], str | None] = lambda digest: None
     """Returns the member whose proposal names a batch that is being fetched, see `BodyIndex.named_by`."""
     claims_in: ClaimsIn = lambda blob: ()
-    validate_requests: Callable[[ReplicaSettings, VerifySignature, ReplicaIndex, BatchBody], None] = (
-        lambda settings, verify, sender, body: None
+    validate_requests: Callable[[ReplicaSettings, VerifySignature, ReplicaIndex, BatchBody], BatchBody | None] = (
+        lambda settings, verify, sender, body: body
     )
     """Verifies the requests in a batch, see `bftkit.replica.message_validation.validate_requests`."""
     is_redundant: IsRedundant = nothing_is_redundant
@@ -221,11 +221,8 @@ class VerifyPipeline:
             if sender is None:
                 continue
             verified, misses = self.counters.verified, self._verifier.misses
-            event = None
             try:
                 event = self._open(sender, frame)
-                if event is not None and isinstance(event.message, BatchBody):
-                    event = self._checked_batch(event)
             except WireError as error:
                 event = None
                 self._reject(sender, str(error))
@@ -234,9 +231,8 @@ class VerifyPipeline:
             known = self.counters.verified - verified - new
             if isinstance(message, Commits) and self._extends_log(message):
                 new = known = 0  # a member that helps this one to catch up sends hundreds of new signatures
-            if isinstance(message, BatchBody) and not message.ref.control:
-                self._charge_for_requests(sender, message)
-                new = known = 0
+            if event is not None and isinstance(message, BatchBody) and not message.ref.control:
+                event = self._checked_batch(event)
             data = data_length(message)
             us = processing_us(len(frame.payload) - data, new, known, data=data)
             if frame.type is FrameType.CONTROL:
@@ -247,12 +243,21 @@ class VerifyPipeline:
         return events
 
     def _checked_batch(self, event: Received) -> Received | None:
-        """Verify the requests in a batch, or drop it if the member that relays it is in debt: it offers it again."""
-        relayer = self._relayer(event.sender, event.message.ref)
-        if relayer is not None and not event.message.ref.control and not self._callbacks.may_offer(relayer):
+        """Charge for the requests in a batch, valid or not, and verify them; return None if the batch is dropped.
+
+        It is dropped unverified while the member that relays it is in debt: that member offers it again.
+        """
+        sender, body = event.sender, event.message
+        relayer = self._relayer(sender, body.ref)
+        if relayer is not None and not self._callbacks.may_offer(relayer):
             return None
-        self._callbacks.validate_requests(self._settings, self._verify, event.sender, event.message)
-        return event
+        self._charge_for_requests(sender, body)
+        try:
+            checked = self._callbacks.validate_requests(self._settings, self._verify, sender, body)
+        except WireError as error:
+            self._reject(sender, str(error))
+            return None
+        return None if checked is None else msgspec.structs.replace(event, message=checked)
 
     def _relayer(self, sender: ReplicaIndex, ref: BatchRef) -> str | None:
         """Return the member that has offered a batch, unless it is its origin and has sent it too."""

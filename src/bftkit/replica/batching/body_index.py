@@ -68,6 +68,7 @@ class BodyIndex:
         "_offered",
         "_own",
         "_peers",
+        "_void",
         "_wanted",
         "arrived",
         "commands",
@@ -79,6 +80,8 @@ class BodyIndex:
         """Number of offered bodies that are being fetched from each member."""
         self._held: dict[bytes, BatchRef] = {}
         """Bodies that are here, by digest."""
+        self._void: set[bytes] = set()
+        """Those of them in which a request was found to be invalid."""
         self._wanted: dict[bytes, _Fetch] = {}
         """Bodies that are being fetched, by digest."""
         self.commands: dict[bytes, AnyControl] = {}
@@ -127,6 +130,10 @@ class BodyIndex:
         # The digest alone does not suffice: a Byzantine leader can name a batch correctly and claim a false size.
         return self._held.get(ref.digest) == ref
 
+    def is_void(self, digest: bytes) -> bool:
+        """Return whether a body is here in which a request was found to be invalid."""
+        return digest in self._void
+
     def is_known(self, digest: bytes) -> bool:
         """Return whether a body with this digest is here."""
         return digest in self._held
@@ -144,6 +151,8 @@ class BodyIndex:
         """Add a body that was appended to the log at an index."""
         digest = body.ref.digest
         self._held[digest] = body.ref
+        if body.is_void:
+            self._void.add(digest)
         if body.ref.control:
             self.store_command(body)
         self._index[digest] = index
@@ -318,6 +327,7 @@ class BodyIndex:
     def _remove(self, digest: bytes) -> None:
         """Forget everything about a batch."""
         self._stop_fetching(digest)
+        self._void.discard(digest)
         for known in (self._decided_at, self._keep_through, self._held, self._index, self.commands):
             known.pop(digest, None)
 

@@ -187,6 +187,11 @@ class Dissemination:
         """
         self._bodies.store(body, self._context.next_index)
         self._context.append_body(body.ref, (body.header, body.blob))
+        if body.is_void and not self._bodies.is_committed(body.ref.digest):
+            # It has no effect, like a batch that was executed before. So it is kept as long as one of those, in case
+            # the proposal that names it is committed, but it is neither proposed nor offered.
+            self._bodies.record_commit(body.ref, self._commits.position)
+            self._bodies.retain_through(body.ref, self._commits.position + self._context.settings.window)
         if not self._bodies.is_committed(body.ref.digest):
             self._mempool.add(body.ref, charged)
 
@@ -303,6 +308,8 @@ class Dissemination:
         """
         held: list[BatchRef] = []
         for ref in refs:
+            if self._bodies.is_void(ref.digest):
+                continue
             if self._bodies.holds(ref) and self._mempool.has_room(sender, ref.size):
                 self._bodies.forget_commit(ref)
                 self._mempool.add(ref, sender)
@@ -343,8 +350,10 @@ class Dissemination:
             self._bodies.record_commit(ref, position)
 
     def requeue(self, behind: Sequence[BatchRef]) -> None:
-        """Put batches that were committed behind the end of an epoch back into the mempool."""
+        """Put batches that were committed behind the end of an epoch back into the mempool, but for invalid ones."""
         for ref in behind:
+            if self._bodies.is_void(ref.digest):
+                continue
             self._bodies.forget_commit(ref)
             if self._bodies.is_known(ref.digest):
                 self._mempool.add(ref, None)

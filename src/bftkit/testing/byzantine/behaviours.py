@@ -402,6 +402,7 @@ BEHAVIOURS: Mapping[str, tuple[tuple[str, ...], Way]] = {
     "nagging": (("proposal", "vote", "view change"), unasked.nag),
     "asking for all": (_SIGNED, unasked.ask_for_all),
     "wavering": (EVERYTHING, ByzantineMember.waver),
+    "proposing invented batches": (("proposal",), unasked.propose_invented),
 }
 """For each behaviour, the kinds of messages that it changes, and how."""
 

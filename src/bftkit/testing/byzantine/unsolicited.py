@@ -20,6 +20,7 @@ from bftkit.testing.byzantine.fabricated import (
     wrongly_signed_batch,
 )
 from bftkit.testing.byzantine.message_kinds import proposed_batches
+from bftkit.testing.byzantine.mutation import with_value
 
 if TYPE_CHECKING:
     from bftkit.testing.byzantine.behaviours import ByzantineMember, Said
@@ -52,6 +53,23 @@ def _extra_bodies(member: "ByzantineMember", body: BatchBody, make: MakeBody, co
 def invent(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
     """Also send a batch of requests that no client has made."""
     return [(to, message), *((to, body) for body in _extra_bodies(member, message, fabricated_batch, 1))]
+
+
+def propose_invented(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
+    """Put a batch of requests that no client has made in place of the last proposed one, and send its body after it.
+
+    For about every other batch, only half of the members get this proposal, so that it may fail.
+    """
+    field, refs = proposed_batches(message)
+    model = member.last.get(BatchBody)
+    if not refs or model is None or model.ref.control:
+        return [(to, message)]
+    if refs[-1].digest not in member.extra_bodies:
+        member.extra_bodies[refs[-1].digest] = [fabricated_batch(model, member.own, member.random)]
+    (body,) = member.extra_bodies[refs[-1].digest]
+    if body.ref.digest[0] % 2 and to not in member.half:
+        return []
+    return [(to, with_value(message, field, (*refs[:-1], body.ref))), (to, body)]
 
 
 def flood_bodies(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":

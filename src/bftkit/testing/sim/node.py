@@ -28,7 +28,6 @@ from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
 from bftkit.replica.durability_gate import DurabilityGate
 from bftkit.replica.inputs import EngineLoaded, LinkDown, LinkUp, TimeReached
-from bftkit.replica.message_validation import validate_requests
 from bftkit.replica.outputs import (
     Append,
     AwaitTime,
@@ -52,6 +51,7 @@ from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
 from bftkit.testing.checks.durability import DurabilityAudit
+from bftkit.testing.checks.invalid_batches import InvalidBatchAudit
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.engine_specs import FindEngine
@@ -173,6 +173,7 @@ class SimulatedNode(MemberContext):
         self._output_handlers = self._handlers()
         self.gate = DurabilityGate(self._append, self.log.durable_index)
         self._audit = DurabilityAudit(self.index, self.log.durable_index)
+        self._batches = InvalidBatchAudit(self.processor.verify, self.replica.bodies, self.executor.claims_in)
         self.crash_plan.reached("node.after_recovery")
         self._outputs(self.replica.start(self.clock.now_ms(), recovered.uncommitted, self._incarnation_name()))
         self._end_turn()
@@ -276,14 +277,13 @@ class SimulatedNode(MemberContext):
         if sender >= len(terms.settings.membership.replicas):
             return
         self.processor.receive(message)
-        opened, problem, verify = None, "", self.processor.verify
+        opened, problem = None, ""
         try:
             opened = terms.open(sender, message)
-            if self.members.hash_bodies and opened is not None and type(opened.message) is BatchBody:
-                bodies, claims_in = self.replica.bodies, self.executor.claims_in
-                validate_requests(terms.settings, verify, sender, opened.message, bodies=bodies, claims_in=claims_in)
         except WireError as error:
             problem = str(error)
+        if self.members.hash_bodies and opened is not None and type(opened.message) is BatchBody:
+            opened = self._batches.receive(terms.settings, sender, opened)
         if type(message) is CorruptedFrame:
             # The frame's checksum does not match, so the transport closes the connection.
             self.members.frame_corrupted(self, sender)
@@ -297,10 +297,8 @@ class SimulatedNode(MemberContext):
 
     def turn(self, *events: Any) -> None:
         """Pass inputs to the replica and perform its outputs."""
-        wants = False
-        for event in events:
-            wants |= self._step(event)
-        if wants:
+        had_outputs = [self._step(event) for event in events]
+        if any(had_outputs):
             self._end_turn()
         elif self.honest:
             self.context.checkers.stepped(self)
@@ -417,6 +415,7 @@ class SimulatedNode(MemberContext):
         }
 
     def _send(self, output: Send) -> None:
+        self._batches.sending(self.index, output.message)
         message = self._sender.signed(output.message)
         if output.to == self.index:
             self._local.append(Received(0, self.index, message, self.epoch_context.settings.epoch))

@@ -1,0 +1,48 @@
+"""Batches with invalid requests: a member drops them like a real node does, and never relays one that it has found."""
+
+from typing import Any
+
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.statement import VerifySignature
+from bftkit.errors import MalformedMessage
+from bftkit.node.ingress.pipeline import Opened
+from bftkit.replica.batching.body_index import BodyIndex
+from bftkit.replica.message_validation import ClaimsIn, validate_requests
+from bftkit.replica.messages import OfferBodies
+from bftkit.replica.settings import ReplicaSettings
+from bftkit.testing.checks.safety import Violation
+
+
+class InvalidBatchAudit:
+    """Verifies the batches that one incarnation of a member receives, and watches its offers."""
+
+    def __init__(self, verify: VerifySignature, bodies: BodyIndex, claims_in: ClaimsIn) -> None:
+        self._verify = verify
+        self._bodies = bodies
+        self._claims_in = claims_in
+        self._void: set[bytes] = set()
+
+    def receive(self, settings: ReplicaSettings, sender: ReplicaIndex, opened: Opened) -> Opened | None:
+        """Return a batch for the replica, or None if it is dropped.
+
+        Also a correct member may send an invalid one: it could not verify the commands of a session that it did not
+        know yet.
+        """
+        try:
+            body = validate_requests(
+                settings, self._verify, sender, opened.message, bodies=self._bodies, claims_in=self._claims_in
+            )
+        except MalformedMessage:
+            return None
+        if body is None:
+            return None
+        if body.is_void:
+            self._void.add(body.ref.digest)
+        else:
+            self._void.discard(body.ref.digest)  # it was discarded, and has come again unverified
+        return opened._replace(message=body)
+
+    def sending(self, member: ReplicaIndex, message: Any) -> None:
+        """Raise Violation if a message offers a batch in which this member has found an invalid request."""
+        if type(message) is OfferBodies and any(ref.digest in self._void for ref in message.refs):
+            raise Violation(f"n{member} offers a batch that it has found to be invalid")
