@@ -120,7 +120,7 @@ def _check_votes_beside_batches() -> str | None:
     limits = Heard(Clock()).limits
     limits.charge("n1", 4 * SAVED_US)
     limits.charge("n3", 2 * SAVED_US, is_short=True)
-    return "its votes pass" if limits._can_afford(limits._short["n3"], limits._short) else None
+    return "its votes pass" if limits._can_afford(limits._accounts["n3"].short, is_short=True) else None
 
 
 def _check_proposals_of_a_flooding_member() -> str | None:
@@ -129,7 +129,7 @@ def _check_proposals_of_a_flooding_member() -> str | None:
     heard.limits.charge("n3", SAVED_US + 1)
     anyio.run(_hear_while_time_passes, heard)
     heard.limits.charge_relayed("n3", SAVED_US + 1, True)
-    return None if heard.limits._proposed["n3"].left_us < 0 else "it pays only a part"
+    return None if heard.limits._accounts["n3"].proposed.left_us < 0 else "it pays only a part"
 
 
 async def _hear_while_time_passes(heard: Heard) -> None:
@@ -171,7 +171,7 @@ MUTANTS = (
         "work: votes are compared with batches",
         "The batches of correct members raise how many votes a flooding member may send.",
         "bftkit.node.ingress.rate_limiter:RateLimiter._can_afford",
-        lambda original: lambda self, allowance, compared: original(self, allowance, self._own),
+        lambda original: lambda self, allowance, is_short=False: original(self, allowance),
         (DirectCheck(_check_votes_beside_batches),),
     ),
     Mutant(

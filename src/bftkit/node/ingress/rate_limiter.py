@@ -27,8 +27,8 @@ An allowance must never silence a correct member. It only acts like a slow link,
 There are no allowances in a group that tolerates crashes only: there, a Byzantine member could do worse than flood.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 import anyio
@@ -111,6 +111,22 @@ class Backlog(NamedTuple):
     """Whether so much waits for execution that correct members hold back their batches."""
 
 
+class _Account:
+    """What one member has caused."""
+
+    __slots__ = ("contended_at", "disconnects", "offered", "own", "proposed", "short", "suspected_until")
+
+    def __init__(self, now_ms: int) -> None:
+        self.own = Allowance(now_ms)
+        self.short = Allowance(now_ms)
+        self.proposed = Allowance(now_ms)
+        self.offered = Allowance(now_ms)
+        self.contended_at = 0
+        """When a batch of others was last seen waiting."""
+        self.suspected_until = 0
+        self.disconnects = 0
+
+
 class RateLimiter:
     """The allowances of all members."""
 
@@ -126,14 +142,7 @@ class RateLimiter:
         self._settings = settings
         self._backlog = backlog
         self._verifier = verifier
-        self._own = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
-        self._short = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
-        self._proposed = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
-        self._offered = defaultdict[str, Allowance](lambda: Allowance(clock.now_ms()))
-        self._contended_at: defaultdict[str, int] = defaultdict(int)
-        """For each member, when a batch of others was last seen waiting."""
-        self._suspected_until: defaultdict[str, int] = defaultdict(int)
-        self._disconnects = Counter[str]()
+        self._accounts = defaultdict[str, _Account](lambda: _Account(clock.now_ms()))
         self.dropped: int = 0
         """Votes and requests dropped because their sender was in debt."""
 
@@ -142,9 +151,10 @@ class RateLimiter:
 
         `is_short` is whether the work was to receive or to send a short message, see `message_cost.SHORT_BYTES`.
         """
-        self._own[peer].spend(us)
+        account = self._accounts[peer]
+        account.own.spend(us)
         if is_short:
-            self._short[peer].spend(SHORT_WEIGHT * us)
+            account.short.spend(SHORT_WEIGHT * us)
 
     def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
         """Charge a member for a batch of another one that it has proposed, or else offered.
@@ -153,17 +163,18 @@ class RateLimiter:
         that has waited for its own debt lately pays in full: else its own batches and those in its proposals would
         together be more than a correct leader can afford to propose again.
         """
-        in_full = is_proposed and self._clock.now_ms() < self._suspected_until[peer]
+        account = self._accounts[peer]
+        in_full = is_proposed and self._clock.now_ms() < account.suspected_until
         parts = 1 if in_full else self._settings().membership.quorum.weak
-        (self._proposed if is_proposed else self._offered)[peer].spend(us // parts)
+        (account.proposed if is_proposed else account.offered).spend(us // parts)
 
     def on_disconnected(self, peer: str) -> None:
         """Drop the frames of a member that wait for its debt: they would keep its next connection from being read."""
-        self._disconnects[peer] += 1
+        self._accounts[peer].disconnects += 1
 
     def may_offer(self, peer: str) -> bool:
         """Return whether a member can pay for another batch that it offers."""
-        return self._trusts_members() or self._can_afford(self._offered[peer], self._own)
+        return self._trusts_members() or self._can_afford(self._accounts[peer].offered)
 
     async def admit(self, peer: str, frames: Sequence[Frame], submit: Submit) -> None:
         """Pass a member's frames on as soon as it has no debt.
@@ -173,13 +184,13 @@ class RateLimiter:
         if self._trusts_members():
             await submit(peer, frames)
             return
-        own, short, pauses = self._own[peer], self._short[peer], 0
-        disconnects = self._disconnects[peer]
+        account = self._accounts[peer]
+        own, short, disconnects, pauses = account.own, account.short, account.disconnects, 0
         while frames:
-            can_pay = self._can_afford(own, self._own) and self._can_afford(short, self._short)
+            can_pay = self._can_afford(own) and self._can_afford(short, is_short=True)
             if not can_pay and not self._is_alone(peer):
-                self._suspected_until[peer] = self._clock.now_ms() + SUSPECTED_MS
-            elif self._can_afford(self._proposed[peer], self._own):
+                account.suspected_until = self._clock.now_ms() + SUSPECTED_MS
+            elif self._can_afford(account.proposed):
                 passing = _portion(frames, has_plenty=min(own.left_us, short.left_us) > SAVED_US // 2)
                 await submit(peer, frames[:passing])
                 frames = frames[passing:]
@@ -191,7 +202,7 @@ class RateLimiter:
             if not pauses:
                 frames = sorted(frames, key=_may_be_lost)  # a flood must not delay the proposals behind it
             await anyio.sleep(PAUSE_S)
-            if self._disconnects[peer] != disconnects:
+            if account.disconnects != disconnects:
                 return
             pauses += 1
             if pauses == PATIENCE:
@@ -207,18 +218,19 @@ class RateLimiter:
         """Return whether no batch but this member's own has waited to be ordered for a while."""
         now, own, backlog = self._clock.now_ms(), self._settings().membership.index(peer), self._backlog()
         if any(count for member, count in enumerate(backlog.batches) if member != own):
-            self._contended_at[peer] = now
+            self._accounts[peer].contended_at = now
         # While execution lags, the others' commands wait in their mempools, where this node does not see them.
         is_congested = backlog.execution_lags or sum(backlog.batches) > ALONE_BATCHES
-        return not is_congested and now - self._contended_at[peer] >= ALONE_MS
+        return not is_congested and now - self._accounts[peer].contended_at >= ALONE_MS
 
-    def _can_afford(self, allowance: Allowance, compared: Mapping[str, Allowance]) -> bool:
-        """Return whether an allowance has no debt, or at most twice the recent work of a correct one in `compared`."""
+    def _can_afford(self, allowance: Allowance, *, is_short: bool = False) -> bool:
+        """Return whether an allowance has no debt, or at most twice a correct member's recent work of the same kind."""
         now = self._clock.now_ms()
         if allowance.grow(now, self._verifier.average_us / SIGNATURE_US) >= 0:
             return True
         membership = self._settings().membership
-        caused = sorted((compared[member.name].recent_us(now) for member in membership.members), reverse=True)
+        accounts = (self._accounts[member.name] for member in membership.members)
+        caused = sorted(((one.short if is_short else one.own).recent_us(now) for one in accounts), reverse=True)
         # The f members with the most work may be faulty.
         return allowance.recent_us(now) <= 2 * caused[membership.quorum.faults]
 
