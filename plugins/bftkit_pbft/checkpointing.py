@@ -45,7 +45,7 @@ def take_back(state: State, refs: list[BatchRef]) -> None:
     for ref in refs:
         if ref.digest in state.ordered:
             continue
-        if ref.digest in state.tracked[ref.origin]:
+        if any(ref.digest in queue for queue in state.tracked):  # the origin of a decided one may be gone
             state.pending.add(ref)
         else:
             state.held.pop(ref.digest, None)

@@ -34,6 +34,7 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.clock import SystemClock
+from bftkit.core.inputs import CaughtUp
 from bftkit.errors import HandshakeRefused, WireError
 from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.network.connection import NetworkTuning
@@ -44,6 +45,7 @@ from bftkit.node.components import NodeComponents
 from bftkit.node.process import die_with_parent, log_refusal, run_node
 from bftkit.observability.log_lines import JsonLines, log_to_stderr
 from bftkit.replica.inputs import Submission, Submitted
+from bftkit.replica.replica import Replica
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
 from tests.integration.hostile_floods import FLOODS, Flood, Knowledge, invalid_request, valid_reads
 
@@ -65,6 +67,8 @@ INVALID_BATCH_S = 0.4
 """Interval of the invalid batches of a leader: verifying them takes more than its allowance."""
 MOST_UNDECIDED = 2 * MAX_REQUESTS
 """Its undecided requests up to which it makes another batch. More would go on after the attack has ended."""
+GIVEN_UP_S = 2.0
+"""Time after which it gives up those batches, to make new ones whose signatures the others have not verified yet."""
 
 SENDER_ATTACKS = ("silent-leader", "slow-leader", "withholding-leader")
 """Attacks of a leader that withholds or delays its messages."""
@@ -209,11 +213,17 @@ class HostileTransport:
 
     async def _submit_invalid(self, runtime: Any) -> None:
         """Give the replica invalid batches of requests, as if the node had verified them."""
-        mempool = runtime.replica.mempool
+        replica, has_made = runtime.replica, False
         for reads in cycle(self._reads):
             await anyio.sleep(INVALID_BATCH_S)
-            while not self._is_attacking or mempool.waiting_requests + mempool.batched_requests > MOST_UNDECIDED:
+            with anyio.move_on_after(GIVEN_UP_S):
+                while self._is_attacking and _undecided_requests(replica) > MOST_UNDECIDED:
+                    await anyio.sleep(TURN_S)
+            if _undecided_requests(replica) > MOST_UNDECIDED or (has_made and not self._is_attacking):
+                _give_up_own_batches(replica)
+            while not self._is_attacking:
                 await anyio.sleep(TURN_S)
+            has_made = True
             requests = [*reads[1:], invalid_request(self._known)]
             submissions = tuple(Submission(-1, os.urandom(16), request, 1) for request in requests)
             runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), submissions))
@@ -238,6 +248,18 @@ class HostileTransport:
                     self._messages += self._inner.send(name, PROPOSALS, (frame,))
             due = min(due, 0.0)
             self._inner.flush()
+
+
+def _undecided_requests(replica: Replica) -> int:
+    return replica.mempool.waiting_requests + replica.mempool.batched_requests
+
+
+def _give_up_own_batches(replica: Replica) -> None:
+    """Make a replica treat its batches as committed: it would offer and propose the invalid ones for ever."""
+    position = replica.commits.position
+    refs = tuple(ref for ref in replica.mempool.uncommitted if ref.origin == replica.settings.own)
+    replica.dissemination.on_executed_before(refs, position)
+    replica.host.queue(CaughtUp(replica.context.now, position, refs, None))
 
 
 def _frames_in(buffers: Sequence[bytes | memoryview]) -> list[Frame]:

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.client.reconfigure import prepare
-from bftkit.core.batch import BatchBody, make_batch
+from bftkit.core.batch import BatchBody, Flaw, make_batch
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
@@ -34,6 +34,7 @@ from tests.replica.parts import (
     batch_of,
     body_of,
     checkpoint_at,
+    envelope,
     open_session,
     scripted_spec,
     settings_of,
@@ -186,6 +187,9 @@ def test_an_engine_is_asked_about_messages_of_its_own_epoch_only():
     assert asked == [("the next engine", 1, Note("a"))]
 
 
+REFUSED = "a batch with a malformed request or an invalid signature of a client"
+
+
 def test_a_member_verifies_the_requests_in_a_batch_that_its_maker_sends():
     """Later it would relay and propose the batch. What a proposal names is needed in any case."""
     settings, bodies = settings_of(), BodyIndex(0, 4)
@@ -200,13 +204,32 @@ def test_a_member_verifies_the_requests_in_a_batch_that_its_maker_sends():
             checked = validate_requests(settings, verify, sender, body, bodies=bodies, claims_in=executor.claims_in)
         except MalformedMessage as error:
             return str(error)
-        return "dropped" if checked is None else "void" if checked.is_void else "taken"
+        return "dropped" if checked is None else checked.flaw or "taken"
 
     assert verdict(1, batch_of(valid, origin=1)) == "taken"
-    assert verdict(1, sent) == verdict(1, offered) == "a batch with an invalid signature of a client"
-    assert verdict(1, body_of("no requests")).startswith("a batch that does not hold requests")
-    assert verdict(2, named) == verdict(3, named) == "void"
+    assert verdict(1, sent) == verdict(1, offered) == REFUSED
+    assert verdict(1, body_of("no requests")) == REFUSED
+    assert verdict(2, named) == verdict(3, named) == Flaw.EVIDENT
     assert verdict(3, sent) == "dropped", "a proposal that waits in the same queue could name it"
     bodies.record_commit(named.ref, 1)
     assert verdict(3, named) == "taken"
     assert verdict(1, sent, settings_of(spec=scripted_spec(fault_model=FaultModel.CRASH))) == "taken"
+
+
+def test_an_offered_batch_is_taken_if_its_offerer_may_not_have_seen_the_flaw():
+    """A faulty member can send wrongly signed commands to a correct one, and open their session afterwards."""
+    settings, bodies = settings_of(), BodyIndex(0, 4)
+    executor = Executor(Journal(), settings.genesis, verify)
+    opening = batch_of(open_session())
+    (opened,) = executor.execute(opening.ref, opening.blob, 1)
+    forged = replace(envelope(opened.reply.session, 1, [b"x"]), signature=bytes(64))
+    sent, named, offered = (batch_of(forged, origin=origin) for origin in (1, 2, 3))
+    evident = batch_of(forged, replace(open_session(), nonce=b"x" * 16))
+    bodies.want((named.ref,), ())
+    bodies.want_offered((offered.ref, evident.ref), 1)
+    check = partial(validate_requests, settings, verify, 1, bodies=bodies, claims_in=executor.claims_in)
+    assert check(offered).flaw is None
+    assert check(named).flaw is Flaw.IN_SESSION
+    for body in (sent, evident):
+        with pytest.raises(MalformedMessage, match=REFUSED):
+            check(body)

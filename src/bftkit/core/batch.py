@@ -6,6 +6,7 @@ so a reference whose digest matches a body describes that body correctly.
 """
 
 from collections.abc import Sequence
+from enum import Enum, auto
 from hashlib import sha256
 
 import msgspec
@@ -44,6 +45,15 @@ class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     batch."""
 
 
+class Flaw(Enum):
+    """Why the requests in a batch are invalid."""
+
+    EVIDENT = auto()
+    """Every member sees it: the batch is malformed, or a request is not signed by the key that it names."""
+    IN_SESSION = auto()
+    """Commands are not signed by the owner of their session. Only members that know the session see that."""
+
+
 # Replica and engine only handle references. The node keeps the bodies, in memory or in its log.
 class BatchBody(msgspec.Struct, frozen=True, gc=False):
     """A complete batch, as replicas send and store it."""
@@ -53,8 +63,8 @@ class BatchBody(msgspec.Struct, frozen=True, gc=False):
     """Canonical encoding of `BatchHeader`."""
     blob: bytes | memoryview
     """Msgpack array of encoded client requests."""
-    is_void: bool = False
-    """Whether its receiver has found an invalid request in it. This is neither sent nor stored."""
+    flaw: Flaw | None = None
+    """What its receiver has found wrong with its requests. This is neither sent nor stored."""
 
 
 class CommittedBatch(msgspec.Struct, frozen=True, gc=False):

@@ -174,10 +174,14 @@ class Executor:
         self.height = height  # last, so that a thread which reads this height also finds its sessions
         return answers
 
-    def claims_in(self, blob: bytes | memoryview) -> Iterator[SignedBytes]:
-        """Return the signatures to verify in a batch; raise msgspec.DecodeError if it is malformed."""
+    def claims_in(self, blob: bytes | memoryview, *, in_sessions: bool = True) -> Iterator[SignedBytes]:
+        """Return the signatures to verify in a batch; raise msgspec.DecodeError if it is malformed.
+
+        Without `in_sessions`, those of commands are left out: the rest does not depend on the state.
+        """
+        requests = decode_batch(blob)
         # Not a list: what a signature covers is only hashed if the signatures before it are valid.
-        return self._claims(decode_batch(blob))
+        return self._claims(one for one in requests if in_sessions or not isinstance(one, SignedCommands))
 
     def _claims(self, requests: Iterable[AnyRequest]) -> Iterator[SignedBytes]:
         return request_claims(requests, self._domain, self.sessions.owner_of)

@@ -5,11 +5,11 @@ The runtime and the simulator both call this code, so they accept the same messa
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, ref_problem
+from bftkit.core.batch import BatchBody, Flaw, ref_problem
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ReplicaIndex
@@ -170,8 +170,12 @@ def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature,
     return message
 
 
-ClaimsIn = Callable[[bytes | memoryview], Iterable[SignedBytes]]
-"""Returns the clients' signatures in a batch; raises msgspec.DecodeError if it is malformed."""
+class ClaimsIn(Protocol):
+    """See `bftkit.execution.executor.Executor.claims_in`."""
+
+    def __call__(self, blob: bytes | memoryview, *, in_sessions: bool = True) -> Iterable[SignedBytes]:
+        """Return the clients' signatures in a batch; raise msgspec.DecodeError if it is malformed."""
+        ...
 
 
 def validate_requests(
@@ -185,8 +189,10 @@ def validate_requests(
 ) -> BatchBody | None:
     """Verify the clients' signatures in a batch; return it, None if it is of no use, or raise MalformedMessage.
 
-    So a correct member relays and proposes valid batches only. An invalid one that a proposal names is returned with
-    `is_void`: the replica needs it in any case. The members of a crash-tolerant epoch trust each other.
+    So a correct member does not relay or propose an invalid batch. One that a proposal names is returned with its
+    `flaw`, since the replica needs it in any case. One that is offered is refused only for an evident flaw: else a
+    correct member that did not know the session yet would blame every leader for refusing it. The members of a
+    crash-tolerant epoch trust each other.
     """
     digest, is_wanted = body.ref.digest, bodies.is_wanted(body.ref.digest)
     if settings.spec.fault_model is FaultModel.CRASH or body.ref.control:
@@ -196,20 +202,23 @@ def validate_requests(
         return None
     if bodies.is_committed(digest):
         return body  # it is verified when it is executed
-    problem = _requests_problem(verify, claims_in, body.blob)
-    if problem is None:
+    flaw = _flaw_in(body.blob, verify, claims_in)
+    is_offered = bodies.offered_by(digest) is not None
+    if flaw is None or (is_offered and flaw is Flaw.IN_SESSION):
         return body
-    if is_wanted and bodies.offered_by(digest) is None:
-        return msgspec.structs.replace(body, is_void=True)
-    raise MalformedMessage(problem)
+    if is_wanted and not is_offered:
+        return msgspec.structs.replace(body, flaw=flaw)
+    raise MalformedMessage("a batch with a malformed request or an invalid signature of a client")
 
 
-def _requests_problem(verify: VerifySignature, claims_in: ClaimsIn, blob: bytes | memoryview) -> str | None:
+def _flaw_in(blob: bytes | memoryview, verify: VerifySignature, claims_in: ClaimsIn) -> Flaw | None:
     try:
         claims = claims_in(blob)
-    except (msgspec.DecodeError, RecursionError) as error:
-        return f"a batch that does not hold requests: {error}"
-    return None if all(verify(*claim) for claim in claims) else "a batch with an invalid signature of a client"
+    except (msgspec.DecodeError, RecursionError):
+        return Flaw.EVIDENT
+    if all(verify(*claim) for claim in claims):
+        return None
+    return Flaw.IN_SESSION if all(verify(*claim) for claim in claims_in(blob, in_sessions=False)) else Flaw.EVIDENT
 
 
 def validate_body(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody, epoch: int) -> BatchBody:

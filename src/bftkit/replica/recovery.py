@@ -97,9 +97,9 @@ def recover(
     guard = history.guard(settings.spec)
     # The previous run discarded the slots below this checkpoint, so nothing there may be signed again.
     guard.stable(stable.position)
-    # A decided body that was stored again may be in a proposal for which the previous run voted.
-    history.payloads.keep_decided(history.commits.position + settings.window)
     uncommitted = history.uncommitted(settings, has_executed)
+    # A decided or invalid body may be in a proposal for which the previous run voted.
+    history.payloads.keep_decided(history.commits.position + settings.window)
     # Bodies that were deleted must not count as decided just because their records are still in the log.
     history.payloads.discard_through(history.base.position - settings.window)
     # These changes are from the snapshot. If the log has led to a later epoch, they are over.

@@ -96,8 +96,8 @@ def _by_name(original: Any) -> Any:
     return lambda first: sha256(first.config.cluster.encode()).digest()
 
 
-def _never_void(original: Any) -> Any:
-    return lambda self, sender, body: original(self, sender, msgspec.structs.replace(body, is_void=False))
+def _without_flaw(original: Any) -> Any:
+    return lambda self, sender, body: original(self, sender, msgspec.structs.replace(body, flaw=None))
 
 
 def _trusting(original: Any) -> Any:
@@ -144,7 +144,7 @@ MUTANTS = (
         "replica: invalid batches of a failed proposal are relayed",
         "A member verifies a batch before it relays or proposes it (decision 0054).",
         "bftkit.replica.batching.dissemination:Dissemination.on_body",
-        _never_void,
+        _without_flaw,
         (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
     Mutant(

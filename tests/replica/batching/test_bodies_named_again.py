@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from bftkit.core.batch import Flaw
 from bftkit.core.inputs import BatchesAvailable
 from bftkit.core.outputs import FetchBatches
 from bftkit.replica.messages import OfferBodies, StableCheckpoint
@@ -51,13 +52,13 @@ def test_bodies_are_kept_a_window_longer_than_their_commit():
         assert host.replica.bodies.holds(body.ref) is kept
 
 
-def host_with_an_invalid_batch():
+def host_with_an_invalid_batch(flaw=Flaw.EVIDENT):
     """Return a replica whose window is 8 positions, and an invalid batch that it has fetched for a proposal."""
     host = Host(settings_of(tuning=ReplicaTuning(snapshot_positions=4), spec=scripted_spec(window=8)))
     host.start()
     body = body_of("invalid")
     host.do(FetchBatches((body.ref,), (1,)))
-    host.hear(1, replace(body, is_void=True))
+    host.hear(1, replace(body, flaw=flaw))
     return host, body
 
 
@@ -68,6 +69,13 @@ def test_an_invalid_batch_is_there_for_its_proposal_and_is_not_ordered_otherwise
     assert host.replica.mempool.idle
     host.commit(body)
     assert host.replica.commits.executed == 1
+
+
+def test_an_invalid_batch_is_ordered_for_a_member_that_may_not_have_seen_its_flaw():
+    host, body = host_with_an_invalid_batch(Flaw.IN_SESSION)
+    assert host.replica.mempool.idle
+    host.hear(2, OfferBodies((body.ref,), 99))
+    assert host.replica.mempool.uncommitted == (body.ref,)
 
 
 def test_an_invalid_batch_is_discarded_once_its_proposal_cannot_be_committed_any_more():

@@ -104,7 +104,7 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Returns the member that has offered a batch that is being fetched, see `BodyIndex.offered_by`."""
     proposer_of: Callable[[bytes], str | None] = lambda digest: None
     """Returns the member whose proposal names a batch that is being fetched, see `BodyIndex.named_by`."""
-    claims_in: ClaimsIn = lambda blob: ()
+    claims_in: ClaimsIn = lambda blob, in_sessions=True: ()
     validate_requests: Callable[[ReplicaSettings, VerifySignature, ReplicaIndex, BatchBody], BatchBody | None] = (
         lambda settings, verify, sender, body: body
     )

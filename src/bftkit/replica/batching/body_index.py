@@ -7,7 +7,7 @@ a proposal or a commit names it, and its digest proves that it is the right one.
 from collections.abc import Container, Iterable, Iterator
 from itertools import accumulate, takewhile
 
-from bftkit.core.batch import BatchBody, BatchRef
+from bftkit.core.batch import BatchBody, BatchRef, Flaw
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Send
 from bftkit.reconfig.commands import AnyControl, decode_control
@@ -68,10 +68,10 @@ class BodyIndex:
         "_offered",
         "_own",
         "_peers",
-        "_void",
         "_wanted",
         "arrived",
         "commands",
+        "flaws",
     )
 
     def __init__(self, own: ReplicaIndex, members: int) -> None:
@@ -80,8 +80,8 @@ class BodyIndex:
         """Number of offered bodies that are being fetched from each member."""
         self._held: dict[bytes, BatchRef] = {}
         """Bodies that are here, by digest."""
-        self._void: set[bytes] = set()
-        """Those of them in which a request was found to be invalid."""
+        self.flaws: dict[bytes, Flaw] = {}
+        """The flaws that were found in some of them."""
         self._wanted: dict[bytes, _Fetch] = {}
         """Bodies that are being fetched, by digest."""
         self.commands: dict[bytes, AnyControl] = {}
@@ -130,10 +130,6 @@ class BodyIndex:
         # The digest alone does not suffice: a Byzantine leader can name a batch correctly and claim a false size.
         return self._held.get(ref.digest) == ref
 
-    def is_void(self, digest: bytes) -> bool:
-        """Return whether a body is here in which a request was found to be invalid."""
-        return digest in self._void
-
     def is_known(self, digest: bytes) -> bool:
         """Return whether a body with this digest is here."""
         return digest in self._held
@@ -151,8 +147,8 @@ class BodyIndex:
         """Add a body that was appended to the log at an index."""
         digest = body.ref.digest
         self._held[digest] = body.ref
-        if body.is_void:
-            self._void.add(digest)
+        if body.flaw:
+            self.flaws[digest] = body.flaw
         if body.ref.control:
             self.store_command(body)
         self._index[digest] = index
@@ -327,8 +323,7 @@ class BodyIndex:
     def _remove(self, digest: bytes) -> None:
         """Forget everything about a batch."""
         self._stop_fetching(digest)
-        self._void.discard(digest)
-        for known in (self._decided_at, self._keep_through, self._held, self._index, self.commands):
+        for known in (self._decided_at, self._keep_through, self._held, self._index, self.commands, self.flaws):
             known.pop(digest, None)
 
     def discard(self, refs: Iterable[BatchRef]) -> tuple[bytes, ...]:

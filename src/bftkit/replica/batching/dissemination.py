@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from bftkit.core.batch import BatchBody, BatchRef, make_batch
+from bftkit.core.batch import BatchBody, BatchRef, Flaw, make_batch
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable
 from bftkit.core.log import CommitEntry
@@ -187,7 +187,7 @@ class Dissemination:
         """
         self._bodies.store(body, self._context.next_index)
         self._context.append_body(body.ref, (body.header, body.blob))
-        if body.is_void and not self._bodies.is_committed(body.ref.digest):
+        if body.flaw and not self._bodies.is_committed(body.ref.digest):
             # It has no effect, like a batch that was executed before. So it is kept as long as one of those, in case
             # the proposal that names it is committed, but it is neither proposed nor offered.
             self._bodies.record_commit(body.ref, self._commits.position)
@@ -308,8 +308,8 @@ class Dissemination:
         """
         held: list[BatchRef] = []
         for ref in refs:
-            if self._bodies.is_void(ref.digest):
-                continue
+            if self._bodies.flaws.get(ref.digest) is Flaw.EVIDENT:
+                continue  # no correct member offers it
             if self._bodies.holds(ref) and self._mempool.has_room(sender, ref.size):
                 self._bodies.forget_commit(ref)
                 self._mempool.add(ref, sender)
@@ -352,7 +352,7 @@ class Dissemination:
     def requeue(self, behind: Sequence[BatchRef]) -> None:
         """Put batches that were committed behind the end of an epoch back into the mempool, but for invalid ones."""
         for ref in behind:
-            if self._bodies.is_void(ref.digest):
+            if ref.digest in self._bodies.flaws:
                 continue
             self._bodies.forget_commit(ref)
             if self._bodies.is_known(ref.digest):

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from bftkit.core.batch import BatchBody, Flaw
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import VerifySignature
 from bftkit.errors import MalformedMessage
@@ -20,14 +21,19 @@ class InvalidBatchAudit:
         self._verify = verify
         self._bodies = bodies
         self._claims_in = claims_in
-        self._void: set[bytes] = set()
+        self._flaws: dict[bytes, Flaw | None] = {}
 
     def receive(self, settings: ReplicaSettings, sender: ReplicaIndex, opened: Opened) -> Opened | None:
-        """Return a batch for the replica, or None if it is dropped.
+        """Return a message for the replica, or None if it is a batch that is dropped.
 
-        Also a correct member may send an invalid one: it could not verify the commands of a session that it did not
-        know yet.
+        Also a correct member may send an invalid one: a proposal may have named it.
         """
+        if type(opened.message) is OfferBodies:
+            for ref in opened.message.refs:
+                if self._flaws.get(ref.digest) is Flaw.IN_SESSION:
+                    del self._flaws[ref.digest]  # the offering member may not have seen it, and waits for its commit
+        if type(opened.message) is not BatchBody:
+            return opened
         try:
             body = validate_requests(
                 settings, self._verify, sender, opened.message, bodies=self._bodies, claims_in=self._claims_in
@@ -36,13 +42,10 @@ class InvalidBatchAudit:
             return None
         if body is None:
             return None
-        if body.is_void:
-            self._void.add(body.ref.digest)
-        else:
-            self._void.discard(body.ref.digest)  # it was discarded, and has come again unverified
+        self._flaws[body.ref.digest] = body.flaw
         return opened._replace(message=body)
 
     def sending(self, member: ReplicaIndex, message: Any) -> None:
         """Raise Violation if a message offers a batch in which this member has found an invalid request."""
-        if type(message) is OfferBodies and any(ref.digest in self._void for ref in message.refs):
+        if type(message) is OfferBodies and any(self._flaws.get(ref.digest) for ref in message.refs):
             raise Violation(f"n{member} offers a batch that it has found to be invalid")

@@ -282,7 +282,7 @@ class SimulatedNode(MemberContext):
             opened = terms.open(sender, message)
         except WireError as error:
             problem = str(error)
-        if self.members.hash_bodies and opened is not None and type(opened.message) is BatchBody:
+        if self.members.hash_bodies and opened is not None:
             opened = self._batches.receive(terms.settings, sender, opened)
         if type(message) is CorruptedFrame:
             # The frame's checksum does not match, so the transport closes the connection.
