@@ -158,6 +158,22 @@ async def test_members_that_cause_equal_work_share_a_slow_machine(clock):
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize("piece_us", [1_000, 80_000])
+async def test_beside_busy_members_a_flood_gets_twice_their_work_in_pieces_of_any_size(clock, monkeypatch, piece_us):
+    heard, began, busy_us_per_ms = Heard(clock, costs={BODY: piece_us}), clock.now, 3 * SHARE_US_PER_MS // 4
+
+    async def work_meanwhile(seconds: float) -> None:
+        await clock.sleep(seconds)
+        heard.limits.charge("n1", round(seconds * 1000 * busy_us_per_ms))
+        await heard.hear(PROPOSAL, peer="n1")
+
+    monkeypatch.setattr(anyio, "sleep", work_meanwhile)
+    while clock.now < began + 100_000:
+        await heard.hear(BODY)
+    assert heard.frames.count(BODY) * piece_us / (clock.now - began) == pytest.approx(2 * busy_us_per_ms, rel=0.08)
+
+
+@pytest.mark.anyio
 async def test_a_flooding_member_does_not_delay_the_others(clock):
     heard = Heard(clock, costs={BODY: SAVED_US})
     await heard.hear(BODY, BODY, peer="n3")

@@ -75,12 +75,14 @@ Submit = Callable[[str, Sequence[Frame]], Awaitable[None]]
 class Allowance:
     """What one member may still cause, in microseconds; negative while it is in debt."""
 
-    __slots__ = ("_now_ms", "_recent_us", "left_us")
+    __slots__ = ("_now_ms", "_peak_us", "_recent_us", "left_us")
 
     def __init__(self, now_ms: int) -> None:
         self.left_us: float = SAVED_US
         self._recent_us = 0.0
         """The recent work at the time of the last `grow`, and all work since."""
+        self._peak_us = 0.0
+        """The recent work just after the last piece."""
         self._now_ms = now_ms
 
     def grow(self, now_ms: int, slowdown: float = 1.0) -> float:
@@ -95,11 +97,15 @@ class Allowance:
     def spend(self, us: int) -> None:
         """Charge some work, even if it is more than what is left."""
         self.left_us = max(self.left_us - us, -OWED_US)
-        self._recent_us += us
+        self._peak_us = self._recent_us = self._recent_us + us
 
     def recent_us(self, now_ms: int) -> float:
         """Return the recent work of the member: each piece counts half as much after `HALVED_MS`."""
         return float(self._recent_us * 0.5 ** ((now_ms - self._now_ms) / HALVED_MS))
+
+    def mean_us(self, now_ms: int) -> float:
+        """Return the mean of the recent work since the last piece. The lowest value alone would favour large pieces."""
+        return (self._peak_us + self.recent_us(now_ms)) / 2
 
 
 class Backlog(NamedTuple):
@@ -232,7 +238,7 @@ class RateLimiter:
         accounts = (self._accounts[member.name] for member in membership.members)
         caused = sorted(((one.short if is_short else one.own).recent_us(now) for one in accounts), reverse=True)
         # The f members with the most work may be faulty.
-        return allowance.recent_us(now) <= 2 * caused[membership.quorum.faults]
+        return allowance.mean_us(now) <= 2 * caused[membership.quorum.faults]
 
 
 def _may_be_lost(frame: Frame) -> bool:
