@@ -161,12 +161,21 @@ def test_a_batch_with_one_invalid_signature_has_no_effect(forge, place):
     assert isinstance(answer.reply, Reply)
 
 
+def test_a_forger_cannot_choose_how_many_signatures_are_verified_before_its_own():
+    verified = []
+    executor = Executor(Journal(), GENESIS, lambda *claim: verified.append(claim) or verify(*claim))
+    body = batch_of(*[open_session()] * 63, msgspec.structs.replace(open_session(), signature=bytes(64)))
+    for height in range(1, 17):
+        assert executor.execute(body.ref, body.blob, height) == []
+    assert len(verified) < 0.6 * 16 * 64
+
+
 def test_signatures_are_verified_up_to_the_first_invalid_one():
     runner = Runner()
     session, verified = runner.session(), []
     runner.executor._verify = lambda *claim: verified.append(claim) or verify(*claim)
     runner.run(envelope(session, 1, [b"a"], key=KEYS[0]), *(envelope(session, 2 + n, [b"b"]) for n in range(9)))
-    assert len(verified) == 1
+    assert [verify(*claim) for claim in verified] == [True, False], "they begin with the last request at this height"
 
 
 def test_commands_of_an_unknown_session_are_refused_alone():

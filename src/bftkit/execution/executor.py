@@ -45,6 +45,9 @@ from bftkit.execution.state_machine import (
 from bftkit.execution.user_code import CommandRunner, ReportFailure, call
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, decode_control
 
+_SCATTERING_PRIME = 7_919
+"""Multiplies a height, so that the next one gives a distant place in a batch."""
+
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
     """A reply, with the key of the client that receives it."""
@@ -181,16 +184,18 @@ class Executor:
         """
         requests = decode_batch(blob)
         # Not a list: what a signature covers is only hashed if the signatures before it are valid.
-        return self._claims(one for one in requests if in_sessions or not isinstance(one, SignedCommands))
+        return self._claims([one for one in requests if in_sessions or not isinstance(one, SignedCommands)])
 
-    def _claims(self, requests: Iterable[AnyRequest]) -> Iterator[SignedBytes]:
-        return request_claims(requests, self._domain, self.sessions.owner_of)
+    def _claims(self, requests: list[AnyRequest]) -> Iterator[SignedBytes]:
+        # Begin at a place that jumps with each height, so that a forger cannot make its signature the last one.
+        start = self.height * _SCATTERING_PRIME % max(1, len(requests))
+        return request_claims(requests[start:] + requests[:start], self._domain, self.sessions.owner_of)
 
     def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
         requests = open_batch(blob, ref.count)
         # All signatures come before the first command, and the first invalid one ends this. So a faulty member cannot
         # make replicas verify more than they execute for long.
-        if not is_verified and not all(self._verify(*claim) for claim in self._claims(each for each, _ in requests)):
+        if not is_verified and not all(self._verify(*claim) for claim in self._claims([each for each, _ in requests])):
             return []
         # One place for each request, so that the replies have the order of the requests although they are known at
         # different times.

@@ -202,23 +202,23 @@ def validate_requests(
         return None
     if bodies.is_committed(digest):
         return body  # it is verified when it is executed
-    flaw = _flaw_in(body.blob, verify, claims_in)
-    is_offered = bodies.offered_by(digest) is not None
-    if flaw is None or (is_offered and flaw is Flaw.IN_SESSION):
+    if _are_valid(body.blob, verify, claims_in):
         return body
-    if is_wanted and not is_offered:
-        return msgspec.structs.replace(body, flaw=flaw)
+    if is_wanted:
+        is_evident = not _are_valid(body.blob, verify, partial(claims_in, in_sessions=False))
+        if bodies.offered_by(digest) is None:
+            return msgspec.structs.replace(body, flaw=Flaw.EVIDENT if is_evident else Flaw.IN_SESSION)
+        if not is_evident:
+            return body
     raise MalformedMessage("a batch with a malformed request or an invalid signature of a client")
 
 
-def _flaw_in(blob: bytes | memoryview, verify: VerifySignature, claims_in: ClaimsIn) -> Flaw | None:
+def _are_valid(blob: bytes | memoryview, verify: VerifySignature, claims_in: ClaimsIn) -> bool:
     try:
         claims = claims_in(blob)
     except (msgspec.DecodeError, RecursionError):
-        return Flaw.EVIDENT
-    if all(verify(*claim) for claim in claims):
-        return None
-    return Flaw.IN_SESSION if all(verify(*claim) for claim in claims_in(blob, in_sessions=False)) else Flaw.EVIDENT
+        return False
+    return all(verify(*claim) for claim in claims)
 
 
 def validate_body(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody, epoch: int) -> BatchBody:

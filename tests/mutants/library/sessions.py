@@ -28,7 +28,7 @@ def _executes_again(original: Any) -> Any:
 
 def _unverified(kind: type) -> Callable[[Any], Any]:
     def make(original: Any) -> Any:
-        return lambda self, requests: original(self, (each for each in requests if not isinstance(each, kind)))
+        return lambda self, requests: original(self, [each for each in requests if not isinstance(each, kind)])
 
     return make
 
