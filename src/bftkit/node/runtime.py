@@ -214,7 +214,7 @@ class NodeRuntime:
                 on_work=self.limits.charge,
                 on_relayed_work=self.limits.charge_relayed,
                 may_offer=self.limits.may_offer,
-                is_wanted=replica.bodies.is_wanted,
+                is_requested=replica.bodies.is_requested,
                 offerer_of=lambda digest: self._name_of(replica.bodies.offered_by(digest)),
                 proposer_of=lambda digest: self._name_of(replica.bodies.named_by(digest)),
                 claims_in=executor.claims_in,

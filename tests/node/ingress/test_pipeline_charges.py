@@ -59,7 +59,7 @@ async def test_a_known_signature_costs_little():
 
 
 @pytest.mark.parametrize(
-    ("sender", "proposer", "offerer", "is_wanted", "payer"),
+    ("sender", "proposer", "offerer", "is_requested", "payer"),
     [
         pytest.param(1, None, None, False, (1,), id="broadcast by its origin"),
         pytest.param(1, None, 1, True, (1,), id="offered by its origin"),
@@ -72,7 +72,7 @@ async def test_a_known_signature_costs_little():
 )
 @pytest.mark.parametrize("is_valid", [True, False])
 async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_taken(
-    sender, proposer, offerer, is_wanted, payer, is_valid
+    sender, proposer, offerer, is_requested, payer, is_valid
 ):
     reject = Mock(side_effect=MalformedMessage("an invalid signature"))
     body, work = make_batch(0, 1, [b"\xc4\x01x"] * 100, 100), []
@@ -82,7 +82,7 @@ async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_tak
         on_relayed_work=lambda *charge: work.append(charge),
         proposer_of=lambda digest: proposer and name(proposer),
         offerer_of=lambda digest: offerer and name(offerer),
-        is_wanted=lambda digest: is_wanted,
+        is_requested=lambda digest: is_requested,
         validate_requests=lambda settings, verify, sender, body: body if is_valid else reject(),
     )
     assert len(await stage.through(sender, frame)) == is_valid

@@ -137,6 +137,25 @@ def test_offered_bodies_are_bounded_per_member_and_abandoned_soon():
     assert len(payloads.want_offered(refs, 1)[0].message.digests) == MAX_OFFERED
 
 
+def test_an_offered_body_is_requested_from_its_offerer_alone():
+    payloads = BodyIndex(0, 4)
+    payloads.want_offered((BODY.ref,), 2)
+    assert [asked(payloads.ask_again(0)) for _ in range(3)] == [[(2, (BODY.ref.digest,))]] * 3
+
+
+def test_a_late_answer_still_counts_as_requested():
+    """A faulty leader could write a correct member's name into a batch, and answer just before that member does."""
+    payloads = BodyIndex(0, 4)
+    payloads.want((BODY.ref,), (3, 1))
+    payloads.ask_again(0)
+    payloads.want((OTHER.ref,), (3, 1))
+    payloads.store(BODY, 1)
+    payloads.store(OTHER, 2)
+    assert (payloads.is_requested(BODY.ref.digest), payloads.is_requested(OTHER.ref.digest)) == (True, False)
+    payloads.discard([BODY.ref])
+    assert not payloads.is_requested(BODY.ref.digest)
+
+
 def test_an_offer_that_arrives_or_is_proposed_makes_room_for_another():
     payloads = BodyIndex(0, 4)
     refs = [BODY.ref, *(ref_of(number) for number in range(MAX_OFFERED - 1))]

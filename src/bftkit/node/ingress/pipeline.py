@@ -98,8 +98,8 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Called for the requests in a batch of another member, which this one has proposed or else offered."""
     may_offer: Callable[[str], bool] = lambda peer: True
     """Returns whether a member can pay for another batch that it offers."""
-    is_wanted: Callable[[bytes], bool] = lambda digest: False
-    """Returns whether a batch is being fetched."""
+    is_requested: Callable[[bytes], bool] = lambda digest: False
+    """Returns whether a batch may be the answer to a request."""
     offerer_of: Callable[[bytes], str | None] = lambda digest: None
     """Returns the member that has offered a batch that is being fetched, see `BodyIndex.offered_by`."""
     proposer_of: Callable[[bytes], str | None] = lambda digest: None
@@ -278,7 +278,7 @@ class VerifyPipeline:
         relayer = proposer or self._relayer(sender, ref)
         if relayer is not None:
             callbacks.on_relayed_work(relayer, us, proposer is not None)
-        elif sender == ref.origin and (callbacks.offerer_of(ref.digest) or not callbacks.is_wanted(ref.digest)):
+        elif sender == ref.origin and (callbacks.offerer_of(ref.digest) or not callbacks.is_requested(ref.digest)):
             callbacks.on_work(self._settings.membership.name(sender), us, False)
 
     def _extends_log(self, message: Commits) -> bool:

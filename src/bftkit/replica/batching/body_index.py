@@ -68,6 +68,7 @@ class BodyIndex:
         "_offered",
         "_own",
         "_peers",
+        "_requested_again",
         "_wanted",
         "arrived",
         "commands",
@@ -84,6 +85,8 @@ class BodyIndex:
         """The flaws that were found in some of them."""
         self._wanted: dict[bytes, _Fetch] = {}
         """Bodies that are being fetched, by digest."""
+        self._requested_again: set[bytes] = set()
+        """Bodies that are here, and that were requested more than once: further answers may come."""
         self.commands: dict[bytes, AnyControl] = {}
         """Reconfiguration command of each control batch whose body is here, by batch digest."""
         self._arrived = False
@@ -138,6 +141,10 @@ class BodyIndex:
         """Return whether a body is being fetched."""
         return digest in self._wanted
 
+    def is_requested(self, digest: bytes) -> bool:
+        """Return whether a body that arrives may be an answer to a request, also a late one."""
+        return digest in self._wanted or digest in self._requested_again
+
     def offered_by(self, digest: bytes) -> ReplicaIndex | None:
         """Return the member that offered a body that is being fetched, or None if a proposal or a commit names it."""
         wanted = self._wanted.get(digest)
@@ -156,6 +163,8 @@ class BodyIndex:
         # Only requested bodies count: they show that peers are answering, so that `ask_again` need not repeat every
         # request.
         self._arrived |= digest in self._wanted
+        if digest in self._wanted and self._wanted[digest].asked > 1:
+            self._requested_again.add(digest)
         self._stop_fetching(digest)
 
     def store_command(self, body: BatchBody) -> None:
@@ -245,8 +254,10 @@ class BodyIndex:
             wanted.asked += 1
             wanted.ticks = 0
             # Each source was asked once. Continue with the remaining peers, and then with the first source again.
+            # An offered body is requested from its offerer alone: a faulty one could make others pay for late answers.
             if wanted.next >= len(wanted.sources):
-                wanted.sources.extend(peer for peer in self._peers if peer not in wanted.sources)
+                peers = self._peers if wanted.offered_by is None else ()
+                wanted.sources.extend(peer for peer in peers if peer not in wanted.sources)
                 wanted.next %= max(1, len(wanted.sources))
             if wanted.sources:
                 by_source.setdefault(wanted.sources[wanted.next], []).append(ref.digest)
@@ -323,6 +334,7 @@ class BodyIndex:
     def _remove(self, digest: bytes) -> None:
         """Forget everything about a batch."""
         self._stop_fetching(digest)
+        self._requested_again.discard(digest)
         for known in (self._decided_at, self._keep_through, self._held, self._index, self.commands, self.flaws):
             known.pop(digest, None)
 
