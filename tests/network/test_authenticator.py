@@ -286,6 +286,18 @@ async def test_a_member_that_reconnects_at_once_waits_and_is_accepted(cluster):
             assert anyio.current_time() - began >= 0.39
 
 
+async def test_simultaneous_handshakes_of_a_member_that_reconnects_take_turns(cluster):
+    with anyio.fail_after(60):
+        async with running(cluster.transport("n1", tuning=replace(QUICK, reconnect_pause_ms=200))) as (victim,):
+            endpoint = victim.transport._endpoint
+            began = anyio.current_time()
+            endpoint._pause("n2")
+            async with anyio.create_task_group() as tasks:
+                for _ in range(3):
+                    tasks.start_soon(endpoint._wait_for_turn, "n2")
+            assert anyio.current_time() - began >= 0.59
+
+
 async def test_neither_another_member_nor_a_failed_handshake_makes_a_member_wait(cluster):
     tuning = replace(QUICK, reconnect_pause_ms=3_600_000)
     with anyio.fail_after(60):

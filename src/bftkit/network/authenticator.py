@@ -3,6 +3,7 @@
 `bftkit.wire.handshake` decides who the peer is: it matches the peer's certificate and signing key to a member.
 """
 
+import math
 import secrets
 import ssl
 from collections.abc import Callable, Mapping
@@ -156,9 +157,8 @@ class Authenticator:
         if self.is_secure:
             stream, channel = await self._secure(stream, local.cluster, initiator=initiator)
         peer = channel.name if channel is not None else expected_name or ""
-        if not initiator and peer in self._paused_until:
-            # A waiting handshake keeps its place in the listener, which so limits how often a member can reconnect.
-            await anyio.sleep_until(self._paused_until[peer])
+        if not initiator:
+            await self._wait_for_turn(peer)
         key = self._key_for(peer, local)
         handshake = Handshake(
             msgspec.structs.replace(local, key=key, nonce=secrets.token_bytes(NONCE_BYTES), certificate_digest=digest),
@@ -177,14 +177,29 @@ class Authenticator:
             # Clients always get the current key: they do without a node that lags.
             if handshake.is_key_refused and "peer" in self._accepted_roles and (not peer or peer in self.members):
                 self._refused_keys[peer] = key.public_key
-        # Only after the proof: no other party can delay a member. Clients may share a name, and are not delayed.
+        # Only after the proof: no other party can start a pause. Clients may share a name, and are not delayed.
         if not initiator and handshake.result.role == "peer":
-            self._paused_until[handshake.result.name] = anyio.current_time() + self.tuning.reconnect_pause_ms / 1_000
+            self._pause(handshake.result.name)
         connection = FramedConnection(stream, decoder, handshake, address, self.tuning, self.clock)
         accepted = _FRAMES_OF_ROLE[handshake.result.role] if local.role in _REPLICAS else REPLY_FRAMES
         # The other side may send its first messages right behind its proof, so they may be in the decoder already.
         connection.push_back(decoder.accept(accepted))
         return connection
+
+    async def _wait_for_turn(self, peer: str) -> None:
+        """Let the handshakes of a member that was accepted lately continue one at a time, each after a pause.
+
+        A waiting handshake keeps its place in the listener, which so limits how often a member can reconnect.
+        """
+        has_waited = False
+        while anyio.current_time() < self._paused_until.get(peer, -math.inf):
+            has_waited = True
+            await anyio.sleep_until(self._paused_until[peer])
+        if has_waited:
+            self._pause(peer)
+
+    def _pause(self, peer: str) -> None:
+        self._paused_until[peer] = anyio.current_time() + self.tuning.reconnect_pause_ms / 1_000
 
     def _key_for(self, peer: str, local: LocalIdentity) -> SigningKey:
         """Return the current key, or the one that follows the key that a member has refused last.
