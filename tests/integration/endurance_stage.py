@@ -33,6 +33,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """How long a member is hurt."""
     calm_s: float = 20.0
     """How long the load goes on before and after that, for comparison."""
+    warm_up_s: float = 1.5
+    """How long the load goes on before anything is measured."""
     rate: float | None = 20_000.0
     """Commands due each second; None: as many as are answered."""
     payload_bytes: int = 128
@@ -92,6 +94,7 @@ class Stage:
             payload_bytes=plan.payload_bytes,
             outstanding=plan.outstanding,
             rate=plan.rate,
+            warm_up_s=plan.warm_up_s,
             seconds=max(1.0, plan.calm_s),
             settle_s=SETTLE_S,
             watch=True,

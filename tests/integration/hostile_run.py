@@ -250,6 +250,8 @@ class HostilePlan(Plan, frozen=True, kw_only=True):
     """How long the attack lasts."""
     calm_s: float = 6.0
     """How long the load is measured before and after it."""
+    warm_up_s: float = 5.0
+    """Longer than usual: a new cluster is a few percent faster until its members take snapshots."""
     rate: float | None = None
     mib_per_s: float = 8.0
     """What a flooding member sends to each of the others."""
@@ -443,6 +445,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--runs", type=int, default=3, help="how often each attack is made")
     parser.add_argument("--seconds", type=float, default=usual.seconds, help="length of the attack")
     parser.add_argument("--calm-s", type=float, default=usual.calm_s, help="how long to measure before and after")
+    parser.add_argument("--warm-up-s", type=float, default=usual.warm_up_s, help="how long to wait before that")
     parser.add_argument(
         "--rate", type=float, default=0, help="commands of the load each second; 0: as many as possible"
     )

@@ -33,7 +33,7 @@ from tests.integration.hostile_run import (
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_the_others_continue_and_nothing_is_lost(attack: str, tmp_path: Path) -> None:
-    plan = HostilePlan(seconds=4.0, calm_s=2.0, rate=1_000.0, outstanding=400, mib_per_s=1.0)
+    plan = HostilePlan(seconds=4.0, calm_s=2.0, warm_up_s=1.5, rate=1_000.0, outstanding=400, mib_per_s=1.0)
     report = measure(tmp_path, attack, plan)
     sys.stdout.write(json.dumps(report, indent=1))
     assert report["throughput_tx_s"]["during"]
