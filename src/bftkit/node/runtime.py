@@ -215,7 +215,7 @@ class NodeRuntime:
                 on_relayed_work=self.limits.charge_relayed,
                 may_offer=self.limits.may_offer,
                 is_requested=replica.bodies.is_requested,
-                offerer_of=lambda digest: self._name_of(replica.bodies.offered_by(digest)),
+                offerer_of=lambda digest, sender: self._name_of(replica.bodies.offered_by(digest, sender)),
                 proposer_of=lambda digest: self._name_of(replica.bodies.named_by(digest)),
                 claims_in=executor.claims_in,
                 validate_requests=partial(validate_requests, bodies=replica.bodies, claims_in=executor.claims_in),

@@ -81,7 +81,7 @@ async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_tak
         on_work=lambda *charge: work.append(charge),
         on_relayed_work=lambda *charge: work.append(charge),
         proposer_of=lambda digest: proposer and name(proposer),
-        offerer_of=lambda digest: offerer and name(offerer),
+        offerer_of=lambda digest, sender: offerer and name(offerer),
         is_requested=lambda digest: is_requested,
         validate_requests=lambda settings, verify, sender, body: body if is_valid else reject(),
     )
@@ -113,7 +113,7 @@ async def test_an_offered_batch_is_dropped_unverified_while_its_offerer_is_in_de
     verified = []
     stage = Stage(
         validate_requests=lambda *arguments: verified.append(arguments) or arguments[-1],
-        offerer_of=lambda digest: PBFT.membership.name(2),
+        offerer_of=lambda digest, sender: PBFT.membership.name(2),
         may_offer=lambda peer: can_pay or peer != PBFT.membership.name(2),
     )
     assert len(await stage.through(3, frame_of(make_batch(0, 1, [b"\xc4\x01x"], 1)))) == len(verified) == can_pay

@@ -54,6 +54,19 @@ def test_several_offered_bodies_count_against_the_quota_of_the_offering_member()
     assert len(host.replica.mempool.uncommitted) == TUNING.origin_batches + 1, "its maker has room of its own"
 
 
+def test_a_member_that_offers_a_body_first_cannot_keep_it_from_being_fetched_from_another():
+    host, body = host_with_small_quotas(), body_of("withheld", origin=1)
+    host.hear(3, OfferBodies((body.ref,), 99))
+    for number in range(TUNING.origin_batches):
+        host.hear(3, body_of(f"fills its quota {number}", origin=3))
+    for _ in range(2):
+        host.hear(2, OfferBodies((body.ref,), 99))
+    assert [to for to, _ in host.messages(FetchBodies)] == [3, 2]
+    host.hear(3, body)
+    host.hear(2, body)
+    assert host.replica.mempool.batches_by_member == (0, 0, 1, TUNING.origin_batches)
+
+
 def test_a_requeued_batch_counts_against_the_quota_of_the_offering_member():
     host = host_with_small_quotas()
     bodies = [body_of(f"batch {number}", origin=1) for number in range(8)]

@@ -100,7 +100,7 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Returns whether a member can pay for another batch that it offers."""
     is_requested: Callable[[bytes], bool] = lambda digest: False
     """Returns whether a batch may be the answer to a request."""
-    offerer_of: Callable[[bytes], str | None] = lambda digest: None
+    offerer_of: Callable[[bytes, ReplicaIndex], str | None] = lambda digest, sender: None
     """Returns the member that has offered a batch that is being fetched, see `BodyIndex.offered_by`."""
     proposer_of: Callable[[bytes], str | None] = lambda digest: None
     """Returns the member whose proposal names a batch that is being fetched, see `BodyIndex.named_by`."""
@@ -261,7 +261,7 @@ class VerifyPipeline:
 
     def _relayer(self, sender: ReplicaIndex, ref: BatchRef) -> str | None:
         """Return the member that has offered a batch, unless it is its origin and has sent it too."""
-        offerer = self._callbacks.offerer_of(ref.digest)
+        offerer = self._callbacks.offerer_of(ref.digest, sender)
         return None if sender == ref.origin and offerer == self._settings.membership.name(sender) else offerer
 
     def _charge_for_requests(self, sender: ReplicaIndex, body: BatchBody) -> None:
@@ -278,7 +278,9 @@ class VerifyPipeline:
         relayer = proposer or self._relayer(sender, ref)
         if relayer is not None:
             callbacks.on_relayed_work(relayer, us, proposer is not None)
-        elif sender == ref.origin and (callbacks.offerer_of(ref.digest) or not callbacks.is_requested(ref.digest)):
+        elif sender == ref.origin and (
+            callbacks.offerer_of(ref.digest, sender) or not callbacks.is_requested(ref.digest)
+        ):
             callbacks.on_work(self._settings.membership.name(sender), us, False)
 
     def _extends_log(self, message: Commits) -> bool:

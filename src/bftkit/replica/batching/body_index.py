@@ -145,10 +145,15 @@ class BodyIndex:
         """Return whether a body that arrives may be an answer to a request, also a late one."""
         return digest in self._wanted or digest in self._requested_again
 
-    def offered_by(self, digest: bytes) -> ReplicaIndex | None:
-        """Return the member that offered a body that is being fetched, or None if a proposal or a commit names it."""
+    def offered_by(self, digest: bytes, sender: ReplicaIndex | None = None) -> ReplicaIndex | None:
+        """Return the member that offered a body that is being fetched, or None if a proposal or a commit names it.
+
+        Of several such members it is the `sender` of the body if that is one of them, or else the first.
+        """
         wanted = self._wanted.get(digest)
-        return None if wanted is None else wanted.offered_by
+        if wanted is None or wanted.offered_by is None:
+            return None
+        return sender if sender in wanted.sources else wanted.offered_by
 
     def store(self, body: BatchBody, index: int) -> None:
         """Add a body that was appended to the log at an index."""
@@ -207,18 +212,20 @@ class BodyIndex:
         """Fetch bodies that a member offers, within its quota: it may not even have them."""
         missing: list[BatchRef] = []
         for ref in refs:
-            if self._offered[offered_by] >= MAX_OFFERED:
-                break
-            if not self.is_known(ref.digest) and ref.digest not in self._wanted:
+            wanted = self._wanted.get(ref.digest)
+            if wanted is None and not self.is_known(ref.digest) and self._offered[offered_by] < MAX_OFFERED:
                 self._wanted[ref.digest] = wanted = _Fetch(ref, offered_by)
-                wanted.sources.append(offered_by)
                 self._offered[offered_by] += 1
+            # Each member that offers it is asked at once: the first one may be faulty, and withhold it.
+            if wanted is not None and wanted.offered_by is not None and offered_by not in wanted.sources:
+                wanted.next, wanted.asked = len(wanted.sources), min(wanted.asked, 1)
+                wanted.sources.append(offered_by)
                 missing.append(ref)
         return self._request(missing)
 
     def cancel_fetch(self, digest: bytes) -> None:
-        """Stop to fetch a body that was only offered."""
-        if self.offered_by(digest) is not None:
+        """Stop to fetch a body that only one member has offered."""
+        if self.offered_by(digest) is not None and len(self._wanted[digest].sources) == 1:
             self._stop_fetching(digest)
 
     def _stop_fetching(self, digest: bytes) -> None:
@@ -254,7 +261,7 @@ class BodyIndex:
             wanted.asked += 1
             wanted.ticks = 0
             # Each source was asked once. Continue with the remaining peers, and then with the first source again.
-            # An offered body is requested from its offerer alone: a faulty one could make others pay for late answers.
+            # An offered body is requested from its offerers alone: a faulty one could make others pay for late answers.
             if wanted.next >= len(wanted.sources):
                 peers = self._peers if wanted.offered_by is None else ()
                 wanted.sources.extend(peer for peer in peers if peer not in wanted.sources)
@@ -281,7 +288,8 @@ class BodyIndex:
     def record_commit(self, ref: BatchRef, position: int) -> None:
         """Record where a batch was committed; if that happened more than once, the last position counts.
 
-        Its body is kept until a durable snapshot lies above that position.
+        Its body is kept until a durable snapshot lies above that position. An invalid batch is recorded here too, at
+        the position at which it arrived: it needs no commit.
         """
         self._decided_at[ref.digest] = max(position, self._decided_at.get(ref.digest, 0))
 
@@ -309,7 +317,7 @@ class BodyIndex:
                 self._decided_at[digest] = position
 
     def is_committed(self, digest: bytes) -> bool:
-        """Return whether a batch was committed, at a position that is not discarded yet."""
+        """Return whether a batch was committed or found invalid, at a position that is not discarded yet."""
         return digest in self._decided_at
 
     def committed_at(self, digest: bytes) -> int | None:

@@ -163,7 +163,7 @@ class Dissemination:
             wanted and self._bodies.is_committed(ref.digest)
         ):
             return  # its origin was removed: only a committed batch is still of use, to execute it again
-        offered_by = self._bodies.offered_by(ref.digest)
+        offered_by = self._bodies.offered_by(ref.digest, sender)
         if wanted and offered_by is None:
             # A proposal or a commit names this body, and the engine's window limits how many there are: no quota
             # applies.
