@@ -92,6 +92,12 @@ async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_tak
     assert work == [*requests, (name(sender), transfer, False)]
 
 
+async def test_a_proposer_pays_once_for_the_copies_of_a_batch_that_another_member_sends():
+    work, frame = [], frame_of(make_batch(0, 1, [b"\xc4\x01x"], 1))
+    stage = Stage(on_relayed_work=lambda *charge: work.append(charge), proposer_of=lambda digest: "n2")
+    assert len(await stage.through(3, frame, frame, frame)) == len(work) == 1
+
+
 async def test_a_batch_is_no_short_message_even_if_it_is_dropped():
     """A correct member sends batches of the next epoch to one that lags."""
     short = []

@@ -214,6 +214,7 @@ class VerifyPipeline:
     def _open_all(self, waiting: Sequence[tuple[str, Frame]]) -> list[tuple[int, Received]]:
         """Return the inputs for the replica, each with its priority; invalid messages are counted and dropped."""
         events: list[tuple[int, Received]] = []
+        charged: set[tuple[bytes, str]] = set()
         for peer, frame in waiting:
             self.counters.received += 1
             # Look up the index here and not earlier: a new epoch may have begun while the frame waited.
@@ -232,7 +233,7 @@ class VerifyPipeline:
             if isinstance(message, Commits) and self._extends_log(message):
                 new = known = 0  # a member that helps this one to catch up sends hundreds of new signatures
             if event is not None and isinstance(message, BatchBody) and not message.ref.control:
-                event = self._checked_batch(event)
+                event = self._checked_batch(event, charged)
             data = data_length(message)
             us = processing_us(len(frame.payload) - data, new, known, data=data)
             if frame.type is FrameType.CONTROL:
@@ -242,15 +243,21 @@ class VerifyPipeline:
                 events.append((_PRIORITIES.get(frame.type, CONTROL), event))
         return events
 
-    def _checked_batch(self, event: Received) -> Received | None:
+    def _checked_batch(self, event: Received, charged: set[tuple[bytes, str]]) -> Received | None:
         """Charge for the requests in a batch, valid or not, and verify them; return None if the batch is dropped.
 
-        It is dropped unverified while the member that relays it is in debt: that member offers it again.
+        It is dropped unverified while the member that relays it is in debt: that member offers it again. `charged`
+        has the digests of the batches before it that the replica has not got yet, each with the member that relays it.
         """
         sender, body = event.sender, event.message
         relayer = self._relayer(sender, body.ref)
         if relayer is not None and not self._callbacks.may_offer(relayer):
             return None
+        payer = self._callbacks.proposer_of(body.ref.digest) or relayer
+        if payer is not None:
+            if (body.ref.digest, payer) in charged:
+                return None  # with copies, a faulty member could make a correct one pay many times
+            charged.add((body.ref.digest, payer))
         self._charge_for_requests(sender, body)
         try:
             checked = self._callbacks.validate_requests(self._settings, self._verify, sender, body)
