@@ -129,6 +129,11 @@ def epoch_of(header: bytes | memoryview) -> int:
     return _header_decoder.decode(header).epoch
 
 
+def origin_of(header: bytes | memoryview) -> ReplicaIndex:
+    """Return the member that a header names as the batch's origin; raise msgspec.DecodeError if it is malformed."""
+    return _header_decoder.decode(header).origin
+
+
 def array_header(length: int) -> bytes:
     """Return the msgpack header of an array with `length` items."""
     # The three array formats of msgpack: fixarray, array 16 and array 32. The shortest one that fits is the canonical

@@ -149,3 +149,12 @@ async def test_new_signatures_for_known_decisions_are_charged():
     assert await work(decided(5), decided(6)) == 6 * KNOWN_SIGNATURE_US
     assert await work(decided(5, (0, 1, 3)), decided(6, (0, 1, 3))) == 2 * SIGNATURE_US + 4 * KNOWN_SIGNATURE_US
     assert await work(decided(1)) == 3 * SIGNATURE_US
+
+
+def test_workers_verify_ahead_only_the_batches_that_their_sender_pays_for():
+    stage = Stage(claims_in=lambda blob: [(b"key", bytes(blob), b"signature")])
+    own, foreign, early = (
+        make_batch(epoch, origin, [bytes([epoch, origin])], 1) for epoch, origin in ((0, 1), (0, 2), (1, 1))
+    )
+    claims = stage.pipeline._claims([(PBFT.membership.name(1), frame_of(body)) for body in (own, foreign, early)])
+    assert [statement for _, statement, _ in claims] == [own.blob]

@@ -20,7 +20,7 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from bftkit.clock import Clock
-from bftkit.core.batch import BatchBody, BatchRef, epoch_of, parse_body, request_count
+from bftkit.core.batch import BatchBody, BatchRef, epoch_of, origin_of, parse_body, request_count
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.statement import SignedBytes, VerifySignature
@@ -316,7 +316,10 @@ class VerifyPipeline:
                 continue
             if frame.type is FrameType.BODY:
                 with suppress(WireError, msgspec.DecodeError, RecursionError):
-                    claims += self._callbacks.claims_in(decode_body(frame.payload)[1])
+                    header, blob = decode_body(frame.payload)
+                    # The sender pays for these. Others may be dropped, and would have been verified for free.
+                    if origin_of(header) == sender and epoch_of(header) <= self._settings.epoch:
+                        claims += self._callbacks.claims_in(blob)
             else:
                 with suppress(WireError):
                     open_frame(self._settings, self._codec, note, sender, frame, self._callbacks.is_redundant)
