@@ -165,9 +165,9 @@ def test_a_forger_cannot_choose_how_many_signatures_are_verified_before_its_own(
     verified = []
     executor = Executor(Journal(), GENESIS, lambda *claim: verified.append(claim) or verify(*claim))
     body = batch_of(*[open_session()] * 63, msgspec.structs.replace(open_session(), signature=bytes(64)))
-    for height in range(1, 17):
+    for height in range(1, 65):
         assert executor.execute(body.ref, body.blob, height) == []
-    assert len(verified) < 0.6 * 16 * 64
+    assert len(verified) < 0.6 * 64 * 64
 
 
 def test_signatures_are_verified_up_to_the_first_invalid_one():
@@ -175,7 +175,8 @@ def test_signatures_are_verified_up_to_the_first_invalid_one():
     session, verified = runner.session(), []
     runner.executor._verify = lambda *claim: verified.append(claim) or verify(*claim)
     runner.run(envelope(session, 1, [b"a"], key=KEYS[0]), *(envelope(session, 2 + n, [b"b"]) for n in range(9)))
-    assert [verify(*claim) for claim in verified] == [True, False], "they begin with the last request at this height"
+    assert [verify(*claim) for claim in verified] == [True] * (len(verified) - 1) + [False]
+    assert len(verified) < 10, "at this height the forged request is not the last in turn"
 
 
 def test_commands_of_an_unknown_session_are_refused_alone():

@@ -45,9 +45,6 @@ from bftkit.execution.state_machine import (
 from bftkit.execution.user_code import CommandRunner, ReportFailure, call
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, decode_control
 
-_SCATTERING_PRIME = 7_919
-"""Multiplies a height, so that the next one gives a distant place in a batch."""
-
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
     """A reply, with the key of the client that receives it."""
@@ -187,8 +184,8 @@ class Executor:
         return self._claims([one for one in requests if in_sessions or not isinstance(one, SignedCommands)])
 
     def _claims(self, requests: list[AnyRequest]) -> Iterator[SignedBytes]:
-        # Begin at a place that jumps with each height, so that a forger cannot make its signature the last one.
-        start = self.height * _SCATTERING_PRIME % max(1, len(requests))
+        # Begin at a place that jumps with each height, so that a forger can hardly make its signature the last one.
+        start = int.from_bytes(sha256(b"%d" % self.height).digest()[:4]) % max(1, len(requests))
         return request_claims(requests[start:] + requests[:start], self._domain, self.sessions.owner_of)
 
     def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
@@ -295,8 +292,8 @@ class Executor:
         """Return whether the state contains the effect of a batch, so that executing it again would change nothing.
 
         A replica that takes over a state has not seen which batches led to it. The sessions show which requests did.
-        Reads leave no trace and count as executed: clients repeat them until they have an answer. So does a batch with
-        an invalid signature.
+        Reads leave no trace and count as executed: clients repeat them until they have an answer. A batch with an
+        invalid signature also counts as executed.
         """
         if ref.control:
             return self.changes.is_obsolete(self.height, decode_control(blob))
