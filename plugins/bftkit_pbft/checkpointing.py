@@ -45,7 +45,7 @@ def take_back(state: State, refs: list[BatchRef]) -> None:
     for ref in refs:
         if ref.digest in state.ordered:
             continue
-        if any(ref.digest in queue for queue in state.tracked):  # the origin of a decided one may be gone
+        if any(ref.digest in queue for queue in state.tracked):  # `ref.origin` may no longer be a member
             state.pending.add(ref)
         else:
             state.held.pop(ref.digest, None)

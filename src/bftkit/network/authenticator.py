@@ -189,7 +189,8 @@ class Authenticator:
     async def _wait_for_turn(self, peer: str) -> None:
         """Let the handshakes of a member that was accepted lately continue one at a time, each after a pause.
 
-        A waiting handshake keeps its place in the listener, which so limits how often a member can reconnect.
+        A waiting handshake keeps its place in the listener, which so limits how often a member can reconnect. Only TLS
+        has named the member so far, so a thief of its TLS key can take turns with it.
         """
         has_waited = False
         while anyio.current_time() < self._paused_until.get(peer, -math.inf):

@@ -189,16 +189,16 @@ def validate_requests(
 ) -> BatchBody | None:
     """Verify the clients' signatures in a batch; return it, None if it is of no use, or raise MalformedMessage.
 
-    So a correct member does not relay or propose an invalid batch. One that a proposal names is returned with its
-    `flaw`, since the replica needs it in any case. One that is offered is refused only for an evident flaw: else a
-    correct member that did not know the session yet would blame every leader for refusing it. The members of a
-    crash-tolerant epoch trust each other.
+    An invalid batch that a proposal names is returned with its `flaw`: the replica needs it, but does not relay it.
+    Other invalid ones are refused, with one exception. An offered batch with `Flaw.IN_SESSION` counts as valid, and is
+    ordered without effect: a correct member that took it before it knew the session would otherwise blame every
+    leader. The members of a crash-tolerant epoch trust each other.
     """
     digest, is_wanted = body.ref.digest, bodies.is_wanted(body.ref.digest)
     if settings.spec.fault_model is FaultModel.CRASH or body.ref.control:
         return body
     if bodies.is_known(digest) or not (is_wanted or sender == body.ref.origin):
-        # The replica would take it unverified if a proposal or an offer before it in the same queue names it.
+        # Drop it here: a proposal or an offer earlier in the queue could make the replica store it unverified.
         return None
     if bodies.is_committed(digest):
         return body  # it is verified when it is executed

@@ -103,8 +103,8 @@ class Allowance:
         """Return the recent work of the member: each piece counts half as much after `HALVED_MS`."""
         return float(self._recent_us * 0.5 ** ((now_ms - self._now_ms) / HALVED_MS))
 
-    def mean_us(self, now_ms: int) -> float:
-        """Return the mean of the recent work since the last piece. The lowest value alone would favour large pieces."""
+    def midpoint_us(self, now_ms: int) -> float:
+        """Return the recent work halfway between its last peak and now. Its value now would favour large pieces."""
         return (self._peak_us + self.recent_us(now_ms)) / 2
 
 
@@ -238,7 +238,7 @@ class RateLimiter:
         accounts = (self._accounts[member.name] for member in membership.members)
         caused = sorted(((one.short if is_short else one.own).recent_us(now) for one in accounts), reverse=True)
         # The f members with the most work may be faulty.
-        return allowance.mean_us(now) <= 2 * caused[membership.quorum.faults]
+        return allowance.midpoint_us(now) <= 2 * caused[membership.quorum.faults]
 
 
 def _may_be_lost(frame: Frame) -> bool:

@@ -309,7 +309,7 @@ class Dissemination:
         held: list[BatchRef] = []
         for ref in refs:
             if self._bodies.flaws.get(ref.digest) is Flaw.EVIDENT:
-                continue  # no correct member offers it
+                continue  # the member that offers it could have seen that too
             if self._bodies.holds(ref) and self._mempool.has_room(sender, ref.size):
                 self._bodies.forget_commit(ref)
                 self._mempool.add(ref, sender)

@@ -1,4 +1,4 @@
-"""Batches with invalid requests: a member drops them like a real node does, and never relays one that it has found."""
+"""Batches with invalid requests: a member drops them like a real node does, and offers none that it has marked."""
 
 from typing import Any
 
