@@ -49,7 +49,7 @@ from bftkit.wire.envelope import decode_envelope
 from bftkit.wire.framing import CAPS, Frame, FrameType, frame_header
 from bftkit_hotstuff.messages import Blocks, FetchBlocks, Timeout, Vote, block_of
 from bftkit_hotstuff.validation import MAX_BLOCKS
-from bftkit_pbft.messages import FetchProposal, Prepare, ViewChange
+from bftkit_pbft.messages import FetchProposal, NewView, Prepare, Reproposal, ViewChange, ViewChangeName
 from tests.machines import get
 
 FAR = 1_000_000
@@ -62,6 +62,8 @@ COPIES = 64
 """Copies of a short request that are sent together: one by one, they would cost the attacker half a processor."""
 SHORTEST_COPIES = 1_024
 """The same for frames without a payload."""
+CHUNK_BYTES = 1_048_576
+"""Length of a chunk in a flood."""
 COMMITS_BEHIND = 64
 """Positions that each request for commits asks for."""
 MOVES = 10_000
@@ -270,6 +272,11 @@ def withheld_snapshots(known: Knowledge) -> Flood:
             yield known.frame(msgspec.structs.replace(offer, head=head))
 
 
+def chunks(known: Knowledge) -> Flood:
+    """Yield long chunks of a snapshot that no member has requested."""
+    return repeat(known.frame(SnapshotChunk(FAR, MerkleRoot(1, 1, bytes(32)), 0, bytes(CHUNK_BYTES), ())))
+
+
 def old_commits(known: Knowledge) -> Flood:
     """Yield commits with valid proofs, which the others have already."""
     while known.commits is None:
@@ -294,13 +301,17 @@ def statuses(known: Knowledge) -> Flood:
 
 
 def certificates(known: Knowledge) -> Flood:
-    """Yield messages with as many certificates as fit: VIEW-CHANGEs to ever higher views, or blocks and TIMEOUTs."""
+    """Yield messages with as many certificates as fit: VIEW-CHANGEs and NEW-VIEWs, or blocks and TIMEOUTs."""
     for number in count(1):
         state = known.engine.state
         if known.settings.spec.name == "pbft":
             proofs = [state.slots[position].prepared for position in sorted(state.slots) if position > state.low]
             prepared = tuple(proof for proof in proofs if proof is not None)
             yield known.frame(ViewChange(state.view + number, state.stable, prepared))
+            members = len(known.settings.membership)
+            names = tuple(ViewChangeName(signer, bytes(32)) for signer in range(members))
+            proposals = tuple(Reproposal(proof.certificate.statement.position, proof.refs) for proof in prepared)
+            yield known.frame(NewView(number * members + known.settings.own, names, proposals))
         else:
             newest = block_of(state.high_qc)
             branch = [state.tree.get(newest)]
@@ -360,6 +371,7 @@ FLOODS: dict[str, Callable[[Knowledge], Flood]] = {
     "chunk-requests": chunk_requests,
     "engine-requests": engine_requests,
     "withheld-snapshots": withheld_snapshots,
+    "chunks": chunks,
     "old-commits": old_commits,
     "statuses": statuses,
     "certificates": certificates,

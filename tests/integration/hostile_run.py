@@ -16,9 +16,10 @@ others with ``--mib-per-s``:
 ``chunk-requests``      requests for the chunks of a snapshot
 ``engine-requests``     requests for the last proposal (PBFT) or blocks (HotStuff)
 ``withheld-snapshots``  offers of snapshots that it does not have
+``chunks``              chunks of a snapshot that no member has requested
 ``old-commits``         commits that the others have already
 ``statuses``            statuses far ahead, votes for checkpoints, and the other short messages of synchronisation
-``certificates``        view changes (PBFT), or blocks and timeouts (HotStuff), with as many certificates as fit
+``certificates``        the longest view changes and new views (PBFT), or blocks and timeouts (HotStuff)
 ``empty-frames``        proposals without any content
 ``pings``               PING and PONG frames
 ``addresses``           ever newer addresses of its own, in the longest frames; it disconnects so that they are dialled

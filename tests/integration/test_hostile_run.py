@@ -40,7 +40,7 @@ def test_the_others_continue_and_nothing_is_lost(attack: str, tmp_path: Path) ->
     assert report["attacker_messages"] > 0
     # The folder of the tests may be in memory, where nothing is synced to a disk.
     assert is_safe(report | {"fsync": True})
-    if attack in ("small-batches", "batch-offers", "engine-requests", "old-commits", "statuses"):
+    if attack in ("small-batches", "batch-offers", "engine-requests", "chunks", "old-commits", "statuses"):
         assert not any(report["rejected"].values()), "these floods are valid, so they reach the replica"
     if attack == "addresses":
         saved = [saved_record(file, report["hostile"]) for file in tmp_path.rglob(ADDRESSES_FILE)]
