@@ -18,7 +18,7 @@ from bftkit.replica.outputs import Execute
 from bftkit.testing import Profile, World
 from bftkit.wire.auth import verify
 from tests.mutants.library.schedules import CHANGING, REPEATING
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import DirectCheck, Mutant, Schedules
 from tests.replica.parts import CLIENT, Journal, batch_of, genesis_of, settings_of
 
 
@@ -137,7 +137,7 @@ MUTANTS = (
         "replica: batches are taken unverified",
         "A member verifies a batch before it stores, relays or proposes it (decision 0054).",
         "bftkit.replica.message_validation:validate_requests",
-        doing_nothing,
+        lambda original: lambda settings, verify, sender, body, **parts: body,
         (DirectCheck(_look_at_received_batches),),
     ),
     Mutant(
