@@ -17,6 +17,7 @@ from bftkit.replica import durability_gate as gate
 from bftkit.testing.faults.profile import Profile
 from tests.house.sources import product
 from tests.mutants.hotstuff.schedules import UnderLoad
+from tests.mutants.raft.groups import InGroup
 from tests.mutants.runner import (
     ConformanceHunt,
     DirectCheck,
@@ -258,7 +259,7 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
     match each:
         case DirectCheck():
             assert each.look() is None
-        case ScenarioHunt() | UnderLoad():
+        case ScenarioHunt() | UnderLoad() | InGroup():
             assert each.run(float("inf")) is None
         case Schedules():
             assert msgspec.structs.replace(each, first=UNHARMED, count=2).run(float("inf")) is None

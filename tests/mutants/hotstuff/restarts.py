@@ -10,9 +10,10 @@ from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import Limits
 from bftkit.core.inputs import Received
 from bftkit.core.membership import Member, Membership
-from bftkit.core.outputs import Broadcast
+from bftkit.core.outputs import Broadcast, ForwardBatches
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
+from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import checkpointing
 from bftkit_hotstuff import pacemaker as synchronizer
 from bftkit_hotstuff import recovery as restart
@@ -27,7 +28,7 @@ from bftkit_hotstuff.messages import (
     TimeoutVote,
     Voted,
 )
-from tests.mutants.hotstuff.schedules import THREE_CHAIN, rough
+from tests.mutants.hotstuff.schedules import THREE_CHAIN, UnderLoad, rough
 from tests.mutants.library.schedules import CRASHES
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
 
@@ -95,6 +96,28 @@ def _silent_once_given_up(original: Any) -> Any:
     return count_timeouts
 
 
+def with_a_crash_before_a_timeout_is_sent(group: EngineGroup) -> str | None:
+    """Crash the leader, and a member without batches just as it times out. The others need its TIMEOUT afterwards."""
+    member = group.instances[3]
+
+    def deliverable(sender: int, receiver: int, what: object) -> bool:
+        is_lost = sender == 3 and member.life == life and isinstance(what, Timeout)
+        return not is_lost and (receiver != 3 or not isinstance(what, ForwardBatches))
+
+    def crash_at_timeout(instance: Any, event: Any, out: list[Any]) -> None:
+        if instance is member and any(isinstance(one, Broadcast) and isinstance(one.message, Timeout) for one in out):
+            group.crash(3)
+
+    life, group.deliverable, group.on_step = member.life, deliverable, crash_at_timeout
+    group.crash(1)
+    group.submit("a", 0, (0, 2))
+    group.run(5_000)
+    group.on_step = None
+    group.restart(3)
+    group.run(20_000)
+    return None if group.instances[0].log else "the batch is not committed"
+
+
 def _what_was_given_up_is_said() -> str | None:
     """A replica that gave a round up before it crashed says so when f + 1 others do."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(7)), FaultModel.BYZANTINE)
@@ -156,7 +179,7 @@ MUTANTS = (
         "A recorded TIMEOUT that was never sent is not sent with the others' either.",
         "bftkit_hotstuff.pacemaker:count_timeouts",
         _silent_once_given_up,
-        (DirectCheck(_what_was_given_up_is_said),),
+        (UnderLoad(with_a_crash_before_a_timeout_is_sent), DirectCheck(_what_was_given_up_is_said)),
     ),
 )
 """All of them."""

@@ -16,9 +16,9 @@ from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import pacemaker as synchronizer
 from bftkit_hotstuff import request_timers as watching
 from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Timeout
+from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Proposal, Timeout
 from bftkit_hotstuff.state import initial_state
-from tests.mutants.hotstuff.schedules import UnderLoad, aimed, calm, rough
+from tests.mutants.hotstuff.schedules import UnderLoad, aimed, calm, committed_under_load, rough
 from tests.mutants.runner import DirectCheck, Mutant
 
 
@@ -98,6 +98,23 @@ def _set_once(original: Any) -> Any:
     return arm_round
 
 
+def with_a_crash_after_failed_rounds(group: EngineGroup) -> str | None:
+    """Let rounds fail, then commit again, then crash a member. That may delay a batch by less than two timeouts."""
+    state = group.instances[0].engine.state
+    group.deliverable = lambda sender, receiver, what: not isinstance(what, Proposal)
+    group.submit("first", 0, (0, 1, 2, 3))
+    group.run(10_000)
+    failed, group.deliverable = state.round, None
+    group.run_until(lambda: state.round > failed, 100_000)
+    committed_under_load(group, 50)
+    group.crash(2)
+    committed_under_load(group, 20)
+    ref, limit_ms = group.submit("last", 0, (0, 1, 3)), 2 * group.options.view_timeout_ms
+    group.run(limit_ms)
+    is_committed = any(ref in entry.refs for entry in group.instances[0].log)
+    return None if is_committed else f"a batch is not committed within {limit_ms} ms"
+
+
 def _a_commit_gives_impatience_back() -> str | None:
     """A timer that was set when many rounds had failed is set anew once blocks are decided again."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
@@ -156,7 +173,7 @@ MUTANTS = (
         "After a rough phase the next dead leader is noticed as late as if it went on.",
         "bftkit_hotstuff.request_timers:_arm_round",
         _set_once,
-        (DirectCheck(_a_commit_gives_impatience_back),),
+        (UnderLoad(with_a_crash_after_failed_rounds), DirectCheck(_a_commit_gives_impatience_back)),
     ),
     Mutant(
         "hotstuff: a timeout certificate with the oldest certificate",

@@ -9,13 +9,14 @@ from bftkit.core.epoch import Limits
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
+from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import block_sync as fetching
 from bftkit_hotstuff.block_tree import MAX_ASIDE, BlockTree
 from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Block
+from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Block, Proposal
 from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING, MAX_LINKS, State, initial_state
 from bftkit_hotstuff.voting import may_vote
-from tests.mutants.hotstuff.schedules import rough
+from tests.mutants.hotstuff.schedules import UnderLoad, rough
 from tests.mutants.runner import DirectCheck, Mutant
 
 
@@ -90,6 +91,18 @@ def _evenly(original: Any) -> Any:
     return lambda self, block: 0
 
 
+def without_successive_rounds(group: EngineGroup) -> str | None:
+    """Lose every other proposal, so that blocks are certified and none is committed. They must pile up ever slower."""
+    tree = group.instances[0].engine.state.tree
+    group.deliverable = lambda sender, receiver, what: not isinstance(what, Proposal) or what.round % 2 == 1
+    group.submit("a", 0, (0, 1, 2, 3))
+    group.run(300_000)
+    first = tree.uncommitted
+    group.run(300_000)
+    more = tree.uncommitted - first
+    return None if more <= 0.7 * first else f"{first} blocks pile up in five minutes, and {more} in the next five"
+
+
 def _patience_grows_with_the_branch() -> str | None:
     """The more blocks wait for a decision, the longer each round may take: so their number grows ever more slowly."""
     (short, _), (long, _) = _grown(1), _grown(2 * BLOCKS_PER_DOUBLING)
@@ -123,7 +136,7 @@ MUTANTS = (
         "Undecided blocks pile up as fast after a year as after a minute.",
         "bftkit_hotstuff.block_tree:BlockTree.undecided",
         _evenly,
-        (DirectCheck(_patience_grows_with_the_branch),),
+        (UnderLoad(without_successive_rounds, count=1), DirectCheck(_patience_grows_with_the_branch)),
     ),
 )
 """All of them."""

@@ -10,10 +10,12 @@ from bftkit.core.inputs import Received
 from bftkit.core.membership import Member, Membership
 from bftkit.core.outputs import Persist, Send
 from bftkit.core.quorum import FaultModel
+from bftkit.testing.engines.group import EngineGroup
 from bftkit_raft import election
 from bftkit_raft.config import RaftOptions
 from bftkit_raft.messages import RequestVote, RequestVoteReply
 from bftkit_raft.state import State, initial_state
+from tests.mutants.raft.groups import InGroup
 from tests.mutants.raft.schedules import CRASHES, TERMS
 from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, Schedules
 
@@ -69,6 +71,39 @@ def _away(seed: int) -> list[str]:
 def _late_votes(seed: int) -> list[str]:
     """Votes take as long as it takes to stand once more."""
     return [f"cluster 3 seed={seed}", "delay 1 1500", "submit a of 0", "run 20000", "delay 1 5", "settle 20000"]
+
+
+def _leader_and_followers(group: EngineGroup) -> list[int]:
+    """Commit a first batch; return the leader, then the two followers."""
+    group.submit("a", 0, (0, 1, 2))
+    group.run(5_000)
+    return sorted(range(3), key=lambda number: not group.instances[number].engine.state.leads)
+
+
+def with_a_candidate_that_gets_no_replies(group: EngineGroup) -> str | None:
+    """Crash the leader, and lose all votes for one follower. Its pre-votes must not delay the other's election."""
+    leader, unlucky, other = _leader_and_followers(group)
+    group.crash(leader)
+    group.deliverable = lambda sender, receiver, what: receiver != unlucky or not isinstance(what, RequestVoteReply)
+    limit_ms = 2 * group.options.election_timeout_ms + 100
+    group.run(limit_ms)
+    return None if group.instances[other].engine.state.leads else f"there is no leader after {limit_ms} ms"
+
+
+def with_the_longest_log_in_a_low_term(group: EngineGroup) -> str | None:
+    """Cut off the leader with an entry while the others fail in elections, then crash one of those."""
+    leader, second, third = _leader_and_followers(group)
+    group.deliverable = lambda sender, receiver, what: (
+        leader not in (sender, receiver) and not (isinstance(what, RequestVoteReply) and not what.pre)
+    )
+    group.submit("b", leader, (leader,))
+    group.run(20_000)
+    group.crash(third)
+    group.run(100)
+    group.deliverable = None
+    ref = group.submit("c", leader, (leader, second))
+    group.run(20_000)
+    return None if any(ref in entry.refs for entry in group.instances[leader].log) else "a majority commits nothing"
 
 
 def _questions_change_nothing() -> str | None:
@@ -210,7 +245,7 @@ MUTANTS = (
         "Granting a pre-vote resets the voter's election timer (Raft §9.6; hashicorp/raft#609).",
         "bftkit_raft.election:on_request_vote",
         _touching_timers,
-        (DirectCheck(_questions_change_nothing),),
+        (InGroup(with_a_candidate_that_gets_no_replies), DirectCheck(_questions_change_nothing)),
     ),
     Mutant(
         "raft: elections without a pre-vote",
@@ -224,7 +259,7 @@ MUTANTS = (
         "A longest log at a low term is refused for ever (databendlabs/openraft#1800).",
         "bftkit_raft.election:on_request_vote",
         _modest,
-        (DirectCheck(_refusals_carry_the_term),),
+        (InGroup(with_the_longest_log_in_a_low_term), DirectCheck(_refusals_carry_the_term)),
     ),
     Mutant(
         "raft: candidates are heard while a leader is",
