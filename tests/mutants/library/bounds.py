@@ -7,13 +7,14 @@ import anyio
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.node.ingress.rate_limiter import SAVED_US, Allowance
+from bftkit.node.ingress.rate_limiter import ALONE_MS, HALVED_MS, SAVED_US, Allowance
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
+from bftkit.wire.framing import Frame
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
-from tests.node.ingress.test_rate_limiter import VOTE, Clock, Heard
+from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Clock, Heard
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -127,17 +128,67 @@ def _check_proposals_of_a_flooding_member() -> str | None:
     """A member that has waited for its own debt pays in full for the batches that it proposes."""
     heard = Heard(Clock())
     heard.limits.charge("n3", SAVED_US + 1)
-    anyio.run(_hear_while_time_passes, heard)
+    anyio.run(_hear_while_time_passes, heard, VOTE)
     heard.limits.charge_relayed("n3", SAVED_US + 1, True)
     return None if heard.limits._accounts["n3"].proposed.left_us < 0 else "it pays only a part"
 
 
-async def _hear_while_time_passes(heard: Heard) -> None:
+def _check_a_large_piece_of_work() -> str | None:
+    """A member's work is not compared with that of others at the moment when it has faded most."""
+    heard = Heard(Clock())
+    heard.limits.charge("n3", 10 * SAVED_US)
+    heard.clock.now += HALVED_MS // 2
+    # By now its work has faded to 7.1 parts, and the midpoint is 8.5. Twice the work of another member is 8.
+    heard.limits.charge("n1", 4 * SAVED_US)
+    return None if anyio.run(_hear_while_time_passes, heard, BODY) else "its next batch passes at once"
+
+
+def _check_a_member_in_debt_beside_others() -> str | None:
+    """A member in debt waits while a batch of another member does, and only then."""
+    waits = []
+    for batches in ((0, 0, 0, 5), (0, 1, 0, 5)):
+        heard = Heard(Clock(), costs={BODY: SAVED_US})
+        heard.waiting_batches = batches
+        heard.clock.now += ALONE_MS
+        waits.append(anyio.run(_hear_while_time_passes, heard, *[BODY] * 50) > 0)
+    return None if waits == [False, True] else f"it waits alone: {waits[0]}, beside another member: {waits[1]}"
+
+
+def _check_votes_that_have_waited() -> str | None:
+    """Votes that have waited long for their sender's debt are dropped, and the reply behind them is not."""
+    heard = Heard(Clock())
+    heard.limits.charge("n3", 2 * SAVED_US)
+    anyio.run(_hear_while_time_passes, heard, *[VOTE] * 100, BULK)
+    return None if heard.frames == [BULK] else f"{heard.frames.count(VOTE)} old votes pass"
+
+
+async def _hear_while_time_passes(heard: Heard, *frames: Frame) -> int:
     with patch.object(anyio, "sleep", heard.clock.sleep):
-        await heard.hear(VOTE)
+        return await heard.hear(*frames)
 
 
 MUTANTS = (
+    Mutant(
+        "work: large pieces are favoured",
+        "A flood of large batches gets more than twice the work of correct members.",
+        "bftkit.node.ingress.rate_limiter:Allowance.midpoint_us",
+        lambda original: Allowance.recent_us,
+        (DirectCheck(_check_a_large_piece_of_work),),
+    ),
+    Mutant(
+        "work: a member in debt waits though it is alone",
+        "A member to which all clients are connected is slowed down, though no other member needs the node.",
+        "bftkit.node.ingress.rate_limiter:RateLimiter._is_alone",
+        lambda original: lambda self, peer: False,
+        (DirectCheck(_check_a_member_in_debt_beside_others),),
+    ),
+    Mutant(
+        "work: waiting votes are never dropped",
+        "Old votes of a member in debt delay the proposals and answers behind them in its connection.",
+        "bftkit.node.ingress.rate_limiter:PATIENCE",
+        lambda original: 1 << 60,
+        (DirectCheck(_check_votes_that_have_waited),),
+    ),
     Mutant(
         "work: a flooding member proposes at a discount",
         "Its proposals bring a correct leader more batches than that one can afford to propose again.",
