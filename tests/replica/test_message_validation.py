@@ -187,7 +187,7 @@ def test_an_engine_is_asked_about_messages_of_its_own_epoch_only():
     assert asked == [("the next engine", 1, Note("a"))]
 
 
-REFUSED = "a batch with a malformed request or an invalid signature of a client"
+INVALID_BATCH = "a batch with a malformed request or an invalid signature of a client"
 
 
 def test_a_member_verifies_the_requests_in_a_batch_that_its_maker_sends():
@@ -207,8 +207,8 @@ def test_a_member_verifies_the_requests_in_a_batch_that_its_maker_sends():
         return "dropped" if checked is None else checked.flaw or "taken"
 
     assert verdict(1, batch_of(valid, origin=1)) == "taken"
-    assert verdict(1, sent) == verdict(1, offered) == REFUSED
-    assert verdict(1, body_of("no requests")) == REFUSED
+    assert verdict(1, sent) == verdict(1, offered) == INVALID_BATCH
+    assert verdict(1, body_of("no requests")) == INVALID_BATCH
     assert verdict(2, named) == verdict(3, named) == Flaw.EVIDENT
     assert verdict(3, sent) == "dropped", "a proposal that waits in the same queue could name it"
     bodies.record_commit(named.ref, 1)
@@ -231,5 +231,5 @@ def test_an_offered_batch_is_taken_if_its_offerer_may_not_have_seen_the_flaw():
     assert check(offered).flaw is None
     assert check(named).flaw is Flaw.IN_SESSION
     for body in (sent, evident):
-        with pytest.raises(MalformedMessage, match=REFUSED):
+        with pytest.raises(MalformedMessage, match=INVALID_BATCH):
             check(body)
