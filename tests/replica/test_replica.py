@@ -222,7 +222,7 @@ def test_an_origin_beyond_its_quota_is_refused_but_what_is_wanted_is_taken():
     for body in bodies[:3]:
         host.hear(1, body)
     assert not host.replica.bodies.is_known(bodies[2].ref.digest)
-    assert len(host.reports("rejected")) == 1
+    assert len(host.reports("quota full")) == 1
     host.do(FetchBatches((bodies[3].ref,), (1,)))
     host.hear(1, bodies[3])
     assert host.replica.bodies.holds(bodies[3].ref)
