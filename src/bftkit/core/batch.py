@@ -124,14 +124,9 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     return BatchBody(ref, header, blob)
 
 
-def epoch_of(header: bytes | memoryview) -> int:
-    """Return the epoch in which a batch was made, given its valid header."""
-    return _header_decoder.decode(header).epoch
-
-
-def origin_of(header: bytes | memoryview) -> ReplicaIndex:
-    """Return the member that a header names as the batch's origin; raise msgspec.DecodeError if it is malformed."""
-    return _header_decoder.decode(header).origin
+def decode_header(header: bytes | memoryview) -> BatchHeader:
+    """Return the fields of a batch's header; raise msgspec.DecodeError if it is malformed."""
+    return _header_decoder.decode(header)
 
 
 def array_header(length: int) -> bytes:

@@ -14,7 +14,7 @@ import anyio
 import anyio.to_thread
 
 from bftkit.clock import Clock
-from bftkit.core.batch import BatchRef, epoch_of
+from bftkit.core.batch import BatchRef, decode_header
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
@@ -319,7 +319,7 @@ class ApplyLoop:
             self.executor.enter_epoch(job.epoch)
             before = self.executor.changes.state
             # A batch of an earlier epoch may have waited unverified: only a proposal's batches are fetched like that.
-            is_verified = job.trusts_members and epoch_of(body[0]) == job.epoch
+            is_verified = job.trusts_members and decode_header(body[0]).epoch == job.epoch
             result.answers.extend(self.executor.execute(ref, body[1], height, is_verified=is_verified))
             after = self.executor.changes.state
             if ref.control or after is not before:

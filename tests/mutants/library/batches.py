@@ -24,11 +24,12 @@ _BODY = make_batch(0, 1, [b"\xc4\x01x"], 1)
 
 def _charging_valid_ones(original: Any) -> Any:
     def checked_batch(self: Any, event: Any, charged: Any) -> Any:
-        self._charge_for_requests = lambda sender, body: None
+        callbacks, charges = self._callbacks, []
+        self._callbacks = msgspec.structs.replace(callbacks, on_relayed_work=lambda *charge: charges.append(charge))
         checked = original(self, event, charged)
-        del self._charge_for_requests
-        if checked is not None:
-            self._charge_for_requests(event.sender, event.message)
+        self._callbacks = callbacks
+        for charge in charges if checked is not None else ():
+            callbacks.on_relayed_work(*charge)
         return checked
 
     return checked_batch

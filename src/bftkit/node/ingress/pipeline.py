@@ -13,14 +13,14 @@ has free cores: see `bftkit.node.ingress.signature_workers`.
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import anyio
 import msgspec
 from anyio.abc import TaskGroup
 
 from bftkit.clock import Clock
-from bftkit.core.batch import BatchBody, BatchRef, epoch_of, origin_of, parse_body, request_count
+from bftkit.core.batch import BatchBody, BatchRef, decode_header, parse_body, request_count
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.statement import SignedBytes, VerifySignature
@@ -111,6 +111,13 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Verifies the requests in a batch, see `bftkit.replica.message_validation.validate_requests`."""
     is_redundant: IsRedundant = nothing_is_redundant
     """Returns whether an engine message is no longer needed. The sender has paid for it all the same."""
+
+
+class _Payer(NamedTuple):
+    """The member that pays for the requests in a batch, and why."""
+
+    name: str
+    role: Literal["origin", "proposer", "offerer"]
 
 
 class VerifyPipeline:
@@ -250,15 +257,19 @@ class VerifyPipeline:
         has the digests of the batches before it that the replica has not got yet, each with the member that relays it.
         """
         sender, body = event.sender, event.message
-        relayer = self._relayer(sender, body.ref)
-        if relayer is not None and not self._callbacks.may_offer(relayer):
-            return None
-        payer = self._callbacks.proposer_of(body.ref.digest) or relayer
+        payer = self._payer(sender, body.ref)
         if payer is not None:
-            if (body.ref.digest, payer) in charged:
+            if payer.role == "offerer" and not self._callbacks.may_offer(payer.name):
+                return None
+            # A batch that claims more requests is malformed, and has no effect.
+            us = BATCH_US + min(request_count(body.blob), MAX_REQUESTS) * (SIGNATURE_US + REQUEST_US)
+            if payer.role == "origin":
+                self._callbacks.on_work(payer.name, us, False)
+            elif (body.ref.digest, payer.name) in charged:
                 return None  # with copies, a faulty member could make a correct one pay many times
-            charged.add((body.ref.digest, payer))
-        self._charge_for_requests(sender, body)
+            else:
+                charged.add((body.ref.digest, payer.name))
+                self._callbacks.on_relayed_work(payer.name, us, payer.role == "proposer")
         try:
             checked = self._callbacks.validate_requests(self._settings, self._verify, sender, body)
         except WireError as error:
@@ -266,29 +277,21 @@ class VerifyPipeline:
             return None
         return None if checked is None else msgspec.structs.replace(event, message=checked)
 
-    def _relayer(self, sender: ReplicaIndex, ref: BatchRef) -> str | None:
-        """Return the member that has offered a batch, unless it is its origin and has sent it too."""
-        offerer = self._callbacks.offerer_of(ref.digest, sender)
-        return None if sender == ref.origin and offerer == self._settings.membership.name(sender) else offerer
-
-    def _charge_for_requests(self, sender: ReplicaIndex, body: BatchBody) -> None:
-        """Charge for verifying and executing the requests in a batch, now or later.
+    def _payer(self, sender: ReplicaIndex, ref: BatchRef) -> _Payer | None:
+        """Return the member that pays for verifying and executing the requests in a batch, now or later.
 
         The member pays that has made this replica take the batch: its proposer, its offerer, or its origin that sends
         it. A member that only answers a request does not, even as its origin: that is not signed. No member
         pays for a batch that is committed already: this replica lags, and needs it.
         """
-        callbacks, ref = self._callbacks, body.ref
-        # A batch that claims more requests is malformed, and has no effect.
-        us = BATCH_US + min(request_count(body.blob), MAX_REQUESTS) * (SIGNATURE_US + REQUEST_US)
+        callbacks, name = self._callbacks, self._settings.membership.name(sender)
         proposer = callbacks.proposer_of(ref.digest)
-        relayer = proposer or self._relayer(sender, ref)
-        if relayer is not None:
-            callbacks.on_relayed_work(relayer, us, proposer is not None)
-        elif sender == ref.origin and (
-            callbacks.offerer_of(ref.digest, sender) or not callbacks.is_requested(ref.digest)
-        ):
-            callbacks.on_work(self._settings.membership.name(sender), us, False)
+        if proposer is not None:
+            return _Payer(proposer, "proposer")
+        offerer = callbacks.offerer_of(ref.digest, sender)
+        if sender == ref.origin and (offerer == name or (offerer is None and not callbacks.is_requested(ref.digest))):
+            return _Payer(name, "origin")
+        return None if offerer is None else _Payer(offerer, "offerer")
 
     def _extends_log(self, message: Commits) -> bool:
         """Return whether decisions continue those known here; true only once for the same decisions."""
@@ -317,8 +320,9 @@ class VerifyPipeline:
             if frame.type is FrameType.BODY:
                 with suppress(WireError, msgspec.DecodeError, RecursionError):
                     header, blob = decode_body(frame.payload)
+                    made = decode_header(header)
                     # The sender pays for these. Others may be dropped, and would have been verified for free.
-                    if origin_of(header) == sender and epoch_of(header) <= self._settings.epoch:
+                    if made.origin == sender and made.epoch <= self._settings.epoch:
                         claims += self._callbacks.claims_in(blob)
             else:
                 with suppress(WireError):
@@ -425,5 +429,5 @@ def _open_body(settings: ReplicaSettings, verify: VerifySignature, frame: Frame)
         body = parse_body(header, blob)
     except ValueError as error:
         raise MalformedMessage(str(error)) from error
-    epoch = epoch_of(header)
+    epoch = decode_header(header).epoch
     return validate_body(settings, verify, body, epoch) if epoch <= settings.epoch else None
