@@ -348,6 +348,14 @@ def test_handoffs_that_were_recorded_together_count_only_where_the_last_one_is_t
         assert (replica.settings.epoch, replica.transitions) == (len(links), links)
 
 
+@pytest.mark.parametrize(("engine", "is_trusted"), [("scripted", False), ("trusting", True)])
+def test_undecided_batches_are_verified_again_unless_members_trust_each_other(engine, is_trusted):
+    body, asked = body_of("waiting"), []
+    records = [LoggedRecord(1, RecordKind.BODY, 0, body.header + body.blob)]
+    recover(settings_of(spec=SPECS[engine]), None, records, 2, has_executed=lambda *question: asked.append(question))
+    assert asked == [(body.ref, body.blob, is_trusted)]
+
+
 def test_bodies_that_a_later_member_offers_are_wanted_after_a_restart_too():
     genesis = governed(4)
     larger = change_of(genesis, next_config(genesis, members=governed(5).config.members))

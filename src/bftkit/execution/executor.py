@@ -188,11 +188,14 @@ class Executor:
         start = int.from_bytes(sha256(b"%d" % self.height).digest()[:4]) % max(1, len(requests))
         return request_claims(requests[start:] + requests[:start], self._domain, self.sessions.owner_of)
 
+    def _are_signed(self, requests: list[AnyRequest]) -> bool:
+        return all(self._verify(*claim) for claim in self._claims(requests))
+
     def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
         requests = open_batch(blob, ref.count)
         # All signatures come before the first command, and the first invalid one ends this. So a faulty member cannot
         # make replicas verify more than they execute for long.
-        if not is_verified and not all(self._verify(*claim) for claim in self._claims([each for each, _ in requests])):
+        if not is_verified and not self._are_signed([request for request, _ in requests]):
             return []
         # One place for each request, so that the replies have the order of the requests although they are known at
         # different times.
@@ -288,12 +291,12 @@ class Executor:
             self._observer.executed(batch, results)
         return results
 
-    def has_executed(self, ref: BatchRef, blob: bytes | memoryview) -> bool:
+    def has_executed(self, ref: BatchRef, blob: bytes | memoryview, is_verified: bool = False) -> bool:
         """Return whether the state contains the effect of a batch, so that executing it again would change nothing.
 
         A replica that takes over a state has not seen which batches led to it. The sessions show which requests did.
         Reads leave no trace and count as executed: clients repeat them until they have an answer. A batch with an
-        invalid signature also counts as executed.
+        invalid signature also counts as executed; with `is_verified`, signatures are not verified.
         """
         if ref.control:
             return self.changes.is_obsolete(self.height, decode_control(blob))
@@ -301,8 +304,7 @@ class Executor:
             requests = decode_batch(blob)
         except (msgspec.DecodeError, RecursionError):
             return True  # a malformed batch never has an effect
-        is_obsolete = all(map(self._is_obsolete, requests))
-        return is_obsolete or not all(self._verify(*claim) for claim in self._claims(requests))
+        return all(map(self._is_obsolete, requests)) or not (is_verified or self._are_signed(requests))
 
     def _is_obsolete(self, request: AnyRequest) -> bool:
         """Return whether a request was executed, or can never be executed any more."""

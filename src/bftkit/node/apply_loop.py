@@ -403,12 +403,12 @@ class ApplyLoop:
         if self.executor.durable is not None:
             self.executor.durable.restored(checkpoint)
         self._hit("application.after_install")
-        executed = tuple(ref for ref in job.waiting if self._has_executed(ref))
+        executed = tuple(ref for ref in job.waiting if self._has_executed(ref, job.trusts_members))
         return SnapshotInstalled(now, certificate, head, "", self.executor.changes.state, executed)
 
-    def _has_executed(self, ref: BatchRef) -> bool:
+    def _has_executed(self, ref: BatchRef, is_verified: bool) -> bool:
         body = self._payloads.get(ref.digest)
-        return body is not None and self.executor.has_executed(ref, body[1])
+        return body is not None and self.executor.has_executed(ref, body[1], is_verified)
 
     def _forget_states(self, position: int) -> None:
         """Discard the states in memory at or below a position: a snapshot of it is durable."""

@@ -103,7 +103,7 @@ def recover_replica(
         changes=executor.changes.state,
         links=restored.links if restored is not None else links,
         find_engine=find_engine,
-        has_executed=lambda ref, blob: restored is not None and executor.has_executed(ref, blob),
+        has_executed=executor.has_executed if restored is not None else None,
     )
     replica, arrived = recovered.replica, snapshots.arrived()
     if arrived is not None:

@@ -109,6 +109,8 @@ class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
     """Batches here that are not known to be committed. `SnapshotInstalled` names those that the state contains."""
     replaces_log: bool = False
     """Whether the replica continues from this state only. Its own may be further, but of a log that does not count."""
+    trusts_members: bool = False
+    """Whether the epoch tolerates crashes only, so that the signatures in `waiting` need no verification."""
 
 
 class LoadEngine(msgspec.Struct, frozen=True):

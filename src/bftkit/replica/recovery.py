@@ -10,6 +10,7 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
+from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError, CorruptLog
 from bftkit.reconfig.change import keeps_final_state
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine
@@ -24,6 +25,9 @@ from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.signing_guard import SigningGuard
 from bftkit.replica.sync.checkpoints import Checkpoints
 from bftkit.replica.sync.commit_log import CommitLog
+
+HasExecuted = Callable[[BatchRef, bytes | memoryview, bool], bool]
+"""See `bftkit.execution.executor.Executor.has_executed`."""
 
 
 class LoggedRecord(msgspec.Struct, frozen=True, gc=False):
@@ -62,7 +66,7 @@ def recover(
     changes: ChangeState | None = None,
     links: tuple[EpochTransition, ...] = (),
     find_engine: Callable[[str], EngineSpec] | None = None,
-    has_executed: Callable[[BatchRef, bytes | memoryview], bool] = lambda ref, blob: False,
+    has_executed: HasExecuted | None = None,
 ) -> RecoveredReplica:
     """Build the replica that a log describes; an empty log describes a new replica.
 
@@ -75,7 +79,7 @@ def recover(
     - `links` are the epoch transitions that lead to the epoch of the snapshot, or to that of `settings` for a new
       member.
     - `find_engine` returns an installed engine by name, in case the log leads to a later epoch.
-    - `has_executed` returns whether the snapshot contains the effect of a batch.
+    - `has_executed` returns whether the snapshot, if there is one, contains the effect of a batch.
 
     Raise CorruptLog if the records do not fit together, and ConfigurationError if this replica cannot run in the epoch
     to which they lead.
@@ -290,26 +294,25 @@ class _History:
             guard.restore(step)
         return guard
 
-    def _find_executed(self, has_executed: Callable[[BatchRef, bytes | memoryview], bool]) -> None:
+    def _find_executed(self, has_executed: HasExecuted, is_verified: bool) -> None:
         """Note the batches that were decided below the snapshot, although the log does not say so any more.
 
         Their commits were trimmed, or the replica took over a state instead of them.
         """
         for digest, blob in self._undecided.items():
             ref = self._bodies[digest]
-            if not self.payloads.is_committed(digest) and has_executed(ref, blob):
+            if not self.payloads.is_committed(digest) and has_executed(ref, blob, is_verified):
                 self.payloads.record_commit(ref, self.base.position)
 
-    def uncommitted(
-        self, settings: ReplicaSettings, has_executed: Callable[[BatchRef, bytes | memoryview], bool]
-    ) -> tuple[BatchRef, ...]:
+    def uncommitted(self, settings: ReplicaSettings, has_executed: HasExecuted | None) -> tuple[BatchRef, ...]:
         """Return the bodies that are not decided, oldest first, and discard those that can no longer be ordered.
 
         Those are reconfiguration commands of earlier epochs, and batches whose origin's index does not exist any more.
         The replica discarded them when it entered the epoch. Other batches of earlier epochs stay, because a leader may
         have proposed them.
         """
-        self._find_executed(has_executed)
+        if has_executed is not None:
+            self._find_executed(has_executed, settings.spec.fault_model is FaultModel.CRASH)
         old = {digest for digest, epoch in self._epochs_of_controls.items() if epoch < settings.epoch}
         waiting = [ref for digest, ref in self._bodies.items() if not self.payloads.is_committed(digest)]
         obsolete = {ref.digest for ref in waiting if ref.digest in old or ref.origin >= len(settings.membership)}

@@ -330,7 +330,8 @@ class StateTransfer:
             return
         self.download, self.installing, self.partial = None, download, None
         waiting, replaces_log = self._mempool.uncommitted, self._commits.lacks_state
-        self._context.emit(InstallSnapshot(certificate, head, self._context.transitions, waiting, replaces_log))
+        trusts = self._context.trusts_members(self._context.settings.epoch)
+        self._context.emit(InstallSnapshot(certificate, head, self._context.transitions, waiting, replaces_log, trusts))
 
     def on_chunks_lost(self, event: ChunksLost) -> None:
         """Restart a download whose stored chunks were lost, after a pause that doubles with each attempt."""
