@@ -46,6 +46,7 @@ from bftkit.node.process import die_with_parent, log_refusal, run_node
 from bftkit.observability.log_lines import JsonLines, log_to_stderr
 from bftkit.replica.inputs import Submission, Submitted
 from bftkit.replica.replica import Replica
+from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
 from tests.integration.hostile_floods import FLOODS, Flood, Knowledge, invalid_request, valid_reads
 
@@ -97,6 +98,8 @@ class HostileTransport:
         self._is_attacking = False
         self._messages = 0
         """Messages sent, withheld, delayed or left unread for the attack."""
+        self._headers: set[bytes] = set()
+        """Those of the batches that have arrived during a flood of requests."""
         self._late: deque[tuple[float, str, int, Sequence[bytes | memoryview]]] = deque()
 
     # --- The interface of a transport ---------------------------------------------------------------------------------
@@ -153,13 +156,22 @@ class HostileTransport:
         if self._flood is not None:
             self._known.hear(frames)
         if self._attack in REQUESTS:
-            return [frame for frame in frames if frame.type not in (FrameType.BODY, FrameType.BULK)]
+            return [frame for frame in frames if not self._is_answer(frame)]
         if self._attack in READER_ATTACKS:
             self._messages += len(frames)
             await anyio.sleep(CRAWL_S)
             while self._is_attacking and self._attack == "deaf":
                 await anyio.sleep(TURN_S)
         return frames
+
+    def _is_answer(self, frame: Frame) -> bool:
+        """Return whether a frame answers the flood. The first copy of a batch does not: the node needs it."""
+        if frame.type is not FrameType.BODY:
+            return frame.type is FrameType.BULK and self._attack != "body-requests"
+        header, _ = decode_body(frame.payload)
+        is_copy = header in self._headers
+        self._headers.add(header)
+        return is_copy
 
     async def _obey(self) -> None:
         with anyio.open_signal_receiver(BEGIN, END) as signals:
