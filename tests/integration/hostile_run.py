@@ -125,10 +125,10 @@ GROWN_MIB = 64
 class HostileCluster(EnduringCluster):
     """A cluster with one hostile member: the first one, which PBFT lets lead first, if it attacks as leader."""
 
-    def __init__(self, folder: Path, attack: str, rate: int, **how: object) -> None:
+    def __init__(self, folder: Path, attack: str, rate: int, *, as_primary: bool, **how: object) -> None:
         super().__init__(folder, **how)
         self._attack, self._rate = attack, rate
-        attacker = self.names[0 if attack in hostile_member.LEADER_ATTACKS else -1]
+        attacker = self.names[0 if as_primary or attack in hostile_member.LEADER_ATTACKS else -1]
         self.hostile = attacker if attack in MEMBER_ATTACKS else ""
 
     def __enter__(self) -> Self:
@@ -256,6 +256,8 @@ class HostilePlan(Plan, frozen=True, kw_only=True):
     rate: float | None = None
     mib_per_s: float = 8.0
     """What a flooding member sends to each of the others."""
+    as_primary: bool = False
+    """Whether that member is the one that PBFT lets lead first."""
     times: float = 10.0
     """What a hostile client submits, as a multiple of the throughput without it."""
 
@@ -266,7 +268,7 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
     NotReady where the cluster does not come up, or the load generator gives up.
     """
     rate = int(plan.mib_per_s * 1_048_576)
-    cluster = HostileCluster(folder, name, rate, engine=plan.engine, replicas=plan.replicas)
+    cluster = HostileCluster(folder, name, rate, as_primary=plan.as_primary, engine=plan.engine, replicas=plan.replicas)
     with cluster, Stage(cluster, plan) as stage:
         attack = _attack_on(cluster, name, plan)
         stage.until(lambda: "measuring" in stage.load.events, "the load has begun")
@@ -452,6 +454,7 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--outstanding", type=int, default=usual.outstanding, help="commands of the load in flight")
     parser.add_argument("--mib-per-s", type=float, default=usual.mib_per_s, help="a flooding member's, to each other")
+    parser.add_argument("--as-primary", action="store_true", help="the first primary of PBFT floods, not a backup")
     parser.add_argument("--times", type=float, default=usual.times, help="what a hostile client submits")
     parser.add_argument("--folder", type=Path, help="where to keep logs and data; a temporary folder by default")
     given = vars(parser.parse_args(arguments))
