@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from bftkit.core.batch import make_batch, parse_body
+from bftkit.core.batch import Flaw, make_batch, parse_body
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable
@@ -28,6 +28,7 @@ from tests.replica.parts import (
     checkpoint_at,
     envelope,
     open_session,
+    scripted_spec,
     settings_of,
     trims,
 )
@@ -408,3 +409,38 @@ def test_what_was_let_go_before_a_restart_does_not_count_as_decided_after_it():
     again = host.restarted()
     assert not again.replica.bodies.is_committed(digest)
     assert all(ref.digest != digest for ref in again.uncommitted)
+
+
+class ExaminingHost(Host):
+    """A host that asks its executor which batches can have no effect any more, as a node does at its start."""
+
+    def recover(self, base, next_index):
+        return recover(self.settings, base, self.records, next_index, has_executed=self.executor.has_executed)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_restart_does_not_shorten_how_long_an_invalid_batch_is_kept(restarts):
+    """The log does not say that a batch is invalid, so a restart finds that out anew, at the snapshot's position."""
+    host = Host(settings_of(tuning=ReplicaTuning(snapshot_positions=4), spec=scripted_spec(window=8)))
+    host.start()
+
+    def save_snapshots(*positions: int) -> None:
+        for position in positions:
+            execute_some(host, position - host.replica.commits.position)
+            make_stable(host, position)
+            assert host.saved is not None
+            assert host.saved[0].position == position
+
+    save_snapshots(4, 8)
+    execute_some(host, 3)
+    forged = batch_of(msgspec.structs.replace(envelope((1, 0), 12, [b"forged"]), signature=bytes(64)))
+    host.hear(1, msgspec.structs.replace(forged, flaw=Flaw.IN_SESSION))
+    host.do(Broadcast(Vote(0, 19, forged.ref.digest)))
+    if restarts:
+        host = ExaminingHost(host.settings, records=host.records, snapshot=host.saved)
+        host.start()
+        assert not host.uncommitted
+    save_snapshots(12, 16, 20, 24)
+    assert host.replica.bodies.holds(forged.ref), "position 19 may name it, and is within a window of the snapshot"
+    save_snapshots(28)
+    assert not host.replica.bodies.holds(forged.ref)
