@@ -139,7 +139,8 @@ async def test_a_silent_address_does_not_hold_back_the_next(cluster, monkeypatch
     addresses = cluster.addresses("n0", {"n1": "gone:1"})
     addresses.book.worked["n1"] = cluster.peers["n1"]
     with anyio.fail_after(50):  # less than the time limit of a dial
-        async with running(cluster.transport("n0", addresses=addresses), cluster.transport("n1")) as members:
+        # n1 must listen before n0 dials: a search tries each address once, and then waits for the silent one.
+        async with running(cluster.transport("n1"), cluster.transport("n0", addresses=addresses)) as members:
             await all_up(members)
 
 
