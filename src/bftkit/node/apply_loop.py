@@ -29,7 +29,7 @@ from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.recovery import head_of
 from bftkit.observability.stage_times import StageTimes
 from bftkit.reconfig.commands import Followed, decode_control
-from bftkit.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replica.inputs import FURTHER_ALREADY, ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
 from bftkit.replica.records import SnapshotManifest
 from bftkit.storage.snapshots.store import SnapshotStore
@@ -378,7 +378,7 @@ class ApplyLoop:
             return ChunksLost(now, head)
         if checkpoint.height < self.executor.height and not job.replaces_log:
             self._snapshots.refuse(incoming)
-            return SnapshotInstalled(now, certificate, head, "this replica is further already")
+            return SnapshotInstalled(now, certificate, head, FURTHER_ALREADY)
         self._hit("application.before_install")
         before = self.executor.snapshot()
         chunks = incoming.read()

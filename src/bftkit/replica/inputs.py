@@ -14,6 +14,9 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.commands import AnyControl, ChangeState
 from bftkit.reconfig.epoch_chain import EpochTransition
 
+FURTHER_ALREADY = "this replica is further already"
+"""The `problem` of a snapshot that was refused only because the application has executed beyond it."""
+
 
 class Submission(msgspec.Struct, frozen=True, gc=False):
     """One client request. The node has verified its signature."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from bftkit.client.reconfigure import prepare
-from bftkit.replica.inputs import ChunksLost, LinkUp, OrderControlCommand, SnapshotInstalled
+from bftkit.replica.inputs import FURTHER_ALREADY, ChunksLost, LinkUp, OrderControlCommand, SnapshotInstalled
 from bftkit.replica.messages import (
     CheckpointVote,
     Commits,
@@ -397,3 +398,18 @@ def test_an_installed_snapshot_clears_the_failures_of_its_source_and_all_offers(
     assert states(behind) == states(ahead)
     assert behind.replica.state_transfer.last_failure == [0, 0, 0, 0]
     assert behind.replica.state_transfer.offers == [None] * 4
+
+
+@pytest.mark.parametrize("executed", [0, 12])
+@pytest.mark.parametrize(("problem", "reports"), [(FURTHER_ALREADY, []), ("other roots", ["a snapshot: other roots"])])
+def test_a_snapshot_that_this_replica_has_overtaken_is_no_misbehaviour_unless_it_is_false(problem, reports, executed):
+    host = fetching(2)
+    host.executing = False
+    send_all(host)
+    install, host.executing = host.jobs.pop(), True
+    decide(host, executed)
+    assert host.replica.commits.executed == executed
+    host.step(SnapshotInstalled(0, install.certificate, install.head, problem))
+    assert [report.detail for report in host.reports("rejected")] == reports
+    assert host.replica.state_transfer.installing is None
+    assert "replica/sync" in host.timers

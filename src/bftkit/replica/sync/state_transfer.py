@@ -24,7 +24,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.mempool import Mempool
 from bftkit.replica.context import ReplicaContext
-from bftkit.replica.inputs import ChunksLost, SnapshotInstalled
+from bftkit.replica.inputs import FURTHER_ALREADY, ChunksLost, SnapshotInstalled
 from bftkit.replica.messages import SnapshotAvailable, SnapshotChunk
 from bftkit.replica.outputs import InstallSnapshot, Report, StoreChunk
 from bftkit.replica.sync.commit_log import CommitLog
@@ -372,7 +372,9 @@ class StateTransfer:
                     self.untrusted_until[member] = position
                     self.offers[member] = None
             self._record_failure(download.source)
-        self._context.emit(Report("rejected", f"a snapshot: {event.problem}"))
+        # The log may overtake a snapshot that waits to be installed: no member is to blame for that.
+        if event.problem != FURTHER_ALREADY:
+            self._context.emit(Report("rejected", f"a snapshot: {event.problem}"))
         arm(self._context, SYNC_TIMER, self._context.settings.tuning.sync_grace_ms)
 
 

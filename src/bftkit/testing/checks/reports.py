@@ -5,9 +5,6 @@ from collections.abc import Mapping
 from bftkit.core.ids import ReplicaIndex
 from bftkit.replica.outputs import Report
 
-HARMLESS_REJECTIONS = ("a snapshot: this replica is further already",)
-"""Reasons for which one correct member may reject a message of another."""
-
 
 def bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | None:
     """Return why an honest member must not send this report, or None.
@@ -18,7 +15,7 @@ def bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | No
         return f"reports {report.event!r}: {report.detail}"
     if report.event == "accused" and report.data.signer not in suspects:
         return f"accuses n{report.data.signer}, who is honest: {report.detail}"
-    if report.event == "rejected" and report.detail not in HARMLESS_REJECTIONS:
+    if report.event == "rejected":
         unknown = report.data is None and bool(suspects)
         if report.data not in suspects and not unknown:
             return f"rejects what n{report.data} sent: {report.detail}"
