@@ -31,7 +31,8 @@ from bftkit.testing.engines.twins_run import run_twins_case
 from bftkit.testing.engines.twins_scenarios import parse_scenario
 from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import run_schedule
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish, run_schedule
 
 ENOUGH_S = 60.0
 """A mutant that is not found within so long counts as a survivor."""
@@ -88,6 +89,29 @@ class Schedules(msgspec.Struct, frozen=True):
                 settings=self.settings,
                 byzantine={seed % self.replicas: how} if how else {},
             )
+            if outcome.violations:
+                return f"seed {seed}: {outcome.violations[0]}"
+            if time.monotonic() > until:
+                break
+        return None
+
+
+class ArrangedSchedules(msgspec.Struct, frozen=True):
+    """A hunt through the simulator, with a fault that no profile draws. Only the simulator's own checks judge a run."""
+
+    arrange: Callable[[int], World]
+    """Returns the world of a seed, not started, with the fault planned."""
+    first: int = 0
+    count: int = 20
+
+    def describe(self) -> str:
+        """Say where it looks."""
+        return (self.arrange.__doc__ or self.arrange.__name__).partition("\n")[0].rstrip(".")
+
+    def run(self, until: float) -> str | None:
+        """Return the first violation with its seed, or None when seeds or time run out."""
+        for seed in range(self.first, self.first + self.count):
+            outcome = finish(self.arrange(seed))
             if outcome.violations:
                 return f"seed {seed}: {outcome.violations[0]}"
             if time.monotonic() > until:

@@ -19,6 +19,7 @@ from tests.house.sources import product
 from tests.mutants.hotstuff.schedules import UnderLoad
 from tests.mutants.raft.groups import InGroup
 from tests.mutants.runner import (
+    ArrangedSchedules,
     ConformanceHunt,
     DirectCheck,
     Mutant,
@@ -261,7 +262,7 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
             assert each.look() is None
         case ScenarioHunt() | UnderLoad() | InGroup():
             assert each.run(float("inf")) is None
-        case Schedules():
+        case Schedules() | ArrangedSchedules():
             assert msgspec.structs.replace(each, first=UNHARMED, count=2).run(float("inf")) is None
         case Scenarios():
             assert msgspec.structs.replace(each, count=20).run(float("inf")) is None

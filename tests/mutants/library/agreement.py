@@ -20,7 +20,7 @@ from bftkit.replica.records import StepRecord
 from bftkit.replica.signing_guard import SigningGuard
 from bftkit.replica.sync.checkpoints import Checkpoints
 from bftkit.testing.solo import solo_spec
-from tests.mutants.library.schedules import AWAY, BUSY, REPEATING, SPLIT
+from tests.mutants.library.schedules import AWAY, BUSY, CHANGING, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
 from tests.replica.parts import checkpoint_at, settings_of
 
@@ -281,10 +281,10 @@ MUTANTS = (
     ),
     Mutant(
         "signature: the domain is not signed",
-        "Votes of one cluster count in another with the same members.",
+        "Votes of one cluster or epoch count in another with the same members.",
         "bftkit.core.statement:statement_bytes",
         lambda original: lambda domain, statement: original(b"", statement),
-        (DirectCheck(_look_at_another_cluster),),
+        (Schedules(profile=CHANGING, behaviour="repeating itself"), DirectCheck(_look_at_another_cluster)),
     ),
 )
 """All of them."""

@@ -20,14 +20,14 @@ from bftkit.replica.inputs import EngineLoaded
 from bftkit.replica.message_validation import validate_message
 from bftkit.replica.messages import Commits, NoProgress
 from bftkit.replica.outputs import LoadEngine
-from bftkit.testing.checks.safety import Violation
+from bftkit.testing.byzantine.members import tolerated_byzantine
 from bftkit.testing.engine_specs import spec_of, usual_options
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Sum
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish, seeded_world
 from tests.mutants.library.schedules import CHANGING
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import ArrangedSchedules, DirectCheck, Mutant, Schedules, doing_nothing
 
 ONCE = msgspec.structs.replace(CHANGING, swaps=1, clients=2)
 
@@ -71,20 +71,19 @@ def _look_at_a_learner_that_votes() -> str | None:
     return "a learner is heard like a member"
 
 
-def _look_at_uninvited_changes() -> str | None:
-    """A group does not change because one of its members wants it."""
+def _with_an_uninvited_change(seed: int) -> World:
+    """One member proposes a change that no operator has signed."""
     told: list[BatchBody] = []
 
     def speak(to: int, message: Any) -> list[tuple[int, Any]]:
         return [(to, message), *((to, body) for body in told)] if isinstance(message, BatchBody) else [(to, message)]
 
-    world = seeded_world(0, profile=msgspec.structs.replace(CHANGING, swaps=0), byzantine={0: speak})
+    world = seeded_world(seed, profile=msgspec.structs.replace(CHANGING, swaps=0), byzantine={0: speak})
     genesis = world.settings.genesis
     change = Change(_next_config(genesis.config, "hotstuff"), expires=1_000)
     request = ChangeRequest(change, QuorumCertificate.of(change.statement(), {}, 1))
     told.append(make_batch(0, 0, [encode_control(ProposeChange(0, request))], 1, control=True, number=1 << 40))
-    outcome = finish(world)
-    return outcome.violations[0] if outcome.violations else "it has changed" if outcome.swaps else None
+    return world
 
 
 def _look_at_downgrades() -> str | None:
@@ -105,16 +104,12 @@ def _lacking(node: SimulatedNode) -> Callable[[list[Any]], list[Any]]:
     return rewrite
 
 
-def _look_at_missing_engines() -> str | None:
-    """A group does not go on with an engine that half of its members lack."""
-    for seed in (1, 6, 10):
-        world = seeded_world(seed, profile=ONCE)
-        for node in world.nodes[:2]:
-            node.rewrite = _lacking(node)
-        outcome = finish(world)
-        if outcome.violations:
-            return outcome.violations[0]
-    return None
+def _with_missing_engines(seed: int) -> World:
+    """Half of the members lack the engine of the next epoch."""
+    world = seeded_world(seed, profile=ONCE)
+    for node in world.nodes[:2]:
+        node.rewrite = _lacking(node)
+    return world
 
 
 def _look_at_the_root() -> str | None:
@@ -153,27 +148,27 @@ def _look_at_a_past_before_the_first_epoch() -> str | None:
     return "the log before the first epoch is believed" if verdict.ok else None
 
 
-def _look_at_false_commits() -> str | None:
-    """A member that missed the end of a crash-tolerant epoch takes no commits that one member has made up."""
-    world = seeded_world(1, engine="raft", profile=msgspec.structs.replace(ONCE, swaps=0))
-    *others, late = world.nodes
-    world.start()
-    world.events.run(300_000)
-    world.members.switch_off(late)
-    genesis = world.settings.genesis
-    change = Change(_next_config(genesis.config, "pbft"), expires=1_000, allow_missing=True)
-    world.operators.request(genesis, change)
-    if not world.events.run(5_000_000, lambda: all(node.replica.settings.epoch for node in others)):
-        return "nothing has changed"
-    world.members.distrust(0, "false commits")
-    others[0].rewrite = _with_empty_commits
-    try:
+def _with_false_commits(seed: int) -> World:
+    """A member misses the end of a crash-tolerant epoch, and then one member sends it false commits."""
+    world = seeded_world(seed, engine="raft", profile=msgspec.structs.replace(ONCE, swaps=0, duration_ms=8_000))
+    liar, *_, late = world.nodes
+
+    def change_without_it() -> None:
+        world.members.switch_off(late)
+        genesis = world.settings.genesis
+        change = Change(_next_config(genesis.config, "pbft"), expires=1_000, allow_missing=True)
+        world.operators.request(genesis, change)
+
+    def bring_it_back() -> None:
+        # The world has the number of the first epoch, which tolerates no Byzantine member.
+        world.tolerated = tolerated_byzantine(liar.replica.settings)
+        world.members.distrust(liar.index, "false commits")
+        liar.rewrite = _with_empty_commits
         world.members.switch_on(late)
-        start = others[0].replica.settings.start
-        is_back = world.events.run(10_000_000, lambda: late.replica.commits.executed >= start)
-    except Violation as violation:
-        return str(violation)
-    return None if is_back else "it does not catch up"
+
+    world.events.after(300_000, change_without_it)
+    world.events.after(5_000_000, bring_it_back)
+    return world
 
 
 def _with_empty_commits(outputs: list[Any]) -> list[Any]:
@@ -269,7 +264,7 @@ MUTANTS = (
         "Once a Byzantine epoch has begun, no single member proves what was decided before (decision 0053).",
         "bftkit.replica.epochs.skip_epochs:path_around_unproven_log",
         lambda original: lambda settings, later: (),
-        (DirectCheck(_look_at_false_commits),),
+        (ArrangedSchedules(_with_false_commits),),
     ),
     Mutant(
         "handoff: changes are not in the root",
@@ -290,7 +285,7 @@ MUTANTS = (
         "A change begins though no operator has signed it.",
         "bftkit.reconfig.change:authority_problem",
         doing_nothing,
-        (DirectCheck(_look_at_uninvited_changes),),
+        (ArrangedSchedules(_with_an_uninvited_change),),
     ),
     Mutant(
         "change: a downgrade needs no consent",
@@ -304,7 +299,7 @@ MUTANTS = (
         "An epoch ends when one member could go on in the next one.",
         "bftkit.reconfig.commands:ready_needed",
         lambda original: lambda old, change: 1,
-        (DirectCheck(_look_at_missing_engines),),
+        (ArrangedSchedules(_with_missing_engines),),
     ),
     Mutant(
         "change: members are taken after the seal",
