@@ -1,14 +1,18 @@
-"""What a connection does about a peer that floods it or does not read, broken on purpose."""
+"""What a connection does about a peer that floods it, does not read or keeps reconnecting, broken on purpose."""
 
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 
 import anyio
+from anyio.streams.stapled import StapledObjectStream
 from trio.testing import MockClock
 
+from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import STALLED_WRITE_MS, FramedConnection, NetworkTuning
 from bftkit.network.priority_channel import PROPOSALS
-from bftkit.wire.framing import FrameDecoder, FrameType, encode_frame
+from bftkit.wire.auth import SigningKey
+from bftkit.wire.framing import CAPS, FrameDecoder, FrameType, encode_frame
+from bftkit.wire.handshake import LocalIdentity
 from tests.mutants.library.wire import shake_hands
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
 
@@ -69,8 +73,8 @@ def _look_at_a_stalled_write() -> str | None:
     return f"{waiting} old batches still wait" if waiting else None
 
 
-async def _seconds_between_reads(kind: FrameType) -> float:
-    flood = b"".join([*encode_frame(kind, b"") * 100, *encode_frame(FrameType.VOTE, b"vote")])
+async def _seconds_between_reads(kind: FrameType, count: int = 100, size: int = 0) -> float:
+    flood = b"".join([*encode_frame(kind, bytes(size)) * count, *encode_frame(FrameType.VOTE, b"vote")])
     connection = _connection(_Peer(flood), NetworkTuning())
     await connection.receive()
     began = anyio.current_time()
@@ -87,6 +91,48 @@ def _look_at_a_flood_of_signals() -> str | None:
     return None
 
 
+def _look_at_long_address_frames() -> str | None:
+    """After four ADDRESSES frames of the greatest length, a connection is not read for a tenth of a second at least."""
+    pause_s = _in_virtual_time(_seconds_between_reads, FrameType.ADDRESSES, 4, CAPS[FrameType.ADDRESSES])
+    return f"it reads again after {pause_s} s" if pause_s < 0.1 else None
+
+
+class _Pipe(StapledObjectStream[bytes]):
+    """One end of a stream in memory."""
+
+    async def receive(self, max_bytes: int = 0) -> bytes:
+        return await super().receive()
+
+
+async def _seconds_for_handshakes(count: int) -> float:
+    keys = {name: SigningKey.generate() for name in ("n0", "n1")}
+    members = {name: key.public_key for name, key in keys.items()}
+
+    def endpoint(name: str) -> Authenticator:
+        return Authenticator(lambda: LocalIdentity("c", "peer", name, keys[name], b""), members, credentials=None)
+
+    dialler, victim, began = endpoint("n0"), endpoint("n1"), anyio.current_time()
+    for _ in range(count):
+        (to_victim, from_dialler), (to_dialler, from_victim) = (
+            anyio.create_memory_object_stream[bytes](8) for _ in range(2)
+        )
+        async with (
+            _Pipe(to_victim, from_victim) as there,
+            _Pipe(to_dialler, from_dialler) as here,
+            anyio.create_task_group() as tasks,
+        ):
+            tasks.start_soon(dialler._establish, there, "n1:1", True, "n1")
+            # The expected name stands in for the one in the dialler's certificate.
+            await victim._establish(here, "n0:1", False, "n0")
+    return anyio.current_time() - began
+
+
+def _look_at_a_member_that_keeps_reconnecting() -> str | None:
+    """A member that reconnects as fast as it can needs a second at least for ten handshakes."""
+    took_s = _in_virtual_time(_seconds_for_handshakes, 10)
+    return f"ten handshakes take {took_s} s" if took_s < 1 else None
+
+
 MUTANTS = (
     Mutant(
         "connection: a backlog is never dropped",
@@ -101,6 +147,20 @@ MUTANTS = (
         "bftkit.network.connection:SIGNAL_PAUSE_S",
         lambda original: 0.0,
         (DirectCheck(_look_at_a_flood_of_signals),),
+    ),
+    Mutant(
+        "connection: long address frames pause no longer than pings",
+        "A peer may have a node decode hundreds of the longest ADDRESSES frames in a second, and pays for none.",
+        "bftkit.network.connection:SIGNAL_BYTES",
+        lambda original: 1 << 40,
+        (DirectCheck(_look_at_long_address_frames),),
+    ),
+    Mutant(
+        "handshake: a member reconnects without a pause",
+        "A member may keep a node busy with one handshake after the other, which no allowance limits.",
+        "bftkit.network.authenticator:Authenticator._wait_for_turn",
+        lambda original: lambda self, peer: anyio.lowlevel.checkpoint(),
+        (DirectCheck(_look_at_a_member_that_keeps_reconnecting),),
     ),
 )
 """All of them."""

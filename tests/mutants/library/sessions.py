@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.client.retry_policy import AVOIDED_MS, SessionPolicy
 from bftkit.client.session import ClientSession
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
@@ -13,6 +14,7 @@ from bftkit.execution.requests import OpenSession, SessionOpened, SignedCommands
 from bftkit.execution.sessions import SessionTable
 from bftkit.testing.simulation import seeded_world
 from bftkit.wire.auth import SigningKey
+from tests.client.test_session_pool import open_pool, receivers
 from tests.mutants.library.schedules import AWAY, BYZANTINE_REPLIES, CRASHES, CROWDED, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
 
@@ -113,6 +115,23 @@ def _look_at_a_doubled_session() -> str | None:
     return f"{len(stored)} sessions are restored from an invalid snapshot where {len(certified)} is certified"
 
 
+def _look_at_a_diverted_session() -> str | None:
+    """While one of four replicas is down, a client with four sessions gives the other three equal shares."""
+    pool = open_pool(4)
+    pool.on_disconnected(3, 0)
+    shares = receivers(pool, 12)
+    return None if shares == {0: 4, 1: 4, 2: 4} else f"commands by replica: {shares}"
+
+
+def _look_at_a_late_opening() -> str | None:
+    """A replica that was slow to open a session gets its commands again ten seconds later."""
+    late = SessionPolicy().open_retry_ms
+    pool = open_pool(1, opened_at=late)
+    pool.on_tick(late + 10_000)
+    shares = receivers(pool, 1, late + 10_000)
+    return None if shares == {0: 1} else f"commands by replica: {shares}"
+
+
 MUTANTS = (
     Mutant(
         "sessions: everything is admitted",
@@ -211,6 +230,20 @@ MUTANTS = (
         "bftkit.client.retry_policy:reopening_pause_ms",
         lambda original: lambda policy, losses, share: 0,
         (DirectCheck(_look_at_a_crowd),),
+    ),
+    Mutant(
+        "client: a diverted session takes its turn",
+        "The replica that stands in for one that is down gets twice the load of the others.",
+        "bftkit.client.retry_policy:ReplicaSelector.diverted_to",
+        doing_nothing,
+        (DirectCheck(_look_at_a_diverted_session),),
+    ),
+    Mutant(
+        "client: a late opening counts like a withheld command",
+        "A correct replica that misses the short timeout for opening a session gets no commands for a minute.",
+        "bftkit.client.retry_policy:AVOIDED_AT_OPENING_MS",
+        lambda original: AVOIDED_MS,
+        (DirectCheck(_look_at_a_late_opening),),
     ),
 )
 """All of them."""

@@ -4,12 +4,16 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.batch import make_batch, origin_of
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Send
 from bftkit.replica.message_cost import processing_us
 from bftkit.replica.messages import FetchBodies
 from bftkit.testing import Profile, World
+from bftkit.wire.envelope import decode_body
+from bftkit.wire.framing import Frame, FrameType
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
+from tests.node.ingress.test_pipeline import PBFT, Stage, frame_of
 from tests.node.test_replica_loop import Rig
 from tests.replica.parts import Note, body_of
 
@@ -46,6 +50,26 @@ def _look_at_a_busy_member() -> str | None:
     return None if handled_at[0] >= processing_us(0, 1_000) else f"1,000 signatures take {handled_at[0]} us"
 
 
+def _as_if_from_its_origin(original: Any) -> Any:
+    def claims(self: Any, waiting: Any) -> Any:
+        def maker(peer: str, frame: Frame) -> str:
+            is_batch = frame.type is FrameType.BODY
+            return self._settings.membership.name(origin_of(decode_body(frame.payload)[0])) if is_batch else peer
+
+        return original(self, [(maker(peer, frame), frame) for peer, frame in waiting])
+
+    return claims
+
+
+def _look_at_what_is_verified_ahead() -> str | None:
+    """Signature workers get the signatures of a batch that its origin has sent, and not those of a relayed one."""
+    pipeline = Stage(claims_in=lambda blob: [(b"key", bytes(blob), b"signature")]).pipeline
+    own, relayed = (make_batch(0, origin, [bytes([origin])], 1) for origin in (1, 2))
+    claims = pipeline._claims([(PBFT.membership.name(1), frame_of(body)) for body in (own, relayed)])
+    verified = [statement for _, statement, _ in claims]
+    return None if verified == [own.blob] else f"{len(verified)} batches are verified ahead, and the sender made one"
+
+
 MUTANTS = (
     Mutant(
         "work: answers are free",
@@ -60,6 +84,13 @@ MUTANTS = (
         "bftkit.testing.sim.processor:SimulatedProcessor.end_event",
         doing_nothing,
         (DirectCheck(_look_at_a_busy_member),),
+    ),
+    Mutant(
+        "work: relayed batches are verified ahead",
+        "Signature workers verify batches that the node then drops, and no member pays for that.",
+        "bftkit.node.ingress.pipeline:VerifyPipeline._claims",
+        _as_if_from_its_origin,
+        (DirectCheck(_look_at_what_is_verified_ahead),),
     ),
 )
 """All of them."""
