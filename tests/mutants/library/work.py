@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import make_batch, origin_of
+from bftkit.core.batch import decode_header, make_batch
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Send
 from bftkit.replica.message_cost import processing_us
@@ -54,7 +54,8 @@ def _as_if_from_its_origin(original: Any) -> Any:
     def claims(self: Any, waiting: Any) -> Any:
         def maker(peer: str, frame: Frame) -> str:
             is_batch = frame.type is FrameType.BODY
-            return self._settings.membership.name(origin_of(decode_body(frame.payload)[0])) if is_batch else peer
+            origin = decode_header(decode_body(frame.payload)[0]).origin if is_batch else None
+            return peer if origin is None else self._settings.membership.name(origin)
 
         return original(self, [(maker(peer, frame), frame) for peer, frame in waiting])
 
