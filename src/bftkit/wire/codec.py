@@ -40,13 +40,18 @@ class Codec(Generic[M]):
         """Return the message; raise `MalformedMessage`, and nothing else, for bytes that are no canonical encoding."""
         try:
             message: M = self._decode(data)
-            canonical = self.encode(message) == data
+            canonical = same_bytes(self.encode(message), data)
         except _REFUSED as error:
             # Without `from None`, a traceback would also print the original text, which may quote bytes of the peer.
             raise MalformedMessage(_explain(error)) from None
         if not canonical:
             raise MalformedMessage("the message is not in its canonical encoding")
         return message
+
+
+def same_bytes(encoded: bytes, data: Buffer) -> bool:
+    """Return whether two buffers are equal. `==` compares a memoryview item by item, a hundred times as slowly."""
+    return len(encoded) == len(data) and encoded.startswith(data)
 
 
 def _explain(error: Exception) -> str:

@@ -10,6 +10,7 @@ from typing import Annotated, Final
 import msgspec
 
 from bftkit.errors import MalformedMessage
+from bftkit.wire.codec import same_bytes
 from bftkit.wire.framing import Buffer
 
 LANE_KEY_BYTES: Final = 32
@@ -51,7 +52,7 @@ def decode_envelope(payload: Buffer) -> Envelope:
     """Return the envelope with its body still encoded, a view into `payload`; raises `MalformedMessage`."""
     try:
         envelope = _decode(payload)
-        canonical = _encode(envelope) == payload
+        canonical = same_bytes(_encode(envelope), payload)
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
         raise MalformedMessage(f"not an envelope: {type(error).__name__}") from None
     if not canonical:
