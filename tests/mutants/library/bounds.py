@@ -7,14 +7,14 @@ import anyio
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.node.ingress.rate_limiter import ALONE_MS, HALVED_MS, SAVED_US, Allowance
+from bftkit.node.ingress.rate_limiter import CONTENTION_MS, HALVED_MS, SAVED_US, Allowance
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from bftkit.wire.framing import Frame
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
-from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Clock, Heard
+from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Clock, Heard, share_beside_others
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -149,9 +149,17 @@ def _check_a_member_in_debt_beside_others() -> str | None:
     for batches in ((0, 0, 0, 5), (0, 1, 0, 5)):
         heard = Heard(Clock(), costs={BODY: SAVED_US})
         heard.waiting_batches = batches
-        heard.clock.now += ALONE_MS
+        heard.clock.now += CONTENTION_MS
         waits.append(anyio.run(_hear_while_time_passes, heard, *[BODY] * 50) > 0)
     return None if waits == [False, True] else f"it waits alone: {waits[0]}, beside another member: {waits[1]}"
+
+
+def _check_a_member_in_debt_beside_a_light_load() -> str | None:
+    """A member in debt is not slowed down for batches of others that wait for a twentieth of the time."""
+    heard = Heard(Clock(), costs={BODY: 10_000})
+    with patch.object(anyio, "sleep", heard.clock.sleep):
+        share = anyio.run(share_beside_others, heard, 10)
+    return None if share > 0.9 else f"it gets {share:.0%} of the time"
 
 
 def _check_votes_that_have_waited() -> str | None:
@@ -181,6 +189,13 @@ MUTANTS = (
         "bftkit.node.ingress.rate_limiter:RateLimiter._is_alone",
         lambda original: lambda self, peer: False,
         (DirectCheck(_check_a_member_in_debt_beside_others),),
+    ),
+    Mutant(
+        "work: each batch of another member slows a member in debt",
+        "A few requests through other members hold the member with all the load to a tenth of a core.",
+        "bftkit.node.ingress.rate_limiter:CONTENDED",
+        lambda original: 0.001,
+        (DirectCheck(_check_a_member_in_debt_beside_a_light_load),),
     ),
     Mutant(
         "work: waiting votes are never dropped",

@@ -11,7 +11,7 @@ import pytest
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.ingress.rate_limiter import (
     ALONE_BATCHES,
-    ALONE_MS,
+    CONTENTION_MS,
     OWED_US,
     PORTION_BYTES,
     PORTION_FRAMES,
@@ -222,10 +222,38 @@ async def test_a_member_in_debt_need_not_wait_while_only_its_own_batches_do(cloc
     heard.waiting_batches = (0, 0, 0, 5)
     await heard.hear(*[BODY] * 50)
     heard.waiting_batches = (0, 1, 0, 5)
-    assert await heard.hear(BODY) >= OWED_US / SHARE_US_PER_MS
+    heard.clock.now += 10
+    assert await heard.hear(BODY) + 10 >= OWED_US / SHARE_US_PER_MS
     heard.waiting_batches = (0, 0, 0, 5)
-    heard.clock.now += ALONE_MS
+    heard.clock.now += CONTENTION_MS
     assert await heard.hear(BODY, BODY) == 0
+
+
+async def share_beside_others(heard: Heard, others_wait_ms: int) -> float:
+    """Return the share of the time that a flood gets, while a batch of another member waits so long in each 200 ms."""
+    heard.limits._backlog = lambda: Backlog((0, heard.clock.now % 200 < others_wait_ms, 0, 1), False)
+    began = heard.clock.now
+    for _ in range(2_000):
+        await heard.hear(BODY)
+        heard.clock.now += 10
+    return 20_000 / (heard.clock.now - began)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("others_wait_ms", "least", "most"), [(10, 0.95, 1), (40, 0, 0.11), (200, 0, 0.11)])
+async def test_a_member_in_debt_waits_only_if_batches_of_others_often_do(clock, others_wait_ms, least, most):
+    assert least <= await share_beside_others(Heard(clock, costs={BODY: 10_000}), others_wait_ms) <= most
+
+
+@pytest.mark.anyio
+async def test_a_flood_gains_nothing_from_a_moment_without_batches_of_others_after_a_pause(clock):
+    heard = Heard(clock, costs={BODY: 2 * SAVED_US})
+    clock.now += 60_000
+    heard.waiting_batches = (0, 0, 0, 1)
+    assert await heard.hear(BODY, BODY) == 0
+    heard.waiting_batches = (0, 1, 0, 1)
+    clock.now += 5
+    assert await heard.hear(BODY) > 0
 
 
 @pytest.mark.anyio
@@ -240,7 +268,7 @@ async def test_there_is_no_allowance_in_a_crash_fault_group(clock):
 async def test_a_member_that_is_alone_waits_while_its_batches_pile_up(clock, batches, execution_lags):
     heard = Heard(clock, costs={BODY: 2 * SAVED_US})
     heard.waiting_batches, heard.execution_lags = (0, 0, 0, batches), execution_lags
-    heard.clock.now += ALONE_MS
+    heard.clock.now += CONTENTION_MS
     assert await heard.hear(BODY) + await heard.hear(BODY) >= OWED_US / SHARE_US_PER_MS
 
 

@@ -10,8 +10,8 @@ An allowance must never silence a correct member. It only acts like a slow link,
 
 * The debt is limited, and time always pays it back. Invalid messages never lead to a disconnect: around a
   reconfiguration a correct member may send some.
-* A member in debt waits only while others need this node. If all clients are connected to one member, its batches may
-  take all the time that there is, as long as execution keeps up.
+* A member in debt waits only while others need this node. If nearly all clients are connected to one member, its batches
+  may take all the time that there is, as long as execution keeps up.
 * A debt does not count while the member causes at most twice what others do. So correct members share a slow node,
   however much they need, and also a leader, which sends more than the others.
 * Short messages, such as votes, requests and their answers, take from a second, smaller allowance as well, where they
@@ -57,10 +57,13 @@ PORTION_BYTES = 8_192
 """Most bytes of these frames if the member has little left; a longer frame passes alone."""
 HALVED_MS = 1_000
 """Time after which work counts half as much when members are compared."""
-ALONE_MS = 1_000
-"""Time without a waiting batch of others after which a member in debt need not wait."""
+CONTENDED = 0.125
+"""Share of the time in which batches of others may wait before a member in debt must. Up to that, a client of theirs
+that sends one request after the other loses little more than this share of its throughput."""
+CONTENTION_MS = 1_000
+"""Time over which that share is averaged."""
 ALONE_BATCHES = 16
-"""Most waiting batches of that member itself: a correct one makes only a few before the first is ordered."""
+"""Most waiting batches while a member in debt need not wait: a correct one makes only a few before the first is ordered."""
 SUSPECTED_MS = 5_000
 """Time after a wait for its own debt in which a member pays in full for the batches that it proposes."""
 PAUSE_S = 0.01
@@ -120,17 +123,26 @@ class Backlog(NamedTuple):
 class _Account:
     """What one member has caused."""
 
-    __slots__ = ("contended_at", "disconnects", "offered", "own", "proposed", "short", "suspected_until")
+    __slots__ = ("contention", "disconnects", "offered", "own", "proposed", "sampled_at", "short", "suspected_until")
 
     def __init__(self, now_ms: int) -> None:
         self.own = Allowance(now_ms)
         self.short = Allowance(now_ms)
         self.proposed = Allowance(now_ms)
         self.offered = Allowance(now_ms)
-        self.contended_at = 0
-        """When a batch of others was last seen waiting."""
+        self.contention = CONTENDED
+        """Share of the time in which batches of others have waited, while this member was in debt."""
+        self.sampled_at = now_ms - CONTENTION_MS
         self.suspected_until = 0
         self.disconnects = 0
+
+    def sample(self, now_ms: int, others_wait: bool) -> None:
+        """Add the time since the last call to `contention`."""
+        elapsed, self.sampled_at = now_ms - self.sampled_at, now_ms
+        if elapsed > CONTENTION_MS / 4:
+            # One sample says little about so long a time. Begin at the threshold, where the next few samples decide.
+            self.contention, elapsed = CONTENDED, 1
+        self.contention += (others_wait - self.contention) * elapsed / CONTENTION_MS
 
 
 class RateLimiter:
@@ -221,13 +233,12 @@ class RateLimiter:
         return self._settings().spec.fault_model is FaultModel.CRASH
 
     def _is_alone(self, peer: str) -> bool:
-        """Return whether no batch but this member's own has waited to be ordered for a while."""
-        now, own, backlog = self._clock.now_ms(), self._settings().membership.index(peer), self._backlog()
-        if any(count for member, count in enumerate(backlog.batches) if member != own):
-            self._accounts[peer].contended_at = now
+        """Return whether batches of other members have hardly waited to be ordered for a while."""
+        account, own, backlog = self._accounts[peer], self._settings().membership.index(peer), self._backlog()
+        account.sample(self._clock.now_ms(), any(count for one, count in enumerate(backlog.batches) if one != own))
         # While execution lags, the others' commands wait in their mempools, where this node does not see them.
         is_congested = backlog.execution_lags or sum(backlog.batches) > ALONE_BATCHES
-        return not is_congested and now - self._accounts[peer].contended_at >= ALONE_MS
+        return not is_congested and account.contention < CONTENDED
 
     def _can_afford(self, allowance: Allowance, *, is_short: bool = False) -> bool:
         """Return whether an allowance has no debt, or at most twice a correct member's recent work of the same kind."""
