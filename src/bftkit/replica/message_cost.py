@@ -6,7 +6,8 @@ core of an AMD EPYC with Python 3.11.
 
 from typing import Any
 
-from bftkit.core.batch import BatchBody
+from bftkit.core.batch import BatchBody, request_count
+from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.replica.messages import FetchBodies, OfferBodies, SnapshotChunk
 
 MESSAGE_US = 20
@@ -17,9 +18,9 @@ LONE_MESSAGE_US = 40
 """Microseconds more for a message that the node handles, or sends, in a turn of its own: each request and each
 answer."""
 
-DATA_BYTES_PER_US = 500
-"""Bytes of raw data received in one microsecond: TLS decryption, one copy and SHA-256. Measured with 1 MiB through
-`ssl.SSLObject`."""
+DATA_BYTES_PER_US = 300
+"""Bytes of raw data received in one microsecond: the socket, TLS, copies and SHA-256. Measured on a node that is
+flooded with chunks."""
 
 FIELD_BYTES_PER_US = 100
 """Bytes of small fields decoded, or collected and encoded, in one microsecond. Measured with 64 commits of PBFT."""
@@ -41,11 +42,29 @@ BATCH_US = 150
 """Microseconds to store, to order and to execute one batch, without its requests. Estimated from a profile of a flood
 of batches with one request."""
 
+STORED_BYTES_PER_US = 150
+"""Bytes of a batch that are logged, decoded and later deleted in one microsecond, with the snapshots that they bring
+about. Measured on a node that is flooded with batches of the greatest length."""
+
+COMMAND_BYTES = 128
+"""A shorter command costs as much as one of this length: about what the simplest state machine needs for it."""
+
+DEAREST_BATCH_US = 100_000
+"""Highest price of a batch, and the greatest debt of a member. With a higher price, a faulty member would pay only a
+part of it, and the correct leader that proposes its batches could not afford them."""
+
 LISTED_US = 2
 """Microseconds to check and to look up one batch in an offer or a request. Estimated with lists of 512."""
 
 SHORT_BYTES = 65_536
 """Greatest length of a short message: a vote, a proposal, a request or its answer, but never a batch."""
+
+
+def batch_us(body: BatchBody) -> int:
+    """Return the microseconds to verify, store and execute a batch that has been received."""
+    requests = min(request_count(body.blob), MAX_REQUESTS)  # a batch that claims more is malformed, and has no effect
+    stored = max(len(body.blob), body.ref.count * COMMAND_BYTES)
+    return min(BATCH_US + requests * (SIGNATURE_US + REQUEST_US) + stored // STORED_BYTES_PER_US, DEAREST_BATCH_US)
 
 
 def listed_us(message: Any) -> int:

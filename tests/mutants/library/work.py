@@ -2,11 +2,13 @@
 
 from typing import Any
 
+import anyio
 import msgspec
 
 from bftkit.core.batch import decode_header, make_batch
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Send
+from bftkit.node.ingress.rate_limiter import SHARE_US_PER_MS
 from bftkit.replica.message_cost import processing_us
 from bftkit.replica.messages import FetchBodies
 from bftkit.testing import Profile, World
@@ -71,7 +73,41 @@ def _look_at_what_is_verified_ahead() -> str | None:
     return None if verified == [own.blob] else f"{len(verified)} batches are verified ahead, and the sender made one"
 
 
+def _price_of(length: int, commands: int) -> int:
+    """Return what a member pays for a batch with one request, beyond receiving it."""
+    work: list[int] = []
+    stage = Stage(on_work=lambda peer, us, is_short: work.append(us))
+    anyio.run(stage.through, 1, frame_of(make_batch(0, 1, [bytes(length)], commands)))
+    return work[0]
+
+
+def _look_at_a_long_batch() -> str | None:
+    """A member's share does not pay for 20 MB of batches in a second."""
+    us = 40 * _price_of(500_000, 1)
+    return None if us > 1_000 * SHARE_US_PER_MS else f"20 MB cost {us} us"
+
+
+def _look_at_short_commands() -> str | None:
+    """A member's share does not pay for 200,000 commands in a second, however short."""
+    us = 2 * _price_of(300_000, 100_000)
+    return None if us > 1_000 * SHARE_US_PER_MS else f"200,000 commands cost {us} us"
+
+
 MUTANTS = (
+    Mutant(
+        "work: storing a batch is free",
+        "A flood of long batches takes two thirds of the throughput within its sender's allowance.",
+        "bftkit.replica.message_cost:STORED_BYTES_PER_US",
+        lambda original: 1 << 60,
+        (DirectCheck(_look_at_a_long_batch),),
+    ),
+    Mutant(
+        "work: commands cost only their bytes",
+        "A member has millions of the shortest commands executed each second within its allowance.",
+        "bftkit.replica.message_cost:COMMAND_BYTES",
+        lambda original: 0,
+        (DirectCheck(_look_at_short_commands),),
+    ),
     Mutant(
         "work: answers are free",
         "A member may have a node encode one answer after the other, and pays only for its short requests.",

@@ -13,14 +13,18 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
 from bftkit.errors import MalformedMessage
 from bftkit.execution.requests import MAX_REQUESTS
+from bftkit.node.ingress.rate_limiter import OWED_US
 from bftkit.replica.message_cost import (
     BATCH_US,
+    COMMAND_BYTES,
     KNOWN_SIGNATURE_US,
     LISTED_US,
     LONE_MESSAGE_US,
     REQUEST_US,
     SHORT_BYTES,
     SIGNATURE_US,
+    STORED_BYTES_PER_US,
+    batch_us,
     processing_us,
 )
 from bftkit.replica.messages import Commits, FetchBodies, OfferBodies
@@ -86,7 +90,7 @@ async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_tak
         validate_requests=lambda settings, verify, sender, body: body if is_valid else reject(),
     )
     assert len(await stage.through(sender, frame)) == is_valid
-    price = BATCH_US + 100 * (REQUEST_US + SIGNATURE_US)
+    price = BATCH_US + 100 * (REQUEST_US + SIGNATURE_US) + 100 * COMMAND_BYTES // STORED_BYTES_PER_US
     requests = [(name(payer[0]), price, *(payer[1:] or [False]))] if payer else []
     transfer = processing_us(len(frame.payload) - len(body.blob), data=len(body.blob))
     assert work == [*requests, (name(sender), transfer, False)]
@@ -112,6 +116,21 @@ async def test_a_batch_costs_no_more_than_the_requests_that_fit_into_it():
     stage = Stage(on_work=lambda peer, us, is_short: work.append(us))
     await stage.through(1, frame_of(parse_body(body.header, b"\xdd\xff\xff\xff\xff")))
     assert work[0] == BATCH_US + MAX_REQUESTS * (REQUEST_US + SIGNATURE_US)
+
+
+@pytest.mark.parametrize(
+    ("length", "commands", "stored"),
+    [(300_000, 1, 300_000), (3_000, 1_000, 1_000 * COMMAND_BYTES)],
+    ids=["a long command", "short commands"],
+)
+def test_a_batch_costs_its_bytes_and_at_least_a_price_for_each_command(length, commands, stored):
+    body = make_batch(0, 1, [bytes(length - 1)], commands)
+    assert batch_us(body) == BATCH_US + REQUEST_US + SIGNATURE_US + stored // STORED_BYTES_PER_US
+
+
+def test_no_batch_costs_more_than_its_origin_can_owe():
+    """The leader that proposes it pays a part of its price, and must be able to."""
+    assert batch_us(make_batch(0, 1, [b"x"], 1 << 40)) == OWED_US
 
 
 @pytest.mark.parametrize("can_pay", [True, False])

@@ -20,12 +20,11 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from bftkit.clock import Clock
-from bftkit.core.batch import BatchBody, BatchRef, decode_header, parse_body, request_count
+from bftkit.core.batch import BatchBody, BatchRef, decode_header, parse_body
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import MalformedMessage, WireError
-from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS, PriorityChannel
 from bftkit.node.ingress.next_epoch_buffer import NextEpochBuffer
 from bftkit.node.ingress.peer_codec import ENGINE_KIND, REPLICA_KIND, PeerCodec
@@ -33,11 +32,9 @@ from bftkit.node.ingress.shard_router import ShardRouter
 from bftkit.node.ingress.signature_workers import MIN_BATCH, SignatureWorkers
 from bftkit.observability.stage_times import StageTimes
 from bftkit.replica.message_cost import (
-    BATCH_US,
     LONE_MESSAGE_US,
-    REQUEST_US,
     SHORT_BYTES,
-    SIGNATURE_US,
+    batch_us,
     data_length,
     listed_us,
     processing_us,
@@ -261,15 +258,13 @@ class VerifyPipeline:
         if payer is not None:
             if payer.role == "offerer" and not self._callbacks.may_offer(payer.name):
                 return None
-            # A batch that claims more requests is malformed, and has no effect.
-            us = BATCH_US + min(request_count(body.blob), MAX_REQUESTS) * (SIGNATURE_US + REQUEST_US)
             if payer.role == "origin":
-                self._callbacks.on_work(payer.name, us, False)
+                self._callbacks.on_work(payer.name, batch_us(body), False)
             elif (body.ref.digest, payer.name) in charged:
                 return None  # with copies, a faulty member could make a correct one pay many times
             else:
                 charged.add((body.ref.digest, payer.name))
-                self._callbacks.on_relayed_work(payer.name, us, payer.role == "proposer")
+                self._callbacks.on_relayed_work(payer.name, batch_us(body), payer.role == "proposer")
         try:
             checked = self._callbacks.validate_requests(self._settings, self._verify, sender, body)
         except WireError as error:

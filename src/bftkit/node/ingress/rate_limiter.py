@@ -10,8 +10,8 @@ An allowance must never silence a correct member. It only acts like a slow link,
 
 * The debt is limited, and time always pays it back. Invalid messages never lead to a disconnect: around a
   reconfiguration a correct member may send some.
-* A member in debt waits only while others need this node. If nearly all clients are connected to one member, its batches
-  may take all the time that there is, as long as execution keeps up.
+* A member in debt waits only while others need this node. If nearly all clients are connected to one member, its
+  batches may take all the time that there is, as long as execution keeps up.
 * A debt does not count while the member causes at most twice what others do. So correct members share a slow node,
   however much they need, and also a leader, which sends more than the others.
 * Short messages, such as votes, requests and their answers, take from a second, smaller allowance as well, where they
@@ -36,18 +36,18 @@ import anyio.lowlevel
 
 from bftkit.clock import Clock
 from bftkit.core.quorum import FaultModel
-from bftkit.replica.message_cost import SIGNATURE_US
+from bftkit.replica.message_cost import DEAREST_BATCH_US, SIGNATURE_US
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.wire.auth import SignatureVerifier
 from bftkit.wire.framing import Frame, FrameType
 
 SHARE_US_PER_MS = 100
 """Processor time that each member may cause, in microseconds for each millisecond: a tenth of a core. At the prices of
-`message_cost`, a member may fetch or send 50 MB in a second."""
+`message_cost`, a member may fetch 30 MB in a second, or have 10 MB ordered."""
 SAVED_US = 160_000
 """Most that a member can save up: the price of about two batches of 1,024 requests."""
-OWED_US = 100_000
-"""Greatest debt, more than one such batch: a member waits for a second at most, on a slower processor longer."""
+OWED_US = DEAREST_BATCH_US
+"""Greatest debt: a member waits for a second at most, on a slower processor longer."""
 SHORT_WEIGHT = 2
 """Factor on the prices in the allowance for short messages: they get half of the share and of the savings."""
 
@@ -63,7 +63,7 @@ that sends one request after the other loses little more than this share of its 
 CONTENTION_MS = 1_000
 """Time over which that share is averaged."""
 ALONE_BATCHES = 16
-"""Most waiting batches while a member in debt need not wait: a correct one makes only a few before the first is ordered."""
+"""Most waiting batches while a member in debt need not wait: a correct one has only a few undecided."""
 SUSPECTED_MS = 5_000
 """Time after a wait for its own debt in which a member pays in full for the batches that it proposes."""
 PAUSE_S = 0.01
