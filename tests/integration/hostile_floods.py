@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchHeader, BatchRef, array_header
+from bftkit.core.batch import BatchBody, BatchHeader, BatchRef, array_header, parse_body
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
@@ -67,7 +67,7 @@ CHUNK_BYTES = 1_048_576
 COMMITS_BEHIND = 64
 """Positions that each request for commits asks for."""
 MOVES = 10_000
-"""Address records that are signed in advance: enough for more than a minute at 8 MiB a second."""
+"""Address records that are signed in advance: more than the others read in a minute."""
 
 
 class Knowledge:
@@ -83,6 +83,8 @@ class Knowledge:
         """A snapshot that another member has offered."""
         self.commits: Commits | None = None
         """Commits that another member has sent."""
+        self.batches: dict[bytes, BatchBody] = {}
+        """The batches of its flood, by digest."""
         self.engine: Any = None
         spec = parts.settings.spec
 
@@ -160,7 +162,9 @@ def _batches(known: Knowledge, blobs: Iterator[tuple[bytes, int]]) -> Flood:
     """Yield batches with these requests and numbers of commands; each has another digest, since its number differs."""
     for number, (blob, commands) in enumerate(blobs, FAR):
         header = BatchHeader(known.settings.epoch, known.settings.own, commands, False, number)
-        yield b"".join(known.codec.encode_body(canonical(header), blob).buffers)
+        body = parse_body(canonical(header), blob)
+        known.batches[body.ref.digest] = body
+        yield b"".join(known.codec.encode_body(body.header, blob).buffers)
 
 
 def _blob(requests: list[bytes]) -> tuple[bytes, int]:

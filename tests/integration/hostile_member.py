@@ -34,7 +34,7 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.clock import SystemClock
-from bftkit.core.inputs import CaughtUp
+from bftkit.core.inputs import CaughtUp, Received
 from bftkit.errors import HandshakeRefused, WireError
 from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.network.connection import NetworkTuning
@@ -144,6 +144,7 @@ class HostileTransport:
                 for name in [*self.statistics()] * DIALLERS:
                     tasks.start_soon(self._reconnect, name)
             tasks.start_soon(self._send_late)
+            tasks.start_soon(self._supply_batches, handler)
             tasks.start_soon(self._submit_invalid, handler)
             await self._inner.run(_Reader(handler, self), task_status=task_status)
 
@@ -223,6 +224,19 @@ class HostileTransport:
                 self._inner.send(*self._late.popleft()[1:])
             self._inner.flush()
 
+    async def _supply_batches(self, runtime: Any) -> None:
+        """Give the replica the batches of the flood when it needs them.
+
+        Its requests would wait behind the flood. It would lag, and do its work only after the attack.
+        """
+        settings, batches = self._known.settings, self._known.batches
+        while True:
+            await anyio.sleep(TURN_S)
+            now, missing = SystemClock().now_ms(), runtime.replica.bodies.missing if batches else ()
+            bodies = [batches[ref.digest] for ref in missing if ref.digest in batches]
+            if bodies:
+                runtime.replica_loop.handle(*(Received(now, settings.others[0], body) for body in bodies))
+
     async def _submit_invalid(self, runtime: Any) -> None:
         """Give the replica invalid batches of requests, as if the node had verified them."""
         replica, has_made = runtime.replica, False
@@ -249,7 +263,7 @@ class HostileTransport:
             await anyio.sleep(TURN_S)
             if not self._is_attacking:
                 continue
-            due += min(10 * TURN_S, anyio.current_time() - before) * self._rate
+            due += min(MOST_QUEUED, (anyio.current_time() - before) * self._rate)
             readers = [name for name, link in self.statistics().items() if link.outbox_bytes < MOST_QUEUED]
             while readers and due > 0:
                 frame = next(flood)

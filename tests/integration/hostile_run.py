@@ -254,8 +254,8 @@ class HostilePlan(Plan, frozen=True, kw_only=True):
     warm_up_s: float = 5.0
     """Longer than usual: a new cluster is a few percent faster until its members take snapshots."""
     rate: float | None = None
-    mib_per_s: float = 8.0
-    """What a flooding member sends to each of the others."""
+    mib_per_s: float = 64.0
+    """What a flooding member sends to each of the others, if they read it: more than any allowance pays for."""
     as_primary: bool = False
     """Whether that member is the one that PBFT lets lead first."""
     times: float = 10.0
