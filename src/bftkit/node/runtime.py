@@ -178,7 +178,7 @@ class NodeRuntime:
         callbacks = LoopCallbacks(
             on_output=self._on_output,
             on_final=self.metrics.note_final,
-            on_answer=self.limits.charge,
+            on_answer=self.limits.charge_answer,
             on_failure=self._fail,
             hit=parts.hit,
         )

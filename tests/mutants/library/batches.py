@@ -10,6 +10,7 @@ from bftkit.errors import MalformedMessage
 from bftkit.execution.executor import Executor
 from bftkit.replica import message_validation
 from bftkit.replica.batching.body_index import BodyIndex
+from bftkit.replica.message_cost import BATCH_US, batch_us
 from bftkit.replica.messages import OfferBodies
 from bftkit.testing.byzantine.message_kinds import proposed_batches
 from bftkit.testing.byzantine.mutation import with_value
@@ -23,10 +24,10 @@ _BODY = make_batch(0, 1, [b"\xc4\x01x"], 1)
 
 
 def _charging_valid_ones(original: Any) -> Any:
-    def checked_batch(self: Any, event: Any, charged: Any) -> Any:
+    def checked_batch(self: Any, event: Any, payer: Any, charged: Any) -> Any:
         callbacks, charges = self._callbacks, []
         self._callbacks = msgspec.structs.replace(callbacks, on_relayed_work=lambda *charge: charges.append(charge))
-        checked = original(self, event, charged)
+        checked = original(self, event, payer, charged)
         self._callbacks = callbacks
         for charge in charges if checked is not None else ():
             callbacks.on_relayed_work(*charge)
@@ -36,11 +37,11 @@ def _charging_valid_ones(original: Any) -> Any:
 
 
 def _charges_of_a_proposer(copies: int, **callbacks: Any) -> list[Any]:
-    """Return what a proposer is charged when another member sends copies of its batch."""
+    """Return what a proposer is charged for the requests when another member sends copies of its batch."""
     work: list[Any] = []
     stage = Stage(on_relayed_work=lambda *charge: work.append(charge), proposer_of=lambda digest: "n2", **callbacks)
     anyio.run(stage.through, 3, *[frame_of(_BODY)] * copies)
-    return work
+    return [charge for charge in work if charge[1] >= batch_us(_BODY)]
 
 
 def _reject(*arguments: Any) -> BatchBody:
@@ -51,6 +52,27 @@ def _check_the_price_of_an_invalid_batch() -> str | None:
     """An invalid batch costs as much as a valid one."""
     valid, invalid = _charges_of_a_proposer(1), _charges_of_a_proposer(1, validate_requests=_reject)
     return None if invalid == valid else f"an invalid batch costs {invalid}, a valid one {valid}"
+
+
+def _charging_the_sender_for_bytes(original: Any) -> Any:
+    def open_all(self: Any, waiting: Any) -> Any:
+        callbacks, (sender, _) = self._callbacks, waiting[0]
+
+        def charge(peer: str, us: int, is_proposed: bool) -> None:
+            if us < BATCH_US:
+                callbacks.on_work(sender, us, False)
+
+        self._callbacks = msgspec.structs.replace(callbacks, on_relayed_work=charge)
+        return original(self, waiting)
+
+    return open_all
+
+
+def _check_the_bytes_of_a_proposed_batch() -> str | None:
+    """A member that sends a batch for a proposal pays nothing from its own allowance."""
+    work: list[Any] = []
+    _charges_of_a_proposer(1, on_work=lambda *charge: work.append(charge))
+    return f"it pays {work}" if work else None
 
 
 def _check_copies() -> str | None:
@@ -125,6 +147,13 @@ def _check_a_late_answer() -> str | None:
 
 MUTANTS = (
     Mutant(
+        "work: the bytes of relayed batches count as a member's own",
+        "A flood of long batches to the leader alone puts that leader into debt.",
+        "bftkit.node.ingress.pipeline:VerifyPipeline._open_all",
+        _charging_the_sender_for_bytes,
+        (DirectCheck(_check_the_bytes_of_a_proposed_batch),),
+    ),
+    Mutant(
         "work: invalid batches are free",
         "No member pays for the signatures that are verified in an invalid batch.",
         "bftkit.node.ingress.pipeline:VerifyPipeline._checked_batch",
@@ -167,7 +196,7 @@ MUTANTS = (
         "work: each copy of a batch is charged",
         "A Byzantine member makes a correct proposer pay many times for one batch.",
         "bftkit.node.ingress.pipeline:VerifyPipeline._checked_batch",
-        lambda original: lambda self, event, charged: original(self, event, set()),
+        lambda original: lambda self, event, payer, charged: original(self, event, payer, set()),
         (DirectCheck(_check_copies),),
     ),
 )

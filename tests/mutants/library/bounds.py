@@ -7,14 +7,14 @@ import anyio
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.node.ingress.rate_limiter import CONTENTION_MS, HALVED_MS, SAVED_US, Allowance
+from bftkit.node.ingress.rate_limiter import CONTENTION_MS, HALVED_MS, SAVED_US, Allowance, RateLimiter
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from bftkit.wire.framing import Frame
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
-from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Clock, Heard, share_beside_others
+from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Clock, Heard, share_beside_others, work_of_a_flood
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -162,6 +162,12 @@ def _check_a_member_in_debt_beside_a_light_load() -> str | None:
     return None if share > 0.9 else f"it gets {share:.0%} of the time"
 
 
+def _check_the_work_of_a_flood() -> str | None:
+    """Beside busy members, a flood of batches gets one and a half times their work, also if they fetch it."""
+    work = anyio.run(work_of_a_flood, Heard(Clock(), costs={BODY: 5_000}), {"n1": 4_000, "n2": 4_000}, 2_000)
+    return None if work < 1.6 * 4_000 else f"it gets {work / 4_000:.1f} times their work"
+
+
 def _check_votes_that_have_waited() -> str | None:
     """Votes that have waited long for their sender's debt are dropped, and the reply behind them is not."""
     heard = Heard(Clock())
@@ -196,6 +202,20 @@ MUTANTS = (
         "bftkit.node.ingress.rate_limiter:CONTENDED",
         lambda original: 0.001,
         (DirectCheck(_check_a_member_in_debt_beside_a_light_load),),
+    ),
+    Mutant(
+        "work: what members fetch excuses a flood",
+        "Correct members that fetch the batches of a flood raise the limit of that flood.",
+        "bftkit.node.ingress.rate_limiter:RateLimiter.charge_answer",
+        lambda original: RateLimiter.charge,
+        (DirectCheck(_check_the_work_of_a_flood),),
+    ),
+    Mutant(
+        "work: nothing is reserved for fetching",
+        "A flood of batches gets twice the work of a correct member, though no member has failed.",
+        "bftkit.node.ingress.rate_limiter:RateLimiter._can_afford",
+        lambda original: lambda self, allowance, fetched=None, **more: original(self, allowance, **more),
+        (DirectCheck(_check_the_work_of_a_flood),),
     ),
     Mutant(
         "work: waiting votes are never dropped",
@@ -237,7 +257,7 @@ MUTANTS = (
         "work: votes are compared with batches",
         "The batches of correct members raise how many votes a flooding member may send.",
         "bftkit.node.ingress.rate_limiter:RateLimiter._can_afford",
-        lambda original: lambda self, allowance, is_short=False: original(self, allowance),
+        lambda original: lambda self, allowance, is_short=False, **more: original(self, allowance, **more),
         (DirectCheck(_check_votes_beside_batches),),
     ),
     Mutant(

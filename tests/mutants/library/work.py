@@ -8,7 +8,7 @@ import msgspec
 from bftkit.core.batch import decode_header, make_batch
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Send
-from bftkit.node.ingress.rate_limiter import SHARE_US_PER_MS
+from bftkit.node.ingress.rate_limiter import OWED_US, SHARE_US_PER_MS
 from bftkit.replica.message_cost import processing_us
 from bftkit.replica.messages import FetchBodies
 from bftkit.testing import Profile, World
@@ -93,7 +93,20 @@ def _look_at_short_commands() -> str | None:
     return None if us > 1_000 * SHARE_US_PER_MS else f"200,000 commands cost {us} us"
 
 
+def _look_at_the_dearest_batch() -> str | None:
+    """No batch costs more than its origin can owe."""
+    us = _price_of(100, 1 << 40)
+    return None if us <= OWED_US else f"a batch costs {us} us"
+
+
 MUTANTS = (
+    Mutant(
+        "work: the price of a batch has no limit",
+        "A member claims countless commands, and the correct leader that proposes its batch is in debt all the time.",
+        "bftkit.replica.message_cost:DEAREST_BATCH_US",
+        lambda original: 1 << 60,
+        (DirectCheck(_look_at_the_dearest_batch),),
+    ),
     Mutant(
         "work: storing a batch is free",
         "A flood of long batches takes two thirds of the throughput within its sender's allowance.",

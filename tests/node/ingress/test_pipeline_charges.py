@@ -93,13 +93,15 @@ async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_tak
     price = BATCH_US + 100 * (REQUEST_US + SIGNATURE_US) + 100 * COMMAND_BYTES // STORED_BYTES_PER_US
     requests = [(name(payer[0]), price, *(payer[1:] or [False]))] if payer else []
     transfer = processing_us(len(frame.payload) - len(body.blob), data=len(body.blob))
-    assert work == [*requests, (name(sender), transfer, False)]
+    is_relayed = is_valid and payer is not None and len(payer) > 1
+    assert work == [*requests, (name(payer[0]), transfer, payer[1]) if is_relayed else (name(sender), transfer, False)]
 
 
 async def test_a_proposer_pays_once_for_the_copies_of_a_batch_that_another_member_sends():
     work, frame = [], frame_of(make_batch(0, 1, [b"\xc4\x01x"], 1))
     stage = Stage(on_relayed_work=lambda *charge: work.append(charge), proposer_of=lambda digest: "n2")
-    assert len(await stage.through(3, frame, frame, frame)) == len(work) == 1
+    assert len(await stage.through(3, frame, frame, frame)) == 1
+    assert len(work) == 2, "its requests and its bytes"
 
 
 async def test_a_batch_is_no_short_message_even_if_it_is_dropped():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import anyio
 import pytest
@@ -66,7 +67,7 @@ class Heard:
             members=[SimpleNamespace(name=name) for name in MEMBERS],
             quorum=Quorum.of(fault_model, len(MEMBERS)),
         )
-        settings = SimpleNamespace(spec=SimpleNamespace(fault_model=fault_model), membership=membership)
+        settings = SimpleNamespace(spec=SimpleNamespace(fault_model=fault_model), membership=membership, name="n0")
         self.verifier = SignatureVerifier()
         self.waiting_batches = (1, 0, 0, 0)
         self.execution_lags = False
@@ -76,10 +77,13 @@ class Heard:
         self.parts: list[list[Frame]] = []
         self._costs = {VOTE: VOTE_US} | (costs or {})
 
+    def price_of(self, frame: Frame) -> int:
+        return self._costs.get(frame, 0)
+
     async def take(self, peer: str, frames: Sequence[Frame]) -> None:
         self.parts.append(list(frames))
         for frame in frames:
-            self.limits.charge(peer, self._costs.get(frame, 0), is_short=frame.type is not FrameType.BODY)
+            self.limits.charge(peer, self.price_of(frame), is_short=frame.type is not FrameType.BODY)
 
     async def hear(self, *frames: Frame, peer: str = "n3") -> int:
         """Return how long the member has waited, in milliseconds."""
@@ -227,6 +231,40 @@ async def test_a_member_in_debt_need_not_wait_while_only_its_own_batches_do(cloc
     heard.waiting_batches = (0, 0, 0, 5)
     heard.clock.now += CONTENTION_MS
     assert await heard.hear(BODY, BODY) == 0
+
+
+async def work_of_a_flood(heard: Heard, others_us: dict[str, int], fetched_us: int = 0) -> float:
+    """Return the work of a flood in each 10 ms, in which others cause so much, and each of them fetches besides."""
+    heard.limits.charge("n3", 2 * SAVED_US)
+    sleep = heard.clock.sleep
+
+    async def let_others_work(seconds: float) -> None:
+        await sleep(seconds)
+        for name, us in others_us.items():
+            heard.limits.charge(name, us)
+            heard.limits.charge_answer(name, fetched_us)
+            with patch.object(anyio, "sleep", side_effect=AssertionError(f"{name} waits")):
+                await heard.hear(BULK, peer=name)
+
+    began = heard.clock.now
+    with patch.object(anyio, "sleep", let_others_work):
+        for _ in range(2_000):
+            await heard.hear(BODY)
+    return 2_000 * heard.price_of(BODY) * 10 / (heard.clock.now - began)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("others_us", "fetched_us", "factor"),
+    [
+        pytest.param({"n1": 4_000, "n2": 4_000}, 0, 1.5, id="all members are busy"),
+        pytest.param({"n1": 4_000, "n2": 4_000}, 2_000, 1.5, id="they fetch the flood"),
+        pytest.param({"n1": 4_000}, 0, 2, id="one has failed"),
+    ],
+)
+async def test_a_member_may_cause_more_work_than_the_others_by_a_factor(clock, others_us, fetched_us, factor):
+    work = await work_of_a_flood(Heard(clock, costs={BODY: 5_000}), others_us, fetched_us)
+    assert work / 4_000 == pytest.approx(factor, rel=0.05)
 
 
 async def share_beside_others(heard: Heard, others_wait_ms: int) -> float:

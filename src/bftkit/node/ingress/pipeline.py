@@ -92,7 +92,7 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     on_work: Callable[[str, int, bool], None] = lambda peer, us, is_short: None
     """Called with a member, the processor time that it has caused in microseconds, and whether by a short message."""
     on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
-    """Called for the requests in a batch of another member, which this one has proposed or else offered."""
+    """Called for a batch of another member, which this one has proposed or else offered."""
     may_offer: Callable[[str], bool] = lambda peer: True
     """Returns whether a member can pay for another batch that it offers."""
     is_requested: Callable[[bytes], bool] = lambda digest: False
@@ -236,25 +236,31 @@ class VerifyPipeline:
             known = self.counters.verified - verified - new
             if isinstance(message, Commits) and self._extends_log(message):
                 new = known = 0  # a member that helps this one to catch up sends hundreds of new signatures
-            if event is not None and isinstance(message, BatchBody) and not message.ref.control:
-                event = self._checked_batch(event, charged)
             data = data_length(message)
             us = processing_us(len(frame.payload) - data, new, known, data=data)
             if frame.type is FrameType.CONTROL:
                 us += LONE_MESSAGE_US + listed_us(message)  # the rate limiter passes each request alone
-            self._callbacks.on_work(peer, us, frame.type is not FrameType.BODY and len(frame.payload) <= SHORT_BYTES)
+            payer = None
+            if event is not None and isinstance(message, BatchBody) and not message.ref.control:
+                payer = self._payer(sender, message.ref)
+                event = self._checked_batch(event, payer, charged)
+            if event is not None and payer is not None and payer.role != "origin":
+                # A correct leader passes on what a faulty member sends to it alone: that must not put it into debt.
+                self._callbacks.on_relayed_work(payer.name, us, payer.role == "proposer")
+            else:
+                is_short = frame.type is not FrameType.BODY and len(frame.payload) <= SHORT_BYTES
+                self._callbacks.on_work(peer, us, is_short)
             if event is not None:
                 events.append((_PRIORITIES.get(frame.type, CONTROL), event))
         return events
 
-    def _checked_batch(self, event: Received, charged: set[tuple[bytes, str]]) -> Received | None:
+    def _checked_batch(self, event: Received, payer: _Payer | None, charged: set[tuple[bytes, str]]) -> Received | None:
         """Charge for the requests in a batch, valid or not, and verify them; return None if the batch is dropped.
 
         It is dropped unverified while the member that relays it is in debt: that member offers it again. `charged`
         has the digests of the batches before it that the replica has not got yet, each with the member that relays it.
         """
         sender, body = event.sender, event.message
-        payer = self._payer(sender, body.ref)
         if payer is not None:
             if payer.role == "offerer" and not self._callbacks.may_offer(payer.name):
                 return None

@@ -13,7 +13,10 @@ An allowance must never silence a correct member. It only acts like a slow link,
 * A member in debt waits only while others need this node. If nearly all clients are connected to one member, its
   batches may take all the time that there is, as long as execution keeps up.
 * A debt does not count while the member causes at most twice what others do. So correct members share a slow node,
-  however much they need, and also a leader, which sends more than the others.
+  however much they need, and one of them can take over the clients of a failed one. While every member is busy, a
+  quarter of that is reserved for fetching.
+* What a member fetches is not part of the work that others are compared with. Correct members fetch the batches of a
+  flood from each other, and the flood would raise its own limit.
 * Short messages, such as votes, requests and their answers, take from a second, smaller allowance as well, where they
   are compared with the short messages of others. Batches are most of the work of a busy group: they must not excuse a
   flood of votes.
@@ -123,11 +126,11 @@ class Backlog(NamedTuple):
 class _Account:
     """What one member has caused."""
 
-    __slots__ = ("contention", "disconnects", "offered", "own", "proposed", "sampled_at", "short", "suspected_until")
-
     def __init__(self, now_ms: int) -> None:
         self.own = Allowance(now_ms)
         self.short = Allowance(now_ms)
+        self.fetched = Allowance(now_ms)
+        """The part of `own` for long answers to the member. Only its recent work is used."""
         self.proposed = Allowance(now_ms)
         self.offered = Allowance(now_ms)
         self.contention = CONTENDED
@@ -135,6 +138,12 @@ class _Account:
         self.sampled_at = now_ms - CONTENTION_MS
         self.suspected_until = 0
         self.disconnects = 0
+
+    def compared_us(self, now_ms: int, is_short: bool) -> float:
+        """Return the recent work that other members are compared with: for short messages, or all but fetching."""
+        if is_short:
+            return self.short.recent_us(now_ms)
+        return max(0, self.own.recent_us(now_ms) - self.fetched.recent_us(now_ms))
 
     def sample(self, now_ms: int, others_wait: bool) -> None:
         """Add the time since the last call to `contention`."""
@@ -174,6 +183,12 @@ class RateLimiter:
         if is_short:
             account.short.spend(SHORT_WEIGHT * us)
 
+    def charge_answer(self, peer: str, us: int, is_short: bool = False) -> None:
+        """Charge a member for a message to it alone, as `charge` does; it has fetched a long one."""
+        self.charge(peer, us, is_short)
+        if not is_short:
+            self._accounts[peer].fetched.spend(us)
+
     def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
         """Charge a member for a batch of another one that it has proposed, or else offered.
 
@@ -205,7 +220,7 @@ class RateLimiter:
         account = self._accounts[peer]
         own, short, disconnects, pauses = account.own, account.short, account.disconnects, 0
         while frames:
-            can_pay = self._can_afford(own) and self._can_afford(short, is_short=True)
+            can_pay = self._can_afford(own, fetched=account.fetched) and self._can_afford(short, is_short=True)
             if not can_pay and not self._is_alone(peer):
                 account.suspected_until = self._clock.now_ms() + SUSPECTED_MS
             elif self._can_afford(account.proposed):
@@ -240,16 +255,22 @@ class RateLimiter:
         is_congested = backlog.execution_lags or sum(backlog.batches) > ALONE_BATCHES
         return not is_congested and account.contention < CONTENDED
 
-    def _can_afford(self, allowance: Allowance, *, is_short: bool = False) -> bool:
-        """Return whether an allowance has no debt, or at most twice a correct member's recent work of the same kind."""
+    def _can_afford(self, allowance: Allowance, *, is_short: bool = False, fetched: Allowance | None = None) -> bool:
+        """Return whether an allowance has no debt, or at most twice a correct member's recent work of the same kind.
+
+        With `fetched`, half of the least work of a member is reserved for that part of the allowance.
+        """
         now = self._clock.now_ms()
+        if fetched is not None:
+            fetched.grow(now)  # with the allowance, so that work in both is of the same age
         if allowance.grow(now, self._verifier.average_us / SIGNATURE_US) >= 0:
             return True
-        membership = self._settings().membership
-        accounts = (self._accounts[member.name] for member in membership.members)
-        caused = sorted(((one.short if is_short else one.own).recent_us(now) for one in accounts), reverse=True)
+        settings = self._settings()
+        others = (self._accounts[one.name] for one in settings.membership.members if one.name != settings.name)
+        caused = sorted((account.compared_us(now, is_short) for account in others), reverse=True) or [0]
+        reserved = 0 if fetched is None else max(0, caused[-1] / 2 - fetched.recent_us(now))
         # The f members with the most work may be faulty.
-        return allowance.midpoint_us(now) <= 2 * caused[membership.quorum.faults]
+        return allowance.midpoint_us(now) + reserved <= 2 * caused[settings.membership.quorum.faults]
 
 
 def _may_be_lost(frame: Frame) -> bool:
