@@ -2,14 +2,13 @@
 
 from typing import Any
 
-import anyio
 import msgspec
 
 from bftkit.core.batch import decode_header, make_batch
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Send
 from bftkit.node.ingress.rate_limiter import OWED_US, SHARE_US_PER_MS
-from bftkit.replica.message_cost import processing_us
+from bftkit.replica.message_cost import batch_us, processing_us
 from bftkit.replica.messages import FetchBodies
 from bftkit.testing import Profile, World
 from bftkit.wire.envelope import decode_body
@@ -74,11 +73,8 @@ def _look_at_what_is_verified_ahead() -> str | None:
 
 
 def _price_of(length: int, commands: int) -> int:
-    """Return what a member pays for a batch with one request, beyond receiving it."""
-    work: list[int] = []
-    stage = Stage(on_work=lambda peer, us, is_short: work.append(us))
-    anyio.run(stage.through, 1, frame_of(make_batch(0, 1, [bytes(length)], commands)))
-    return work[0]
+    """Return the price of a batch with one request."""
+    return batch_us(make_batch(0, 1, [bytes(length)], commands))
 
 
 def _look_at_a_long_batch() -> str | None:
