@@ -117,9 +117,17 @@ class Authenticator:
         self._own_certificate = f" ({credentials.name} trusts authority {trusted}; its certificate lasts until {until})"
 
     async def authenticate(
-        self, stream: SocketStream, address: str, *, initiator: bool, expected_name: str | None = None
+        self,
+        stream: SocketStream,
+        address: str,
+        *,
+        initiator: bool,
+        expected_name: str | None = None,
+        on_failed: Callable[[], None] = lambda: None,
     ) -> FramedConnection:
         """Authenticate the other side and return the connection; `initiator` is true on the side that dialled.
+
+        `on_failed` is called if the handshake fails or is cancelled after the other side has sent something.
 
         Raises:
             HandshakeRefused: one side refuses the other, or the handshake took too long; the stream is closed.
@@ -132,6 +140,8 @@ class Authenticator:
                 return await self._establish(opened, address, initiator, expected_name)
         except BaseException as error:
             # This includes cancellation: the listener cancels the oldest attempt to make room for a new connection.
+            if isinstance(opened, DirectStream) and opened.has_received:
+                on_failed()
             await close_stream(opened)
             if isinstance(error, HandshakeRefused) or not isinstance(error, (WireError, *CONNECTION_ERRORS)):
                 raise

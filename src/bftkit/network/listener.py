@@ -27,6 +27,12 @@ ADDRESS_POLL_S: Final = 0.5
 """Pause before a port is opened again whose address this machine does not have yet."""
 REFUSALS_KEPT: Final = 64
 """Number of different refusals that are kept."""
+FAILURE_PAUSE_MS: Final = 150
+"""What a failed handshake costs its address: 20 times the work of a slow machine."""
+FREE_FAILURES: Final = 50
+"""Number of handshakes from one address that may fail at once before its connections wait."""
+ADDRESSES_KEPT: Final = 1_024
+"""Number of addresses whose failed handshakes are counted."""
 _ACCEPT_PAUSE_S: Final = 0.1
 _LAST_PORT: Final = 65_535
 
@@ -76,12 +82,20 @@ class Refusals:
 
 
 class UnauthenticatedConnections:
-    """The connections of one port that are not authenticated yet: limited in total and for each remote address."""
+    """The connections of one port that are not authenticated yet: limited in total and for each remote address.
+
+    Failed handshakes put their address in debt, and its new connections wait until the debt that they found is paid.
+    To refuse them at once would lock out correct members and clients at that address: a flood wins every race.
+    A waiting connection keeps its place, so the number of places limits the debt.
+    """
 
     def __init__(self, tuning: NetworkTuning, clock: Clock | None = None) -> None:
         self._tuning = tuning
         self._clock = clock or SystemClock()
         self._scopes: dict[anyio.CancelScope, tuple[str, int]] = {}
+        """The address of each connection, and when its handshake may begin."""
+        self._paid_at: OrderedDict[str, int] = OrderedDict()
+        """When the failures of each address are paid for; the address that has failed last comes last."""
 
     def __len__(self) -> int:
         return len(self._scopes)
@@ -90,7 +104,8 @@ class UnauthenticatedConnections:
         """Return the cancel scope for the authentication of a new connection.
 
         If there are too many connections, the oldest one is cancelled, provided that it had `unauthenticated_grace_ms`
-        to authenticate. So an attacker that holds many connections open cannot lock out the members.
+        to authenticate. So an attacker that holds many connections open cannot lock out the members. A connection
+        that need not wait may also take the place of the last one that waits.
 
         Raises:
             HandshakeRefused: there is no room.
@@ -99,16 +114,45 @@ class UnauthenticatedConnections:
         # All nodes and clients on one machine share a loopback address.
         if not _is_loopback(host) and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
             raise HandshakeRefused("too many unauthenticated connections from this address")
+        now = self._clock.now_ms()
+        turn = max(now, self._paid_at.get(host, now) - FREE_FAILURES * FAILURE_PAUSE_MS)
         if len(self._scopes) >= self._tuning.max_unauthenticated:
-            oldest = next(iter(self._scopes))
-            if self._clock.now_ms() - self._scopes[oldest][1] < self._tuning.unauthenticated_grace_ms:
-                raise HandshakeRefused("too many unauthenticated connections")
-            # The cancelled task will call `release` later, but its place is needed now.
-            oldest.cancel()
-            del self._scopes[oldest]
+            self._make_room(now, must_wait=turn > now)
         scope = anyio.CancelScope()
-        self._scopes[scope] = host, self._clock.now_ms()
+        self._scopes[scope] = host, turn
         return scope
+
+    def _make_room(self, now: int, *, must_wait: bool) -> None:
+        turns = {scope: turn for scope, (_, turn) in self._scopes.items()}
+        # The grace period begins with the turn, or a flood would push out each connection while it waits.
+        leaving = min(turns, key=turns.__getitem__)
+        if now - turns[leaving] < self._tuning.unauthenticated_grace_ms:
+            leaving = max(turns, key=turns.__getitem__)
+            if must_wait or turns[leaving] <= now:
+                raise HandshakeRefused("too many unauthenticated connections")
+        # The cancelled task will call `release` later, but its place is needed now.
+        leaving.cancel()
+        del self._scopes[leaving]
+
+    async def wait_for_turn(self, scope: anyio.CancelScope) -> None:
+        """Wait until the handshake of a connection may begin; call this directly after `admit`.
+
+        Raises:
+            HandshakeRefused: the turn would come so late that the other side might have given up.
+        """
+        wait_ms, longest_ms = self._scopes[scope][1] - self._clock.now_ms(), self._tuning.handshake_timeout_ms // 2
+        if wait_ms > 0:
+            # Also before a refusal, or the other side would be back at once.
+            await anyio.sleep(min(wait_ms, longest_ms) / 1_000)
+        if wait_ms > longest_ms:
+            raise HandshakeRefused("too many failed handshakes from this address")
+
+    def charge(self, host: str) -> None:
+        """Add a failed handshake to the debt of an address."""
+        now = self._clock.now_ms()
+        self._paid_at[host] = max(now, self._paid_at.pop(host, now)) + FAILURE_PAUSE_MS
+        if len(self._paid_at) > ADDRESSES_KEPT:
+            self._paid_at.popitem(last=False)
 
     def release(self, scope: anyio.CancelScope) -> None:
         """Free the place of a connection that is authenticated or closed."""
@@ -185,11 +229,13 @@ class Listener:
     ) -> None:
         address = _remote_address(stream)
         host = host_and_port(address)[0]
+        charge = partial(self._unauthenticated.charge, host)
         connection: FramedConnection | None = None
         try:
             with self._unauthenticated.admit(host) as scope:
                 try:
-                    connection = await self._endpoint.authenticate(stream, address, initiator=False)
+                    await self._unauthenticated.wait_for_turn(scope)
+                    connection = await self._endpoint.authenticate(stream, address, initiator=False, on_failed=charge)
                 finally:
                     self._unauthenticated.release(scope)
             # `admit` has cancelled the scope for a newer connection, and the scope does not pass on its own
@@ -200,7 +246,10 @@ class Listener:
             self._refusals.note(host, str(refusal))
             if not isinstance(refusal, NoHandshake):
                 on_refused(host, str(refusal))
-            await close_stream(stream)
+        finally:
+            # Also after a cancellation while it waited for its turn.
+            if connection is None:
+                await close_stream(stream)
         if connection is not None:
             await serve(connection)
 

@@ -27,6 +27,8 @@ class DirectStream:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
         self._file = close_in_children(self._descriptor)
         self._left: deque[bytes] = deque()
+        self.has_received = False
+        """Whether `receive` has returned any data."""
 
     def write(self, item: bytes) -> bool:
         """Write what the system accepts at once; return False if `send` must write the rest.
@@ -57,7 +59,9 @@ class DirectStream:
 
     async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
         """Wait for data and return it, at least one byte."""
-        return await self._stream.receive(max_bytes)
+        data = await self._stream.receive(max_bytes)
+        self.has_received = True
+        return data
 
     async def aclose(self) -> None:
         """Close at once."""

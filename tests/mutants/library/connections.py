@@ -9,6 +9,7 @@ from trio.testing import MockClock
 
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import STALLED_WRITE_MS, FramedConnection, NetworkTuning
+from bftkit.network.listener import UnauthenticatedConnections
 from bftkit.network.priority_channel import PROPOSALS
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import CAPS, FrameDecoder, FrameType, encode_frame
@@ -133,6 +134,22 @@ def _look_at_a_member_that_keeps_reconnecting() -> str | None:
     return f"ten handshakes take {took_s} s" if took_s < 1 else None
 
 
+async def _seconds_for_failures(count: int) -> float:
+    connections, began = UnauthenticatedConnections(NetworkTuning(), _LoopClock()), anyio.current_time()
+    for _ in range(count):
+        scope = connections.admit("192.0.2.1")
+        await connections.wait_for_turn(scope)
+        connections.charge("192.0.2.1")
+        connections.release(scope)
+    return anyio.current_time() - began
+
+
+def _look_at_an_address_that_keeps_failing() -> str | None:
+    """A thousand failed handshakes from one address need two minutes at least."""
+    took_s = _in_virtual_time(_seconds_for_failures, 1_000)
+    return f"a thousand failed handshakes take {took_s} s" if took_s < 120 else None
+
+
 MUTANTS = (
     Mutant(
         "connection: a backlog is never dropped",
@@ -161,6 +178,13 @@ MUTANTS = (
         "bftkit.network.authenticator:Authenticator._wait_for_turn",
         lambda original: lambda self, peer: anyio.lowlevel.checkpoint(),
         (DirectCheck(_look_at_a_member_that_keeps_reconnecting),),
+    ),
+    Mutant(
+        "handshake: failures cost their address nothing",
+        "Any host may keep a node busy with handshakes that it lets fail.",
+        "bftkit.network.listener:UnauthenticatedConnections.charge",
+        doing_nothing,
+        (DirectCheck(_look_at_an_address_that_keeps_failing),),
     ),
 )
 """All of them."""
