@@ -7,13 +7,14 @@ member (at the end it opens new connections, so that no more of the flood arrive
 ``slow-reader``        reads what the others send so slowly that their queues fill, but they do not disconnect
 ``deaf``               does not read it at all
 ``reconnects``         closes its connections and opens new ones, as fast as it can
+``handshakes``         keeps its connections, and opens more as fast as it can, whose handshakes it fails at the end
 ``silent-leader``      does not send its proposals; it votes as it should
 ``slow-leader``        sends its proposals shortly before the others give up
 ``withholding-leader`` proposes its own batches, and sends their bodies to no other member
 ``invalid-leader``     proposes full batches of its own, in which only the last request has a wrong signature
 
 When the attack begins and when it ends, the member logs the number of `messages` that it has sent, withheld, delayed or
-left unread for it so far; for ``reconnects``, the number of its handshakes.
+left unread for it so far; for ``reconnects`` and ``handshakes``, the number of its handshakes.
 """
 
 from __future__ import annotations
@@ -79,8 +80,10 @@ READER_ATTACKS = ("slow-reader", "deaf")
 """Attacks of a member that does not read."""
 RECONNECTS = "reconnects"
 """The attack of a member that keeps no connection."""
+HANDSHAKES = "handshakes"
+"""The attack of a member whose further connections all fail."""
 DIALLERS = NetworkTuning().max_unauthenticated_per_address
-"""Its simultaneous handshakes with each member: as many as one machine may have. One by one they are too few."""
+"""Their simultaneous handshakes with each member: as many as one machine may have. One by one they are too few."""
 REQUESTS = ("body-requests", "commit-requests", "chunk-requests")
 """Floods of requests. The member drops the answers, to save its own processor time."""
 
@@ -140,9 +143,9 @@ class HostileTransport:
                 tasks.start_soon(self._pour, self._flood)
             if self._attack == "addresses":
                 tasks.start_soon(self._get_dialled)
-            if self._attack == RECONNECTS:
+            if self._attack in (RECONNECTS, HANDSHAKES):
                 for name in [*self.statistics()] * DIALLERS:
-                    tasks.start_soon(self._reconnect, name)
+                    tasks.start_soon(self._reconnect if self._attack == RECONNECTS else self._fail_handshakes, name)
             tasks.start_soon(self._send_late)
             tasks.start_soon(self._supply_batches, handler)
             tasks.start_soon(self._submit_invalid, handler)
@@ -215,6 +218,17 @@ class HostileTransport:
                     await connection.receive()
                 connection.close("closed for the attack")
                 await connection.run()
+
+    async def _fail_handshakes(self, name: str) -> None:
+        """Let a member do TLS and sign its proof again and again, and then refuse it for its name."""
+        inner: Any = self._inner
+        while True:
+            while not self._is_attacking:
+                await anyio.sleep(TURN_S)
+            try:
+                await dial(inner._endpoint, inner._addresses.known()[name], "another")
+            except HandshakeRefused as refusal:
+                self._messages += "another" in str(refusal)
 
     async def _send_late(self) -> None:
         """Send the delayed proposals."""

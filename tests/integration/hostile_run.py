@@ -29,6 +29,7 @@ Or it does its own part badly:
 ``slow-reader``         it reads very slowly what the others send
 ``deaf``                it does not read it at all
 ``reconnects``          it closes its connections and opens new ones, as fast as it can
+``handshakes``          it keeps them, and opens more as fast as it can, whose handshakes it fails at the end
 ``silent-leader``       it votes, and never proposes
 ``slow-leader``         it proposes so late that the others have almost given up
 ``withholding-leader``  it proposes batches that only it has
@@ -97,7 +98,8 @@ from tests.integration.endurance_run import is_safe, outcome
 from tests.integration.endurance_stage import LOOK_S, PATIENCE_S, EnduringCluster, Plan, Stage
 from tests.integration.hostile_floods import FLOODS
 
-MEMBER_ATTACKS = (*FLOODS, hostile_member.RECONNECTS, *hostile_member.READER_ATTACKS, *hostile_member.LEADER_ATTACKS)
+DIALLING_ATTACKS = (hostile_member.RECONNECTS, hostile_member.HANDSHAKES)
+MEMBER_ATTACKS = (*FLOODS, *DIALLING_ATTACKS, *hostile_member.READER_ATTACKS, *hostile_member.LEADER_ATTACKS)
 CLIENT_ATTACK = "client-flood"
 ATTACKS = (*MEMBER_ATTACKS, CLIENT_ATTACK)
 NO_ATTACK = "none"
