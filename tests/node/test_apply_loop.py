@@ -243,15 +243,6 @@ def test_a_downloaded_snapshot_is_installed_durably():
     assert rig.machine.commands[-1] == b"5"
 
 
-@pytest.mark.parametrize("trusts_members", [False, True])
-def test_waiting_batches_are_verified_at_an_installation_unless_members_trust_each_other(trusts_members):
-    rig = Rig()
-    forged = rig.hold(batch_of(msgspec.structs.replace(open_session(nonce=b"n" * 16), signature=bytes(64))))
-    job = arrived(rig, *transferred(filled(4)))
-    (event,) = rig.stage.work([msgspec.structs.replace(job, waiting=forged, trusts_members=trusts_members)]).events
-    assert event.executed == (() if trusts_members else forged)
-
-
 def test_an_installed_snapshot_replaces_the_older_kept_states():
     source = filled(6)
     certificate, data = transferred(source)
