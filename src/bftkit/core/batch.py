@@ -152,6 +152,11 @@ def request_count(blob: bytes | memoryview) -> int:
     return head[0] & 0x0F
 
 
+def most_commands(ref: BatchRef) -> int:
+    """Return how many commands a batch may hold: its origin can claim any number, but each takes two bytes or more."""
+    return min(ref.count, ref.size // 2)
+
+
 def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
     """Return why a batch reference from a peer is malformed, or None."""
     if len(ref.digest) != DIGEST_BYTES:

@@ -1,12 +1,12 @@
 """The processor time that a message costs its receiver.
 
-The node's rate limiter charges it to the sender; the simulator adds it to virtual time. All figures are medians of one
-core of an AMD EPYC with Python 3.11.
+The node's rate limiter charges it to the sender; the simulator adds `processing_us` to virtual time. All figures are
+medians of one core of an AMD EPYC with Python 3.11.
 """
 
 from typing import Any
 
-from bftkit.core.batch import BatchBody, request_count
+from bftkit.core.batch import BatchBody, most_commands, request_count
 from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.replica.messages import FetchBodies, OfferBodies, SnapshotChunk
 
@@ -62,8 +62,9 @@ SHORT_BYTES = 65_536
 
 def batch_us(body: BatchBody) -> int:
     """Return the microseconds to verify, store and execute a batch that has been received."""
-    requests = min(request_count(body.blob), MAX_REQUESTS)  # a batch that claims more is malformed, and has no effect
-    stored = max(len(body.blob), body.ref.count * COMMAND_BYTES)
+    # A batch that claims more requests is malformed, and has no effect.
+    requests = min(request_count(body.blob), MAX_REQUESTS)
+    stored = max(len(body.blob), most_commands(body.ref) * COMMAND_BYTES)
     return min(BATCH_US + requests * (SIGNATURE_US + REQUEST_US) + stored // STORED_BYTES_PER_US, DEAREST_BATCH_US)
 
 

@@ -7,7 +7,7 @@ import anyio
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.node.ingress.rate_limiter import CONTENTION_MS, HALVED_MS, SAVED_US, Allowance, RateLimiter
+from bftkit.node.ingress.rate_limiter import CONTENTION_MS, HALVED_MS, OWED_US, SAVED_US, Allowance, RateLimiter
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
@@ -111,7 +111,8 @@ def _check_who_named_a_batch() -> str | None:
 def _check_relayed_work() -> str | None:
     """What a correct member relays for a flooding one does not count as its own work."""
     limits = Heard(Clock()).limits
-    limits.charge_relayed("n3", 4 * SAVED_US, False)
+    for _ in range(12):
+        limits.charge_relayed("n3", OWED_US, False)
     limits.charge_relayed("n1", 4 * SAVED_US, True)
     return "a member in debt may offer more" if limits.may_offer("n3") else None
 

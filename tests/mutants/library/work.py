@@ -2,12 +2,13 @@
 
 from typing import Any
 
+import anyio
 import msgspec
 
 from bftkit.core.batch import decode_header, make_batch
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Send
-from bftkit.node.ingress.rate_limiter import OWED_US, SHARE_US_PER_MS
+from bftkit.node.ingress.rate_limiter import OWED_US, SAVED_US, SHARE_US_PER_MS
 from bftkit.replica.message_cost import batch_us, processing_us
 from bftkit.replica.messages import FetchBodies
 from bftkit.testing import Profile, World
@@ -15,6 +16,7 @@ from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameType
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
 from tests.node.ingress.test_pipeline import PBFT, Stage, frame_of
+from tests.node.ingress.test_rate_limiter import Clock, Heard, offers_until_in_debt
 from tests.node.test_replica_loop import Rig
 from tests.replica.parts import Note, body_of
 
@@ -91,11 +93,51 @@ def _look_at_short_commands() -> str | None:
 
 def _look_at_the_dearest_batch() -> str | None:
     """No batch costs more than its origin can owe."""
-    us = _price_of(100, 1 << 40)
+    us = _price_of(500_000, 1 << 40)
     return None if us <= OWED_US else f"a batch costs {us} us"
 
 
+def _look_at_claimed_commands() -> str | None:
+    """A short batch is cheap, however many commands it claims."""
+    us = _price_of(40, 1 << 40)
+    return None if us < 1_000 else f"40 bytes cost {us} us"
+
+
+def _look_at_long_offers() -> str | None:
+    """A member's savings pay for fewer offered batches than for batches that it sends to all."""
+    offers = offers_until_in_debt(5_000)
+    return None if offers < SAVED_US // 5_000 else f"they pay for {offers} offers"
+
+
+def _look_at_long_batches_in_one_read() -> str | None:
+    """A member with savings pays for a long batch before its next one passes."""
+    heard, batch = Heard(Clock()), Frame(FrameType.BODY, bytes(100_000))
+    anyio.run(heard.hear, batch, batch, batch)
+    return None if len(heard.parts) == 3 else "several pass for one debt"
+
+
 MUTANTS = (
+    Mutant(
+        "work: a batch costs the commands that it claims",
+        "A member sends a few bytes to the leader alone, and the others stop reading from that leader.",
+        "bftkit.replica.message_cost:most_commands",
+        lambda original: lambda ref: ref.count,
+        (DirectCheck(_look_at_claimed_commands),),
+    ),
+    Mutant(
+        "work: offered batches cost no more than others",
+        "A member that offers long batches takes four fifths of the throughput.",
+        "bftkit.node.ingress.rate_limiter:OFFER_WEIGHT",
+        lambda original: 1,
+        (DirectCheck(_look_at_long_offers),),
+    ),
+    Mutant(
+        "work: long batches pass together",
+        "A member with savings has many batches executed, and owes the price of one.",
+        "bftkit.node.ingress.rate_limiter:PLENTY_PORTION_BYTES",
+        lambda original: 1 << 60,
+        (DirectCheck(_look_at_long_batches_in_one_read),),
+    ),
     Mutant(
         "work: the price of a batch has no limit",
         "A member claims countless commands, and the correct leader that proposes its batch is in debt all the time.",

@@ -66,7 +66,7 @@ async def test_a_known_signature_costs_little():
     ("sender", "proposer", "offerer", "is_requested", "payer"),
     [
         pytest.param(1, None, None, False, (1,), id="broadcast by its origin"),
-        pytest.param(1, None, 1, True, (1,), id="offered by its origin"),
+        pytest.param(1, None, 1, True, (1, False), id="offered by a member whose name it has"),
         pytest.param(3, None, 2, True, (2, False), id="offered by another member"),
         pytest.param(3, 2, None, True, (2, True), id="proposed"),
         pytest.param(1, 2, None, True, (2, True), id="proposed, with the name of the member that answers"),
@@ -122,8 +122,8 @@ async def test_a_batch_costs_no_more_than_the_requests_that_fit_into_it():
 
 @pytest.mark.parametrize(
     ("length", "commands", "stored"),
-    [(300_000, 1, 300_000), (3_000, 1_000, 1_000 * COMMAND_BYTES)],
-    ids=["a long command", "short commands"],
+    [(300_000, 1, 300_000), (3_000, 1_000, 1_000 * COMMAND_BYTES), (40, 1 << 40, 20 * COMMAND_BYTES)],
+    ids=["a long command", "short commands", "more commands than fit"],
 )
 def test_a_batch_costs_its_bytes_and_at_least_a_price_for_each_command(length, commands, stored):
     body = make_batch(0, 1, [bytes(length - 1)], commands)
@@ -132,7 +132,7 @@ def test_a_batch_costs_its_bytes_and_at_least_a_price_for_each_command(length, c
 
 def test_no_batch_costs_more_than_its_origin_can_owe():
     """The leader that proposes it pays a part of its price, and must be able to."""
-    assert batch_us(make_batch(0, 1, [b"x"], 1 << 40)) == OWED_US
+    assert batch_us(make_batch(0, 1, [bytes(500_000)], 1 << 40)) == OWED_US
 
 
 @pytest.mark.parametrize("can_pay", [True, False])

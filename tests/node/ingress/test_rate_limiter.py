@@ -13,7 +13,9 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.ingress.rate_limiter import (
     ALONE_BATCHES,
     CONTENTION_MS,
+    OFFER_WEIGHT,
     OWED_US,
+    PLENTY_PORTION_BYTES,
     PORTION_BYTES,
     PORTION_FRAMES,
     SAVED_US,
@@ -229,7 +231,7 @@ async def test_a_member_in_debt_need_not_wait_while_only_its_own_batches_do(cloc
     heard.clock.now += 10
     assert await heard.hear(BODY) + 10 >= OWED_US / SHARE_US_PER_MS
     heard.waiting_batches = (0, 0, 0, 5)
-    heard.clock.now += CONTENTION_MS
+    heard.clock.now += 2 * CONTENTION_MS
     assert await heard.hear(BODY, BODY) == 0
 
 
@@ -265,6 +267,36 @@ async def work_of_a_flood(heard: Heard, others_us: dict[str, int], fetched_us: i
 async def test_a_member_may_cause_more_work_than_the_others_by_a_factor(clock, others_us, fetched_us, factor):
     work = await work_of_a_flood(Heard(clock, costs={BODY: 5_000}), others_us, fetched_us)
     assert work / 4_000 == pytest.approx(factor, rel=0.05)
+
+
+@pytest.mark.anyio
+async def test_a_long_batch_is_charged_before_the_next_one_passes(clock):
+    heard, batch = Heard(clock), Frame(FrameType.BODY, bytes(PLENTY_PORTION_BYTES + 1))
+    await heard.hear(VOTE, batch, VOTE, batch, BODY)
+    assert heard.parts == [[VOTE, batch, VOTE], [batch], [BODY]]
+
+
+@pytest.mark.anyio
+async def test_a_short_pause_does_not_make_a_flooding_member_count_as_alone(clock):
+    heard = Heard(clock, costs={BODY: 2 * SAVED_US})
+    assert await heard.hear(BODY) + await heard.hear(BODY) > 0
+    clock.now += CONTENTION_MS // 2
+    heard.waiting_batches = (0, 0, 0, 1)
+    assert await heard.hear(BODY) > 0
+
+
+def offers_until_in_debt(us: int) -> int:
+    """Return how many batches of a price a member may offer at once."""
+    limits, offers = Heard(Clock()).limits, 0
+    while limits.may_offer("n3"):
+        limits.charge_relayed("n3", us, False)
+        offers += 1
+    return offers
+
+
+def test_an_offered_batch_costs_more_but_never_a_whole_debt():
+    assert offers_until_in_debt(1_000) == 1 + SAVED_US // (OFFER_WEIGHT * 1_000 // 2)
+    assert offers_until_in_debt(OWED_US) == offers_until_in_debt(OWED_US // 2) == 1 + SAVED_US // (OWED_US // 2)
 
 
 async def share_beside_others(heard: Heard, others_wait_ms: int) -> float:
@@ -331,7 +363,8 @@ async def test_a_leader_that_proposes_too_many_batches_of_others_waits(clock):
 @pytest.mark.anyio
 async def test_a_debt_for_offered_batches_holds_back_no_vote(clock):
     heard = Heard(clock)
-    heard.limits.charge_relayed("n3", 10 * SAVED_US, False)
+    for _ in range(10):
+        heard.limits.charge_relayed("n3", OWED_US, False)
     assert await heard.hear(VOTE) == 0
     assert (heard.limits.may_offer("n3"), heard.limits.may_offer("n2")) == (False, True)
     clock.now += OWED_US // SHARE_US_PER_MS

@@ -111,7 +111,7 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Payer(NamedTuple):
-    """The member that pays for the requests in a batch, and why."""
+    """The member that pays for a batch, and why."""
 
     name: str
     role: Literal["origin", "proposer", "offerer"]
@@ -255,7 +255,7 @@ class VerifyPipeline:
         return events
 
     def _checked_batch(self, event: Received, payer: _Payer | None, charged: set[tuple[bytes, str]]) -> Received | None:
-        """Charge for the requests in a batch, valid or not, and verify them; return None if the batch is dropped.
+        """Charge for a batch, valid or not, and verify its requests; return None if the batch is dropped.
 
         It is dropped unverified while the member that relays it is in debt: that member offers it again. `charged`
         has the digests of the batches before it that the replica has not got yet, each with the member that relays it.
@@ -279,20 +279,19 @@ class VerifyPipeline:
         return None if checked is None else msgspec.structs.replace(event, message=checked)
 
     def _payer(self, sender: ReplicaIndex, ref: BatchRef) -> _Payer | None:
-        """Return the member that pays for verifying and executing the requests in a batch, now or later.
+        """Return the member that pays for verifying, storing and executing a batch, now or later.
 
         The member pays that has made this replica take the batch: its proposer, its offerer, or its origin that sends
-        it. A member that only answers a request does not, even as its origin: that is not signed. No member
+        it unasked. The origin is not signed, so it means nothing in a batch that was requested. No member
         pays for a batch that is committed already: this replica lags, and needs it.
         """
-        callbacks, name = self._callbacks, self._settings.membership.name(sender)
-        proposer = callbacks.proposer_of(ref.digest)
-        if proposer is not None:
+        callbacks = self._callbacks
+        if (proposer := callbacks.proposer_of(ref.digest)) is not None:
             return _Payer(proposer, "proposer")
-        offerer = callbacks.offerer_of(ref.digest, sender)
-        if sender == ref.origin and (offerer == name or (offerer is None and not callbacks.is_requested(ref.digest))):
-            return _Payer(name, "origin")
-        return None if offerer is None else _Payer(offerer, "offerer")
+        if (offerer := callbacks.offerer_of(ref.digest, sender)) is not None:
+            return _Payer(offerer, "offerer")
+        is_unsolicited = sender == ref.origin and not callbacks.is_requested(ref.digest)
+        return _Payer(self._settings.membership.name(sender), "origin") if is_unsolicited else None
 
     def _extends_log(self, message: Commits) -> bool:
         """Return whether decisions continue those known here; true only once for the same decisions."""

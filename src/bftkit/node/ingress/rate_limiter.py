@@ -53,11 +53,15 @@ OWED_US = DEAREST_BATCH_US
 """Greatest debt: a member waits for a second at most, on a slower processor longer."""
 SHORT_WEIGHT = 2
 """Factor on the prices in the allowance for short messages: they get half of the share and of the savings."""
+OFFER_WEIGHT = 8
+"""Factor on the price of an offered batch. Correct members offer few: only those that a leader has missed."""
 
 PORTION_FRAMES = 32
 """Most frames that pass before their work is charged. One read may bring thousands, and the debt is limited."""
 PORTION_BYTES = 8_192
 """Most bytes of these frames if the member has little left; a longer frame passes alone."""
+PLENTY_PORTION_BYTES = 65_536
+"""Bytes of these frames after which no further batch is added, also if the member has much left."""
 HALVED_MS = 1_000
 """Time after which work counts half as much when members are compared."""
 CONTENDED = 0.125
@@ -135,7 +139,7 @@ class _Account:
         self.offered = Allowance(now_ms)
         self.contention = CONTENDED
         """Share of the time in which batches of others have waited, while this member was in debt."""
-        self.sampled_at = now_ms - CONTENTION_MS
+        self.sampled_at = now_ms - CONTENTION_MS * 2
         self.suspected_until = 0
         self.disconnects = 0
 
@@ -149,8 +153,10 @@ class _Account:
         """Add the time since the last call to `contention`."""
         elapsed, self.sampled_at = now_ms - self.sampled_at, now_ms
         if elapsed > CONTENTION_MS / 4:
-            # One sample says little about so long a time. Begin at the threshold, where the next few samples decide.
-            self.contention, elapsed = CONTENDED, 1
+            # One sample says little about so long a time. Begin at the threshold, where the next few samples decide;
+            # but a member must not get rid of what was seen shortly before by pausing.
+            is_old = elapsed >= CONTENTION_MS * 2
+            self.contention, elapsed = CONTENDED if is_old else max(CONTENDED, self.contention), 1
         self.contention += (others_wait - self.contention) * elapsed / CONTENTION_MS
 
 
@@ -192,14 +198,18 @@ class RateLimiter:
     def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
         """Charge a member for a batch of another one that it has proposed, or else offered.
 
-        It pays one part in f + 1, so it can afford to pass on all that f faulty members may send to it. But a proposer
-        that has waited for its own debt lately pays in full: else its own batches and those in its proposals would
-        together be more than a correct leader can afford to propose again.
+        A proposer pays one part in f + 1, so it can afford to pass on what f faulty members send to it. But one that
+        has waited for its own debt lately pays in full: else its own batches and those in its proposals would together
+        be more than a correct leader can afford to propose again.
+
+        Offers cost `OFFER_WEIGHT` times as much, because a faulty member can have each correct one offer other batches.
+        But none costs more than that part of the highest price: the oldest one must get through within a view timeout.
         """
-        account = self._accounts[peer]
-        in_full = is_proposed and self._clock.now_ms() < account.suspected_until
-        parts = 1 if in_full else self._settings().membership.quorum.weak
-        (account.proposed if is_proposed else account.offered).spend(us // parts)
+        account, parts = self._accounts[peer], self._settings().membership.quorum.weak
+        if is_proposed:
+            account.proposed.spend(us if self._clock.now_ms() < account.suspected_until else us // parts)
+        else:
+            account.offered.spend(min(OFFER_WEIGHT * us, DEAREST_BATCH_US) // parts)
 
     def on_disconnected(self, peer: str) -> None:
         """Drop the frames of a member that wait for its debt: they would keep its next connection from being read."""
@@ -220,7 +230,8 @@ class RateLimiter:
         account = self._accounts[peer]
         own, short, disconnects, pauses = account.own, account.short, account.disconnects, 0
         while frames:
-            can_pay = self._can_afford(own, fetched=account.fetched) and self._can_afford(short, is_short=True)
+            # Both, always: an allowance that is not looked at does not age its recent work.
+            can_pay = self._can_afford(own, fetched=account.fetched) & self._can_afford(short, is_short=True)
             if not can_pay and not self._is_alone(peer):
                 account.suspected_until = self._clock.now_ms() + SUSPECTED_MS
             elif self._can_afford(account.proposed):
@@ -266,11 +277,14 @@ class RateLimiter:
         if allowance.grow(now, self._verifier.average_us / SIGNATURE_US) >= 0:
             return True
         settings = self._settings()
+        faults = settings.membership.quorum.faults
+        if not faults:
+            return True  # a group that tolerates no fault must trust every member
         others = (self._accounts[one.name] for one in settings.membership.members if one.name != settings.name)
-        caused = sorted((account.compared_us(now, is_short) for account in others), reverse=True) or [0]
+        caused = sorted((account.compared_us(now, is_short) for account in others), reverse=True)
         reserved = 0 if fetched is None else max(0, caused[-1] / 2 - fetched.recent_us(now))
         # The f members with the most work may be faulty.
-        return allowance.midpoint_us(now) + reserved <= 2 * caused[settings.membership.quorum.faults]
+        return allowance.midpoint_us(now) + reserved <= 2 * caused[faults]
 
 
 def _may_be_lost(frame: Frame) -> bool:
@@ -286,6 +300,8 @@ def _portion(frames: Sequence[Frame], *, has_plenty: bool) -> int:
     for place, frame in enumerate(frames[:PORTION_FRAMES]):
         if frame.type is FrameType.CONTROL:
             return place + 1
+        if frame.type is FrameType.BODY and size > PLENTY_PORTION_BYTES:
+            return place
         size += len(frame.payload)
         if not has_plenty and size > PORTION_BYTES:
             return max(1, place)

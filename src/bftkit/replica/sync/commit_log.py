@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from itertools import takewhile
 from typing import NamedTuple
 
-from bftkit.core.batch import BatchRef
+from bftkit.core.batch import BatchRef, most_commands
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.log import CommitEntry, extend_log_root
 from bftkit.reconfig.inclusion_proof import InclusionPath
@@ -342,7 +342,7 @@ class CommitLog:
         if self._unreported[0] != span:
             behind = takewhile(lambda entry: entry.position > self.executed, reversed(self._entries))
             given = [ref for entry in behind if entry.position <= self.executing for ref in entry.refs]
-            self._unreported = span, (sum(ref.count for ref in given), sum(ref.size for ref in given))
+            self._unreported = span, (sum(map(most_commands, given)), sum(ref.size for ref in given))
         return self._unreported[1]
 
     @property
