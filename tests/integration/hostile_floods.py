@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import count, cycle, islice, repeat
 from typing import Any
 
@@ -158,13 +159,17 @@ def _wrong_signature() -> bytes:
 # --- Batches ----------------------------------------------------------------------------------------------------------
 
 
-def _batches(known: Knowledge, blobs: Iterator[tuple[bytes, int]]) -> Flood:
-    """Yield batches with these requests and numbers of commands; each has another digest, since its number differs."""
+def _batches(known: Knowledge, blobs: Iterator[tuple[bytes, int]], *, offers: bool = False) -> Flood:
+    """Yield batches with these requests and numbers of commands; each has another digest, since its number differs.
+
+    With `offers`, each has the name of another member, and follows an offer of it.
+    """
+    origin = known.settings.others[-1] if offers else known.settings.own
     for number, (blob, commands) in enumerate(blobs, FAR):
-        header = BatchHeader(known.settings.epoch, known.settings.own, commands, False, number)
-        body = parse_body(canonical(header), blob)
+        body = parse_body(canonical(BatchHeader(known.settings.epoch, origin, commands, False, number)), blob)
         known.batches[body.ref.digest] = body
-        yield b"".join(known.codec.encode_body(body.header, blob).buffers)
+        offer = known.frame(OfferBodies((body.ref,), FAR)) if offers else b""
+        yield b"".join((offer, *known.codec.encode_body(body.header, blob).buffers))
 
 
 def _blob(requests: list[bytes]) -> tuple[bytes, int]:
@@ -199,18 +204,18 @@ def valid_batches(known: Knowledge) -> Flood:
 
 
 def small_batches(known: Knowledge) -> Flood:
-    """Yield valid batches of one command, which belongs to no session."""
+    """Yield valid batches of one command, which belongs to no session; they claim to hold countless ones."""
     request = canonical(SignedCommands((FAR, 0), 1, 1, 0, msgspec.Raw(canonical([b"x"])), _wrong_signature()))
-    frames = _batches(known, cycle([_blob([request])]))
+    frames = _batches(known, repeat((_blob([request])[0], FAR)))
     return cycle([b"".join(islice(frames, COPIES)) for _ in range(VOTES // COPIES)])
 
 
-def large_batches(known: Knowledge) -> Flood:
+def large_batches(known: Knowledge, *, offers: bool = False) -> Flood:
     """Yield batches of the greatest length, whose commands belong to no session."""
     room = known.settings.limits.max_batch_bytes - 256
     commands = msgspec.Raw(canonical([bytes(room)]))
     request = canonical(SignedCommands((FAR, 0), 1, 1, 0, commands, _wrong_signature()))
-    return _batches(known, cycle([_blob([request])]))
+    return _batches(known, repeat(_blob([request])), offers=offers)
 
 
 def batch_offers(known: Knowledge) -> Flood:
@@ -368,6 +373,8 @@ FLOODS: dict[str, Callable[[Knowledge], Flood]] = {
     "invalid-batches": invalid_batches,
     "valid-batches": valid_batches,
     "large-batches": large_batches,
+    "split-batches": large_batches,
+    "offered-batches": partial(large_batches, offers=True),
     "small-batches": small_batches,
     "batch-offers": batch_offers,
     "body-requests": body_requests,

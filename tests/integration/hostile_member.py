@@ -285,7 +285,8 @@ class HostileTransport:
                     break
                 due -= len(frame)
                 for name in readers:
-                    self._messages += self._inner.send(name, PROPOSALS, (frame,))
+                    own = next(flood) if self._attack == "split-batches" else frame
+                    self._messages += self._inner.send(name, PROPOSALS, (own,))
             due = min(due, 0.0)
             self._inner.flush()
 

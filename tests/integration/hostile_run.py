@@ -9,7 +9,9 @@ others with ``--mib-per-s``:
 ``invalid-batches``     batches full of requests with wrong signatures
 ``valid-batches``       batches full of valid reads of a client of its own
 ``large-batches``       batches of the greatest length
-``small-batches``       batches of one command
+``split-batches``       the same, but other ones to each member
+``offered-batches``     the same in the name of another member, each behind an offer of it
+``small-batches``       batches of one command that claim a million
 ``batch-offers``        offers of batches that do not exist
 ``body-requests``       requests for the bodies of the last batches
 ``commit-requests``     requests for the last commits
