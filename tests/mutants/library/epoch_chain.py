@@ -14,7 +14,7 @@ from bftkit.core.outputs import Send
 from bftkit.errors import MalformedMessage
 from bftkit.execution.executor import Executor
 from bftkit.reconfig.change import Change, ChangeRequest, change_problem, config_after
-from bftkit.reconfig.commands import ProposeChange, encode_control
+from bftkit.reconfig.commands import CommitChange, ProposeChange, encode_control
 from bftkit.reconfig.epoch_chain import BrokenChain, Thresholds, verify_epoch_chain
 from bftkit.replica.inputs import EngineLoaded
 from bftkit.replica.message_validation import validate_message
@@ -216,6 +216,16 @@ def _as_it_is(to: int, message: Any) -> list[tuple[int, Any]]:
     return [(to, message)]
 
 
+def _ending_at_once(original: Any) -> Any:
+    def apply(self: Any, height: int, command: Any) -> None:
+        before = self.open
+        original(self, height, command)
+        if isinstance(command, CommitChange) and self.open != before:
+            self.restart(msgspec.structs.replace(self.state, open=msgspec.structs.replace(self.open, ends_at=height)))
+
+    return apply
+
+
 MUTANTS = (
     Mutant(
         "handoff: learners are heard like members",
@@ -321,6 +331,13 @@ MUTANTS = (
         "bftkit.reconfig.commands:ChangeStateMachine._close",
         _forgetting_what_is_over,
         (Schedules(profile=CHANGING),),
+    ),
+    Mutant(
+        "change: the height that operators chose is ignored",
+        "A change that is signed for a later height takes effect at once, and can no longer be cancelled.",
+        "bftkit.reconfig.commands:ChangeStateMachine._apply",
+        _ending_at_once,
+        (Schedules("raft", 3, CHANGING),),
     ),
 )
 """All of them."""

@@ -31,6 +31,8 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
         return f"epoch {epoch} begins, but only {len(asked)} operators have signed the request"
     if (old.fault_model, new.fault_model) == (FaultModel.BYZANTINE, FaultModel.CRASH) and not change.allow_downgrade:
         return f"epoch {epoch} tolerates no Byzantine members any more, and the change does not allow that"
+    if link.start.height < change.at:
+        return f"epoch {epoch} begins after height {link.start.height}, but the change is scheduled for {change.at}"
     statement = Statement("handoff", 0, 0, link.genesis().digest())
     keys = [member.public_key for member in settings.membership.members]
     successors = [member.public_key for member in new.membership().members]
