@@ -10,12 +10,13 @@ from bftkit.client.session import ClientSession
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.execution.executor import _Accepted
 from bftkit.execution.requests import OpenSession, SessionOpened, SignedCommands
 from bftkit.execution.sessions import SessionTable
 from bftkit.testing.simulation import seeded_world
 from bftkit.wire.auth import SigningKey
 from tests.client.test_session_pool import open_pool, receivers
-from tests.mutants.library.schedules import AWAY, BYZANTINE_REPLIES, CRASHES, CROWDED, REPEATING
+from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
 
 
@@ -132,6 +133,36 @@ def _look_at_a_late_opening() -> str | None:
     return None if shares == {0: 1} else f"commands by replica: {shares}"
 
 
+def _opening_again(original: Any) -> Any:
+    def open_session(self: Any, public_key: bytes, nonce: bytes, height: int, index: int) -> Any:
+        self._by_key.pop((public_key, nonce), None)
+        return original(self, public_key, nonce, height, index)
+
+    return open_session
+
+
+def _keeping_digests(original: Any) -> Any:
+    def touch(self: Any, session: Any) -> None:
+        digest = self._digests.get(session)
+        original(self, session)
+        if digest is not None:
+            self._digests[session] = digest
+
+    return touch
+
+
+def _without_acknowledgements(original: Any) -> Any:
+    return lambda self, session, first, count, acknowledged, height: original(self, session, first, count, 0, height)
+
+
+def _from_the_first_result(original: Any) -> Any:
+    def admit(self: Any, envelope: Any, commands: Any, batch: Any) -> Any:
+        outcome = original(self, envelope, commands, batch)
+        return msgspec.structs.replace(outcome, start=0) if isinstance(outcome, _Accepted) else outcome
+
+    return admit
+
+
 MUTANTS = (
     Mutant(
         "sessions: everything is admitted",
@@ -244,6 +275,34 @@ MUTANTS = (
         "bftkit.client.retry_policy:AVOIDED_AT_OPENING_MS",
         lambda original: AVOIDED_MS,
         (DirectCheck(_look_at_a_late_opening),),
+    ),
+    Mutant(
+        "sessions: a repeated opening makes another session",
+        "A client that repeats its first request gets several ids, and takes the room of other clients' sessions.",
+        "bftkit.execution.sessions:SessionTable.open",
+        _opening_again,
+        (Schedules(profile=REPEATING),),
+    ),
+    Mutant(
+        "sessions: the root misses changes of a session",
+        "Checkpoints certify outdated sessions, so a lagging replica refuses the snapshots of correct members.",
+        "bftkit.execution.sessions:SessionTable._touch",
+        _keeping_digests,
+        (Schedules(profile=CRASHES),),
+    ),
+    Mutant(
+        "sessions: acknowledgements free nothing",
+        "A session keeps a mark for every command that it has ever executed, in memory and in each snapshot.",
+        "bftkit.execution.sessions:SessionTable.begin",
+        _without_acknowledgements,
+        (Schedules("raft", 3, msgspec.structs.replace(BUSY, session_window=8)),),
+    ),
+    Mutant(
+        "executor: a client gets the results of another",
+        "Every request of a batch is answered with the results of the batch's first commands.",
+        "bftkit.execution.executor:Executor._admit",
+        _from_the_first_result,
+        (Schedules("raft", 3, REPEATING),),
     ),
 )
 """All of them."""

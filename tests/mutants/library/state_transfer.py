@@ -127,6 +127,14 @@ def _without_late(original: Any) -> Any:
     return init
 
 
+def _with_endless_patience(original: Any) -> Any:
+    def tick(self: Any) -> None:
+        self.retry_ticks = 1 << 60
+        original(self)
+
+    return tick
+
+
 def _waiting_on(original: Any) -> Any:
     def on_executed(self: Any, event: Any) -> None:
         self.decisions.execute_ready = lambda: None
@@ -192,6 +200,13 @@ MUTANTS = (
         "bftkit.replica.sync.state_transfer:StateTransfer._should_continue",
         lambda original: lambda self, download: True,
         (Schedules(profile=FETCHING, behaviour="keeping parts", speak=_keeping_parts),),
+    ),
+    Mutant(
+        "states: each chunk is requested once",
+        "One member that withholds a chunk keeps a replica from getting a snapshot that correct members have too.",
+        "bftkit.replica.sync.snapshot_download:Download.tick",
+        _with_endless_patience,
+        (Schedules(profile=msgspec.structs.replace(FETCHING, envelopes=14), behaviour="withholding states"),),
     ),
     Mutant(
         "states: failures are forgotten",
