@@ -285,6 +285,13 @@ async def test_a_short_pause_does_not_make_a_flooding_member_count_as_alone(cloc
     assert await heard.hear(BODY) > 0
 
 
+@pytest.mark.anyio
+async def test_no_member_waits_in_a_group_that_tolerates_no_fault(clock):
+    heard = Heard(clock, costs={BODY: 2 * SAVED_US})
+    heard.limits._settings().membership.quorum = Quorum.of(FaultModel.BYZANTINE, 3)
+    assert await heard.hear(BODY) + await heard.hear(BODY) == 0
+
+
 def offers_until_in_debt(us: int) -> int:
     """Return how many batches of a price a member may offer at once."""
     limits, offers = Heard(Clock()).limits, 0

@@ -36,6 +36,15 @@ def test_under_backpressure_one_batch_is_made_at_a_time(limit):
     assert (made(host), waiting.waiting_requests) == (before + 2, 0)
 
 
+def test_a_batch_counts_with_no_more_commands_than_fit_into_it():
+    host, body = fresh(), body_of("x" * 10, count=1_000_000)
+    host.executing = False
+    host.hear(1, body)
+    host.commit(body)
+    assert host.replica.commits.unreported == (body.ref.size // 2, body.ref.size)
+    assert not host.replica.dissemination.execution_lags()
+
+
 def test_unreported_bytes_are_those_of_unconfirmed_positions():
     host = fresh()
     host.executing = False
