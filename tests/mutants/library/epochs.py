@@ -12,7 +12,7 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
 from bftkit.reconfig.commands import ChangeStateMachine, ProposeChange
 from bftkit.reconfig.epoch_chain import HANDOFF_KIND
-from bftkit.replica.outputs import Append
+from bftkit.replica.outputs import Append, EnterEpoch
 from bftkit.replica.records import RecordKind, StepRecord
 from bftkit.replica.signing_guard import SigningGuard
 from bftkit.replica.sync.commit_log import CommitLog
@@ -185,6 +185,28 @@ def _without_changes(original: Any) -> Any:
     return snapshot
 
 
+def _keeping_slots(original: Any) -> Any:
+    def enter_epoch(self: Any) -> None:
+        slots, min_view = self.guard._slots, self.guard.min_view
+        original(self)
+        self.guard._slots.update(slots)
+        self.guard.min_view = min_view
+
+    return enter_epoch
+
+
+def _passing_the_start_of_an_epoch(original: Any) -> Any:
+    def submit(self: Any, outputs: Any) -> list[Any]:
+        ready = []
+        for output in outputs:
+            self._entering = 0
+            ready += original(self, (output,))
+        self._entering = sum(type(output) is EnterEpoch for _, output in self._waiting)
+        return ready
+
+    return submit
+
+
 MUTANTS = (
     Mutant(
         "epochs: the engine goes on after the end",
@@ -332,6 +354,20 @@ MUTANTS = (
         "bftkit.replica.recovery:_History._enter",
         _cutting_nothing,
         (CRASHING, BEHIND),
+    ),
+    Mutant(
+        "epochs: the signing guard keeps the votes of the last epoch",
+        "Views begin at 0 again, so members refuse to sign the votes of the new engine and the group stalls.",
+        "bftkit.replica.engine_io:EngineHost.enter_epoch",
+        _keeping_slots,
+        (Schedules(profile=CHANGING),),
+    ),
+    Mutant(
+        "epochs: timers and early messages overtake the start of their epoch",
+        "The runtime gets outputs of an epoch that it has not entered, and the new engine loses its election timer.",
+        "bftkit.replica.durability_gate:DurabilityGate.submit",
+        _passing_the_start_of_an_epoch,
+        (Schedules("raft", 3, msgspec.structs.replace(CHANGING, sync_us=(100, 20_000))),),
     ),
 )
 """All of them."""

@@ -5,6 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from bftkit.testing.faults.profile import Profile
+from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.runner import DirectCheck, Mutant, Schedules
 from tests.replica.rollback.new_logs import (
     answer_before_the_disk,
@@ -49,6 +50,22 @@ def _without_a_barrier(original: Any) -> Any:
 
 def _in_any_log(original: Any) -> Any:
     return lambda self, later: original(self, replace(later, log=self.log))
+
+
+def _with_a_new_identity(original: Any) -> Any:
+    def begin(self: Any, run: bytes, next_index: int, settings: Any) -> None:
+        self.log = b""
+        original(self, run, next_index, settings)
+
+    return begin
+
+
+def _waiting_for_all(original: Any) -> Any:
+    def missing(self: Any, settings: Any) -> Any:
+        quorum = settings.membership.quorum
+        return original(self, settings) + (quorum.members - quorum.quorum if self.is_witnessed else 0)
+
+    return missing
 
 
 MUTANTS = (
@@ -107,6 +124,20 @@ MUTANTS = (
         "bftkit.replica.rollback.tracker:IncarnationTracker.begin",
         _at_once,
         (Schedules(engine="raft", profile=SET_BACK),),
+    ),
+    Mutant(
+        "rollback: a restarted replica waits for the marks of all members",
+        "While one member is gone, no restarted replica votes again, so the next restart stops the group.",
+        "bftkit.replica.rollback.tracker:IncarnationTracker.missing",
+        _waiting_for_all,
+        (Schedules("raft", 3, replace(POWER_CUTS, wipes=1, duration_ms=1_500)),),
+    ),
+    Mutant(
+        "new log: every run gives the log another identity",
+        "After an ordinary restart a replica takes its intact disk for an emptied one, and never votes again.",
+        "bftkit.replica.rollback.tracker:IncarnationTracker.begin",
+        _with_a_new_identity,
+        (Schedules("raft", 3, POWER_CUTS),),
     ),
 )
 """All of them."""

@@ -20,6 +20,18 @@ CRASHES = Profile(
 """Members that crash all the time, with snapshots and trimming in between."""
 
 
+POWER_CUTS = Profile(
+    duration_ms=800,
+    power_cuts=5,
+    down_ms=(1, 50),
+    think_ms=20,
+    sync_us=(100, 20_000),
+    checkpoint_interval=2,
+    snapshot_positions=4,
+)
+"""Short runs in which all members crash at once, so that only their disks hold what was done."""
+
+
 SPLIT = Profile(partitions=6, cuts=4, down_ms=(500, 1_000), clients=4, envelopes=16, think_ms=10)
 
 

@@ -16,7 +16,8 @@ from bftkit.execution.sessions import SessionTable
 from bftkit.testing.simulation import seeded_world
 from bftkit.wire.auth import SigningKey
 from tests.client.test_session_pool import open_pool, receivers
-from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, REPEATING
+from tests.mutants.library.dissemination import LOSSY
+from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, POWER_CUTS, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
 
 
@@ -163,6 +164,23 @@ def _from_the_first_result(original: Any) -> Any:
     return admit
 
 
+def _without_openings(original: Any) -> Any:
+    def load(self: Any, stored: Any) -> None:
+        original(self, stored)
+        self._by_key.clear()
+
+    return load
+
+
+def _acknowledging_past_gaps(original: Any) -> Any:
+    def finish(self: Any, run: Any, outcome: Any, now: int) -> Any:
+        sends = original(self, run, outcome, now)
+        self.acknowledged = max(self.acknowledged, run.last)
+        return sends
+
+    return finish
+
+
 MUTANTS = (
     Mutant(
         "sessions: everything is admitted",
@@ -303,6 +321,27 @@ MUTANTS = (
         "bftkit.execution.executor:Executor._admit",
         _from_the_first_result,
         (Schedules("raft", 3, REPEATING),),
+    ),
+    Mutant(
+        "sessions: a restored table does not know how they were opened",
+        "After a restart from a snapshot, a repeated opening gives the client another session than at other replicas.",
+        "bftkit.execution.sessions:SessionTable._load",
+        _without_openings,
+        (Schedules("raft", 3, msgspec.structs.replace(POWER_CUTS, repeat=1.0, loss=0.2, clients=6)),),
+    ),
+    Mutant(
+        "client: a reply acknowledges all earlier commands",
+        "A delayed command that a later one has overtaken never runs, yet replicas report it as executed.",
+        "bftkit.client.session:ClientSession._finish",
+        _acknowledging_past_gaps,
+        (Schedules("raft", 3, msgspec.structs.replace(LOSSY, envelopes=12, think_ms=1)),),
+    ),
+    Mutant(
+        "client: nothing is retransmitted",
+        "A client whose request or reply was lost waits for ever, although the group is healthy.",
+        "bftkit.client.session:ClientSession.on_tick",
+        lambda original: lambda self, now: [],
+        (Schedules("raft", 3, LOSSY),),
     ),
 )
 """All of them."""

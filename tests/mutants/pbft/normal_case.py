@@ -13,6 +13,7 @@ from bftkit_pbft.messages import (
     proposal_digest,
 )
 from bftkit_pbft.window import window_length
+from tests.mutants.library.schedules import BUSY
 from tests.mutants.pbft.schedules import CALM, VIEWS
 from tests.mutants.runner import ConformanceHunt, Mutant, Schedules, doing_nothing
 
@@ -121,6 +122,15 @@ def _one_correct_vote(original: Any) -> Any:
     return is_redundant_vote
 
 
+def _keeping_slots(original: Any) -> Any:
+    def advance_window(state: Any, checkpoint: Any) -> None:
+        slots = dict(state.slots)
+        original(state, checkpoint)
+        state.slots.update(slots)
+
+    return advance_window
+
+
 MUTANTS = (
     Mutant(
         "pbft: votes are surplus before the quorum is full",
@@ -212,6 +222,13 @@ MUTANTS = (
         "bftkit_pbft.retransmission:on_retransmit_timeout",
         lambda original: lambda state, event: [],
         (Schedules(profile=VIEWS), Schedules(profile="network")),
+    ),
+    Mutant(
+        "pbft: slots below a stable checkpoint are kept",
+        "Proposals and votes are never discarded, so memory grows with every position (PBFT §4.3).",
+        "bftkit_pbft.checkpointing:advance_window",
+        _keeping_slots,
+        (Schedules(profile=BUSY),),
     ),
 )
 """All of them."""

@@ -4,12 +4,21 @@ from typing import Any
 
 import msgspec
 
+from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.pbft.schedules import VIEWS
 from tests.mutants.runner import Mutant, Schedules, doing_nothing, starting_unarmed
 
 
 def _without_proofs(original: Any) -> Any:
     return lambda state: msgspec.structs.replace(original(state), prepared=())
+
+
+def _without_votes(original: Any) -> Any:
+    return lambda state: msgspec.structs.replace(original(state), accepted=())
+
+
+def _without_the_view(original: Any) -> Any:
+    return lambda state: msgspec.structs.replace(original(state), view=0, active=True, view_change=None, new_view=None)
 
 
 MUTANTS = (
@@ -50,6 +59,31 @@ MUTANTS = (
             Schedules(profile=msgspec.structs.replace(VIEWS, crashes=6, power_cuts=2, checkpoint_interval=4)),
             Schedules(),
         ),
+    ),
+    Mutant(
+        "pbft: the record of a checkpoint lacks the view",
+        "A replica that restarts after a checkpoint returns to the first view, whose primary the group has replaced.",
+        "bftkit_pbft.checkpointing:snapshot",
+        _without_the_view,
+        (
+            Schedules(
+                profile=msgspec.structs.replace(VIEWS, crashes=12, clients=2, think_ms=400, checkpoint_interval=2)
+            ),
+        ),
+    ),
+    Mutant(
+        "pbft: an accepted NEW-VIEW is forgotten",
+        "A restarted primary begins its view again with another NEW-VIEW, which contradicts the first (PBFT §4.4).",
+        "bftkit_pbft.recovery:_replay_view_entered",
+        doing_nothing,
+        (Schedules(profile=msgspec.structs.replace(VIEWS, crashes=6, power_cuts=4, clients=2, think_ms=200)),),
+    ),
+    Mutant(
+        "pbft: the record of a checkpoint lacks accepted proposals",
+        "A primary that restarts after a checkpoint proposes other batches for positions that it has used already.",
+        "bftkit_pbft.checkpointing:snapshot",
+        _without_votes,
+        (Schedules(profile=POWER_CUTS),),
     ),
 )
 """All of them."""

@@ -6,12 +6,13 @@ import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.inputs import CaughtUp, Received
-from bftkit.core.outputs import Persist, Send
+from bftkit.core.outputs import FetchBatches, Persist, Send
 from bftkit_raft import checkpointing, election, replication
 from bftkit_raft import follower as following
 from bftkit_raft.commit import commit_through
 from bftkit_raft.messages import AppendAccepted, AppendEntries, LogEntry
 from bftkit_raft.validation import proof_of_term
+from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.raft.elections import member
 from tests.mutants.raft.schedules import CALM, CRASHES, TERMS
 from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, Schedules, doing_nothing
@@ -223,6 +224,33 @@ def _kept(original: Any) -> Any:
     return become_follower
 
 
+def _without_fetching(original: Any) -> Any:
+    def append_complete(state: Any, out: list[Any]) -> None:
+        original(state, out)
+        out[:] = [output for output in out if not isinstance(output, FetchBatches)]
+
+    return append_complete
+
+
+def _deferring_repeated_ones(original: Any) -> Any:
+    def defer_entries(state: Any, reached: int, entries: Any) -> None:
+        original(state, max(reached, state.matched + len(state.deferred)), entries)
+
+    return defer_entries
+
+
+def _keeping(field: str) -> Any:
+    def make(original: Any) -> Any:
+        def become_follower(state: Any, leader: Any) -> None:
+            before = getattr(state, field)
+            original(state, leader)
+            setattr(state, field, before)
+
+        return become_follower
+
+    return make
+
+
 MUTANTS = (
     Mutant(
         "raft: only what was decided counts as a vote",
@@ -352,6 +380,34 @@ MUTANTS = (
         "bftkit_raft.election:become_follower",
         _kept,
         (ConformanceHunt("raft", "ordered", 3, story=_interrupted),),
+    ),
+    Mutant(
+        "raft: missing bodies are not fetched",
+        "A follower that missed a batch never appends its entry, and the group stops once a majority has missed one.",
+        "bftkit_raft.follower:append_complete",
+        _without_fetching,
+        (Schedules("raft", 3, LOSSY),),
+    ),
+    Mutant(
+        "raft: repeated entries are deferred twice",
+        "A follower that waits for a body appends retransmitted entries again, so its log diverges.",
+        "bftkit_raft.follower:defer_entries",
+        _deferring_repeated_ones,
+        (Schedules("raft", 3, msgspec.structs.replace(LOSSY, duplication=0.3, lost_bulk=3)),),
+    ),
+    Mutant(
+        "raft: what matched the last leader matches the next",
+        "A follower acknowledges and commits entries of a deposed leader as those of the new one (Raft §3.5).",
+        "bftkit_raft.election:become_follower",
+        _keeping("matched"),
+        (Schedules("raft", 3, TERMS),),
+    ),
+    Mutant(
+        "raft: deferred entries outlive their leader",
+        "Entries of a deposed leader that waited for bodies enter the log under the next one, and logs diverge.",
+        "bftkit_raft.election:become_follower",
+        _keeping("deferred"),
+        (Schedules("raft", 5, msgspec.structs.replace(TERMS, loss=0.25, hand_overs=6)),),
     ),
 )
 """All of them."""

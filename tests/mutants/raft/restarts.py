@@ -1,6 +1,7 @@
 """What a member knows after a crash, or after a transferred state, broken on purpose (Raft §3.8, §5)."""
 
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 
@@ -9,9 +10,10 @@ from bftkit.core.inputs import CaughtUp, Received
 from bftkit_raft import checkpointing, election
 from bftkit_raft import recovery as restart
 from bftkit_raft.messages import LogEntry, RequestVote
+from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.raft.elections import member
 from tests.mutants.raft.schedules import CRASHES, TERMS
-from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, Schedules, starting_unarmed
+from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, Schedules, doing_nothing, starting_unarmed
 
 
 def _without(**fields: Any) -> Any:
@@ -40,6 +42,14 @@ def _the_record_of_a_checkpoint_binds() -> str | None:
     start = CheckpointCertificate(EMPTY_CHECKPOINT, None)
     built = restart.restore(state.context, start, [checkpointing.snapshot(state)])
     return None if (built.term, built.vote) == (4, 1) else f"it knows of a vote for {built.vote} in term {built.term}"
+
+
+def _without_truncating(original: Any) -> Any:
+    def replay_appended(state: Any, record: Any) -> None:
+        with patch.object(type(state.log), "cut", lambda log, position: None):
+            original(state, record)
+
+    return replay_appended
 
 
 MUTANTS = (
@@ -77,6 +87,35 @@ MUTANTS = (
         "bftkit_raft.log:RaftLog.last_term",
         _term_zero,
         (Schedules("raft", 3, CRASHES, count=40), DirectCheck(_acknowledged_entries_bind_behind_a_transferred_state)),
+    ),
+    Mutant(
+        "raft: overwritten entries return after a restart",
+        "A restarted member has a deposed leader's entries again, in front of those that replaced them: logs diverge.",
+        "bftkit_raft.recovery:_replay_appended",
+        _without_truncating,
+        (
+            Schedules(
+                "raft",
+                3,
+                msgspec.structs.replace(
+                    TERMS, power_cuts=5, think_ms=100, checkpoint_interval=64, snapshot_positions=64
+                ),
+            ),
+        ),
+    ),
+    Mutant(
+        "raft: recorded entries are not restored",
+        "A restarted member lacks entries that it has acknowledged, so a power cut loses committed commands.",
+        "bftkit_raft.recovery:_replay_appended",
+        doing_nothing,
+        (Schedules("raft", 3, POWER_CUTS),),
+    ),
+    Mutant(
+        "raft: the recorded term and vote are not restored",
+        "A restarted member returns to an earlier term, where it may vote again or follow a deposed leader.",
+        "bftkit_raft.recovery:_replay_hard_state",
+        doing_nothing,
+        (Schedules("raft", 3, POWER_CUTS),),
     ),
 )
 """All of them."""
