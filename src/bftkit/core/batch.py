@@ -82,6 +82,9 @@ class CommittedBatch(msgspec.Struct, frozen=True, gc=False):
     """Version of the application that is in force."""
 
 
+_SHORTEST_COMMAND_BYTES = 2
+"""Length of an empty command in msgpack."""
+
 _header_decoder = msgspec.msgpack.Decoder(BatchHeader)
 
 
@@ -153,8 +156,8 @@ def request_count(blob: bytes | memoryview) -> int:
 
 
 def most_commands(ref: BatchRef) -> int:
-    """Return how many commands a batch may hold: its origin can claim any number, but each takes two bytes or more."""
-    return min(ref.count, ref.size // 2)
+    """Return how many commands a batch may hold: its origin can claim any number, but each one needs space."""
+    return min(ref.count, ref.size // _SHORTEST_COMMAND_BYTES)
 
 
 def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
