@@ -212,6 +212,7 @@ class NodeRuntime:
             self.workers,
             PipelineCallbacks(
                 on_work=self.limits.charge,
+                on_answer=self.limits.charge_answer,
                 on_relayed_work=self.limits.charge_relayed,
                 may_offer=self.limits.may_offer,
                 is_requested=replica.bodies.is_requested,

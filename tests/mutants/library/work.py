@@ -1,5 +1,6 @@
 """What the work for a message costs, in a node and in the simulator, broken on purpose."""
 
+from functools import partial
 from typing import Any
 
 import anyio
@@ -8,7 +9,7 @@ import msgspec
 from bftkit.core.batch import decode_header, make_batch
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Send
-from bftkit.node.ingress.rate_limiter import OWED_US, SAVED_US, SHARE_US_PER_MS
+from bftkit.node.ingress.rate_limiter import OWED_US, SHARE_US_PER_MS
 from bftkit.replica.message_cost import batch_us, processing_us
 from bftkit.replica.messages import FetchBodies
 from bftkit.testing import Profile, World
@@ -104,9 +105,9 @@ def _look_at_claimed_commands() -> str | None:
 
 
 def _look_at_long_offers() -> str | None:
-    """A member's savings pay for fewer offered batches than for batches that it sends to all."""
-    offers = offers_until_in_debt(5_000)
-    return None if offers < SAVED_US // 5_000 else f"they pay for {offers} offers"
+    """A member that has flooded may offer far fewer batches than a correct one."""
+    few, many = (anyio.run(partial(offers_until_in_debt, Heard(Clock()), has_flooded=has)) for has in (True, False))
+    return None if 4 * few < many else f"it may offer {few}, a correct one {many}"
 
 
 def _look_at_long_batches_in_one_read() -> str | None:
@@ -125,7 +126,7 @@ MUTANTS = (
         (DirectCheck(_look_at_claimed_commands),),
     ),
     Mutant(
-        "work: offered batches cost no more than others",
+        "work: a flooding member offers at a discount",
         "A member that offers long batches takes four fifths of the throughput.",
         "bftkit.node.ingress.rate_limiter:OFFER_WEIGHT",
         lambda original: 1,

@@ -83,6 +83,7 @@ async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_tak
     frame, name = frame_of(body), PBFT.membership.name
     stage = Stage(
         on_work=lambda *charge: work.append(charge),
+        on_answer=lambda *charge: work.append((*charge, "answer")),
         on_relayed_work=lambda *charge: work.append(charge),
         proposer_of=lambda digest: proposer and name(proposer),
         offerer_of=lambda digest, sender: offerer and name(offerer),
@@ -94,7 +95,8 @@ async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_tak
     requests = [(name(payer[0]), price, *(payer[1:] or [False]))] if payer else []
     transfer = processing_us(len(frame.payload) - len(body.blob), data=len(body.blob))
     is_relayed = is_valid and payer is not None and len(payer) > 1
-    assert work == [*requests, (name(payer[0]), transfer, payer[1]) if is_relayed else (name(sender), transfer, False)]
+    of_the_sender = name(sender), transfer, "answer" if is_requested else False
+    assert work == [*requests, (name(payer[0]), transfer, payer[1]) if is_relayed else of_the_sender]
 
 
 async def test_a_proposer_pays_once_for_the_copies_of_a_batch_that_another_member_sends():

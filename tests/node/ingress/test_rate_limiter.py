@@ -292,18 +292,22 @@ async def test_no_member_waits_in_a_group_that_tolerates_no_fault(clock):
     assert await heard.hear(BODY) + await heard.hear(BODY) == 0
 
 
-def offers_until_in_debt(us: int) -> int:
-    """Return how many batches of a price a member may offer at once."""
-    limits, offers = Heard(Clock()).limits, 0
-    while limits.may_offer("n3"):
-        limits.charge_relayed("n3", us, False)
+async def offers_until_in_debt(heard: Heard, *, has_flooded: bool) -> int:
+    """Return how many batches that cost a millisecond a member may offer at once."""
+    heard.limits.charge("n3", 2 * SAVED_US * has_flooded)
+    with patch.object(anyio, "sleep", heard.clock.sleep):
+        await heard.hear(BODY)
+    offers = 0
+    while heard.limits.may_offer("n3"):
+        heard.limits.charge_relayed("n3", 1_000, False)
         offers += 1
     return offers
 
 
-def test_an_offered_batch_costs_more_but_never_a_whole_debt():
-    assert offers_until_in_debt(1_000) == 1 + SAVED_US // (OFFER_WEIGHT * 1_000 // 2)
-    assert offers_until_in_debt(OWED_US) == offers_until_in_debt(OWED_US // 2) == 1 + SAVED_US // (OWED_US // 2)
+@pytest.mark.anyio
+@pytest.mark.parametrize(("has_flooded", "price_us"), [(False, 500), (True, OFFER_WEIGHT * 500)])
+async def test_only_a_member_that_has_flooded_lately_pays_more_for_its_offers(clock, has_flooded, price_us):
+    assert await offers_until_in_debt(Heard(clock), has_flooded=has_flooded) == 1 + SAVED_US // price_us
 
 
 async def share_beside_others(heard: Heard, others_wait_ms: int) -> float:

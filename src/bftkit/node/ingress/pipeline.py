@@ -91,6 +91,8 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
 
     on_work: Callable[[str, int, bool], None] = lambda peer, us, is_short: None
     """Called with a member, the processor time that it has caused in microseconds, and whether by a short message."""
+    on_answer: Callable[[str, int], None] = lambda peer, us: None
+    """Called instead for receiving a requested batch that is committed, or is dropped."""
     on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
     """Called for a batch of another member, which this one has proposed or else offered."""
     may_offer: Callable[[str], bool] = lambda peer: True
@@ -247,12 +249,17 @@ class VerifyPipeline:
             if event is not None and payer is not None and payer.role != "origin":
                 # A correct leader passes on what a faulty member sends to it alone: that must not put it into debt.
                 self._callbacks.on_relayed_work(payer.name, us, payer.role == "proposer")
+            elif isinstance(message, BatchBody) and self._is_answer(message.ref, payer):
+                self._callbacks.on_answer(peer, us)
             else:
                 is_short = frame.type is not FrameType.BODY and len(frame.payload) <= SHORT_BYTES
                 self._callbacks.on_work(peer, us, is_short)
             if event is not None:
                 events.append((_PRIORITIES.get(frame.type, CONTROL), event))
         return events
+
+    def _is_answer(self, ref: BatchRef, payer: _Payer | None) -> bool:
+        return (payer is None or payer.role != "origin") and self._callbacks.is_requested(ref.digest)
 
     def _checked_batch(self, event: Received, payer: _Payer | None, charged: set[tuple[bytes, str]]) -> Received | None:
         """Charge for a batch, valid or not, and verify its requests; return None if the batch is dropped.

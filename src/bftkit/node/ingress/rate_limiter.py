@@ -15,7 +15,7 @@ An allowance must never silence a correct member. It only acts like a slow link,
 * A debt does not count while the member causes at most twice what others do. So correct members share a slow node,
   however much they need, and one of them can take over the clients of a failed one. While every member is busy, a
   quarter of that is reserved for fetching.
-* What a member fetches is not part of the work that others are compared with. Correct members fetch the batches of a
+* Fetching is not part of the work that others are compared with. Correct members fetch the batches of a
   flood from each other, and the flood would raise its own limit.
 * Short messages, such as votes, requests and their answers, take from a second, smaller allowance as well, where they
   are compared with the short messages of others. Batches are most of the work of a busy group: they must not excuse a
@@ -53,8 +53,8 @@ OWED_US = DEAREST_BATCH_US
 """Greatest debt: a member waits for a second at most, on a slower processor longer."""
 SHORT_WEIGHT = 2
 """Factor on the prices in the allowance for short messages: they get half of the share and of the savings."""
-OFFER_WEIGHT = 8
-"""Factor on the price of an offered batch. Correct members offer few: only those that a leader has missed."""
+OFFER_WEIGHT = 16
+"""Factor on the price of a batch that a flooding member offers."""
 
 PORTION_FRAMES = 32
 """Most frames that pass before their work is charged. One read may bring thousands, and the debt is limited."""
@@ -72,7 +72,7 @@ CONTENTION_MS = 1_000
 ALONE_BATCHES = 16
 """Most waiting batches while a member in debt need not wait: a correct one has only a few undecided."""
 SUSPECTED_MS = 5_000
-"""Time after a wait for its own debt in which a member pays in full for the batches that it proposes."""
+"""Time after a wait for its own debt in which a member pays more for the batches that it proposes or offers."""
 PAUSE_S = 0.01
 """Pause before a member in debt is looked at again."""
 PATIENCE = 50
@@ -134,7 +134,7 @@ class _Account:
         self.own = Allowance(now_ms)
         self.short = Allowance(now_ms)
         self.fetched = Allowance(now_ms)
-        """The part of `own` for long answers to the member. Only its recent work is used."""
+        """The part of `own` for long answers, to the member or from it. Only its recent work is used."""
         self.proposed = Allowance(now_ms)
         self.offered = Allowance(now_ms)
         self.contention = CONTENDED
@@ -190,7 +190,7 @@ class RateLimiter:
             account.short.spend(SHORT_WEIGHT * us)
 
     def charge_answer(self, peer: str, us: int, is_short: bool = False) -> None:
-        """Charge a member for a message to it alone, as `charge` does; it has fetched a long one."""
+        """Charge a member as `charge` does, for a message to it alone, or for a batch that it sends on request."""
         self.charge(peer, us, is_short)
         if not is_short:
             self._accounts[peer].fetched.spend(us)
@@ -198,18 +198,17 @@ class RateLimiter:
     def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
         """Charge a member for a batch of another one that it has proposed, or else offered.
 
-        A proposer pays one part in f + 1, so it can afford to pass on what f faulty members send to it. But one that
-        has waited for its own debt lately pays in full: else its own batches and those in its proposals would together
-        be more than a correct leader can afford to propose again.
-
-        Offers cost `OFFER_WEIGHT` times as much, because a faulty member can have each correct one offer other batches.
-        But none costs more than that part of the highest price: the oldest one must get through within a view timeout.
+        It pays one part in f + 1, so it can afford to pass on what f faulty members send to it. A member that has
+        waited for its own debt lately pays more. As proposer it pays in full: else its own batches and those in its
+        proposals would together be more than a correct leader can afford to propose again. Its offers cost
+        `OFFER_WEIGHT` times that part, because correct members must pass on each batch that they take from it.
         """
         account, parts = self._accounts[peer], self._settings().membership.quorum.weak
+        is_suspected = self._clock.now_ms() < account.suspected_until
         if is_proposed:
-            account.proposed.spend(us if self._clock.now_ms() < account.suspected_until else us // parts)
+            account.proposed.spend(us if is_suspected else us // parts)
         else:
-            account.offered.spend(min(OFFER_WEIGHT * us, DEAREST_BATCH_US) // parts)
+            account.offered.spend((OFFER_WEIGHT if is_suspected else 1) * us // parts)
 
     def on_disconnected(self, peer: str) -> None:
         """Drop the frames of a member that wait for its debt: they would keep its next connection from being read."""
