@@ -284,8 +284,8 @@ class HostileTransport:
                 if not frame:
                     break
                 due -= len(frame)
-                for name in readers:
-                    own = next(flood) if self._attack == "split-batches" else frame
+                for place, name in enumerate(readers):
+                    own = next(flood) if place and self._attack == "split-batches" else frame
                     self._messages += self._inner.send(name, PROPOSALS, (own,))
             due = min(due, 0.0)
             self._inner.flush()

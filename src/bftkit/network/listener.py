@@ -28,7 +28,7 @@ ADDRESS_POLL_S: Final = 0.5
 REFUSALS_KEPT: Final = 64
 """Number of different refusals that are kept."""
 FAILURE_PAUSE_MS: Final = 150
-"""What a failed handshake costs its address: 20 times the work of a slow machine."""
+"""Debt of an address for a failed handshake. A slow machine needs a twentieth of this time for one."""
 FREE_FAILURES: Final = 50
 """Number of handshakes from one address that may fail at once before its connections wait."""
 ADDRESSES_KEPT: Final = 1_024
@@ -84,8 +84,8 @@ class Refusals:
 class UnauthenticatedConnections:
     """The connections of one port that are not authenticated yet: limited in total and for each remote address.
 
-    Failed handshakes put their address in debt, and its new connections wait until the debt that they found is paid.
-    To refuse them at once would lock out correct members and clients at that address: a flood wins every race.
+    Failed handshakes put their address in debt, and a new connection waits until the debt before it is paid.
+    To refuse it would lock out correct members and clients at that address, because a flood tries again sooner.
     A waiting connection keeps its place, so the number of places limits the debt.
     """
 

@@ -14,7 +14,7 @@ import anyio
 import anyio.to_thread
 
 from bftkit.clock import Clock
-from bftkit.core.batch import BatchRef, decode_header
+from bftkit.core.batch import BatchRef, decode_header, most_commands
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
@@ -204,7 +204,7 @@ class ApplyLoop:
             for ref in job.refs[max(0, executed + 1 - job.first_height) :]:
                 if commands >= self.answered_at_once:
                     return commands
-                commands += ref.count
+                commands += most_commands(ref)
             if job.roots or job.snapshot:
                 return 0
         return max(1, commands)
@@ -326,8 +326,8 @@ class ApplyLoop:
                 command = decode_control(body[1]) if ref.control else None
                 result.followed.append(Followed(height, command, before, after))
             self._hit("application.after_apply")
-            self.commands += ref.count
-            result.commands += ref.count
+            self.commands += most_commands(ref)
+            result.commands += most_commands(ref)
         durable = self.executor.durable
         if job.first_height + len(job.refs) - 1 < self.executor.height:
             # The state is past this position, so its roots can only be looked up.

@@ -50,8 +50,8 @@ COMMAND_BYTES = 128
 """A shorter command costs as much as one of this length: about what the simplest state machine needs for it."""
 
 DEAREST_BATCH_US = 100_000
-"""Highest price of a batch, and the greatest debt of a member. With a higher price, a faulty member would pay only a
-part of it, and the correct leader that proposes its batches could not afford them."""
+"""Highest price of a batch, and the greatest debt of a member. A faulty member never pays more for one, so a correct
+leader that proposes its batches could not afford a higher price."""
 
 LISTED_US = 2
 """Microseconds to check and to look up one batch in an offer or a request. Estimated with lists of 512."""

@@ -110,7 +110,7 @@ class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
     replaces_log: bool = False
     """Whether the replica continues from this state only. Its own may be further, but of a log that does not count."""
     trusts_members: bool = False
-    """Whether the epoch tolerates crashes only, so that the signatures in `waiting` need no verification."""
+    """Whether the epoch tolerates crashes only, so that the signatures in `waiting` are not verified here."""
 
 
 class LoadEngine(msgspec.Struct, frozen=True):

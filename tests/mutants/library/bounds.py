@@ -121,8 +121,9 @@ def _check_votes_beside_batches() -> str | None:
     """A member that floods with votes is in debt, however many batches the others send."""
     limits = Heard(Clock()).limits
     limits.charge("n1", 4 * SAVED_US)
+    limits.charge("n2", 4 * SAVED_US)
     limits.charge("n3", 2 * SAVED_US, is_short=True)
-    return "its votes pass" if limits._can_afford(limits._accounts["n3"].short, is_short=True) else None
+    return "its votes pass" if limits._can_pay(limits._accounts["n3"]) else None
 
 
 def _check_proposals_of_a_flooding_member() -> str | None:
@@ -167,6 +168,14 @@ def _check_the_work_of_a_flood() -> str | None:
     """Beside busy members, a flood of batches gets one and a half times their work, also if they fetch it."""
     work = anyio.run(work_of_a_flood, Heard(Clock(), costs={BODY: 5_000}), {"n1": 4_000, "n2": 4_000}, 2_000)
     return None if work < 1.6 * 4_000 else f"it gets {work / 4_000:.1f} times their work"
+
+
+def _check_a_leader_beside_one_busy_member() -> str | None:
+    """A leader may propose as many batches as one busy member makes."""
+    heard = Heard(Clock())
+    heard.limits.charge("n1", 4 * SAVED_US)
+    heard.limits.charge_relayed("n3", 4 * SAVED_US, True)
+    return "its proposals wait" if anyio.run(_hear_while_time_passes, heard, BULK) else None
 
 
 def _check_votes_that_have_waited() -> str | None:
@@ -214,9 +223,16 @@ MUTANTS = (
     Mutant(
         "work: nothing is reserved for fetching",
         "A flood of batches gets twice the work of a correct member, though no member has failed.",
-        "bftkit.node.ingress.rate_limiter:RateLimiter._can_afford",
-        lambda original: lambda self, allowance, fetched=None, **more: original(self, allowance, **more),
+        "bftkit.node.ingress.rate_limiter:RESERVED",
+        lambda original: 0,
         (DirectCheck(_check_the_work_of_a_flood),),
+    ),
+    Mutant(
+        "work: a leader is compared with an idle member",
+        "A correct leader whose proposals overtake the batches of the only busy member goes into debt.",
+        "bftkit.node.ingress.rate_limiter:RateLimiter._caused",
+        lambda original: lambda self, **how: original(self, **how)[bool(how.get("without")) :],
+        (DirectCheck(_check_a_leader_beside_one_busy_member),),
     ),
     Mutant(
         "work: waiting votes are never dropped",
@@ -257,8 +273,8 @@ MUTANTS = (
     Mutant(
         "work: votes are compared with batches",
         "The batches of correct members raise how many votes a flooding member may send.",
-        "bftkit.node.ingress.rate_limiter:RateLimiter._can_afford",
-        lambda original: lambda self, allowance, is_short=False, **more: original(self, allowance, **more),
+        "bftkit.node.ingress.rate_limiter:_Account.compared_us",
+        lambda original: lambda self, now_ms, is_short: original(self, now_ms, False),
         (DirectCheck(_check_votes_beside_batches),),
     ),
     Mutant(

@@ -181,3 +181,10 @@ def test_workers_verify_ahead_only_the_batches_that_their_sender_pays_for():
     )
     claims = stage.pipeline._claims([(PBFT.membership.name(1), frame_of(body)) for body in (own, foreign, early)])
     assert [statement for _, statement, _ in claims] == [own.blob]
+
+
+def test_no_batch_is_verified_ahead_for_a_member_whose_offers_are_dropped():
+    pipeline = Stage(
+        claims_in=lambda blob: [(b"key", b"statement", b"signature")], may_offer=lambda peer: False
+    ).pipeline
+    assert pipeline._claims([(PBFT.membership.name(1), frame_of(make_batch(0, 1, [b"x"], 1)))]) == []

@@ -94,7 +94,7 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     on_answer: Callable[[str, int], None] = lambda peer, us: None
     """Called instead for receiving a requested batch that is committed, or is dropped."""
     on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
-    """Called for a batch of another member, which this one has proposed or else offered."""
+    """Called for a batch that was fetched because a member has proposed it, or else offered it."""
     may_offer: Callable[[str], bool] = lambda peer: True
     """Returns whether a member can pay for another batch that it offers."""
     is_requested: Callable[[bytes], bool] = lambda digest: False
@@ -290,7 +290,7 @@ class VerifyPipeline:
 
         The member pays that has made this replica take the batch: its proposer, its offerer, or its origin that sends
         it unasked. The origin is not signed, so it means nothing in a batch that was requested. No member
-        pays for a batch that is committed already: this replica lags, and needs it.
+        pays for a requested batch that is committed already: this replica lags, and needs it.
         """
         callbacks = self._callbacks
         if (proposer := callbacks.proposer_of(ref.digest)) is not None:
@@ -329,7 +329,8 @@ class VerifyPipeline:
                     header, blob = decode_body(frame.payload)
                     made = decode_header(header)
                     # The sender pays for these. Others may be dropped, and would have been verified for free.
-                    if made.origin == sender and made.epoch <= self._settings.epoch:
+                    is_paid = made.origin == sender and self._callbacks.may_offer(peer)
+                    if is_paid and made.epoch <= self._settings.epoch:
                         claims += self._callbacks.claims_in(blob)
             else:
                 with suppress(WireError):

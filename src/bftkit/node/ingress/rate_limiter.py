@@ -20,14 +20,14 @@ An allowance must never silence a correct member. It only acts like a slow link,
 * Short messages, such as votes, requests and their answers, take from a second, smaller allowance as well, where they
   are compared with the short messages of others. Batches are most of the work of a busy group: they must not excuse a
   flood of votes.
-* Batches of others that a member proposes or offers are charged to allowances of their own. A correct member must pass
-  on what faulty ones send to it alone. That must neither put it into debt, nor raise what the faulty ones are compared
-  with. And a debt for offers never holds back a member's votes: only the offered batches are dropped.
+* Batches that are fetched because a member proposes or offers them are charged to allowances of their own. A correct
+  member must pass on what faulty ones send to it alone. That must neither put it into debt, nor raise what the faulty
+  ones are compared with. A debt for offers does not stop a member's connection: only the offered batches are dropped.
 * Votes and requests that have waited for a while are dropped, or they would delay the proposals and answers behind them
   in the same connection. Their sender repeats them like those that a broken connection has lost, or newer ones have
   replaced them. They cost as much as a signature each, so a member that keeps flooding gets next to nothing through.
 
-There are no allowances in a group that tolerates crashes only: there, a Byzantine member could do worse than flood.
+There are no allowances in a group that tolerates no Byzantine member: there, one could do worse than flood.
 """
 
 from collections import defaultdict
@@ -53,8 +53,10 @@ OWED_US = DEAREST_BATCH_US
 """Greatest debt: a member waits for a second at most, on a slower processor longer."""
 SHORT_WEIGHT = 2
 """Factor on the prices in the allowance for short messages: they get half of the share and of the savings."""
+RESERVED = 0.5
+"""Of the doubled work that a member may cause, so many times that of the least busy member is reserved for fetching."""
 OFFER_WEIGHT = 16
-"""Factor on the price of a batch that a flooding member offers."""
+"""Factor on the price of a batch that a member offers within `SUSPECTED_MS` after a wait."""
 
 PORTION_FRAMES = 32
 """Most frames that pass before their work is charged. One read may bring thousands, and the debt is limited."""
@@ -196,7 +198,7 @@ class RateLimiter:
             self._accounts[peer].fetched.spend(us)
 
     def charge_relayed(self, peer: str, us: int, is_proposed: bool) -> None:
-        """Charge a member for a batch of another one that it has proposed, or else offered.
+        """Charge a member for a batch that was fetched because it has proposed it, or else offered it.
 
         It pays one part in f + 1, so it can afford to pass on what f faulty members send to it. A member that has
         waited for its own debt lately pays more. As proposer it pays in full: else its own batches and those in its
@@ -216,7 +218,7 @@ class RateLimiter:
 
     def may_offer(self, peer: str) -> bool:
         """Return whether a member can pay for another batch that it offers."""
-        return self._trusts_members() or self._can_afford(self._accounts[peer].offered)
+        return self._trusts_members() or self._can_relay(peer, self._accounts[peer].offered)
 
     async def admit(self, peer: str, frames: Sequence[Frame], submit: Submit) -> None:
         """Pass a member's frames on as soon as it has no debt.
@@ -229,11 +231,9 @@ class RateLimiter:
         account = self._accounts[peer]
         own, short, disconnects, pauses = account.own, account.short, account.disconnects, 0
         while frames:
-            # Both, always: an allowance that is not looked at does not age its recent work.
-            can_pay = self._can_afford(own, fetched=account.fetched) & self._can_afford(short, is_short=True)
-            if not can_pay and not self._is_alone(peer):
+            if not self._can_pay(account) and not self._is_alone(peer):
                 account.suspected_until = self._clock.now_ms() + SUSPECTED_MS
-            elif self._can_afford(account.proposed):
+            elif self._can_relay(peer, account.proposed):
                 passing = _portion(frames, has_plenty=min(own.left_us, short.left_us) > SAVED_US // 2)
                 await submit(peer, frames[:passing])
                 frames = frames[passing:]
@@ -255,7 +255,8 @@ class RateLimiter:
                 frames = others
 
     def _trusts_members(self) -> bool:
-        return self._settings().spec.fault_model is FaultModel.CRASH
+        settings = self._settings()
+        return settings.spec.fault_model is FaultModel.CRASH or not settings.membership.quorum.faults
 
     def _is_alone(self, peer: str) -> bool:
         """Return whether batches of other members have hardly waited to be ordered for a while."""
@@ -265,25 +266,37 @@ class RateLimiter:
         is_congested = backlog.execution_lags or sum(backlog.batches) > ALONE_BATCHES
         return not is_congested and account.contention < CONTENDED
 
-    def _can_afford(self, allowance: Allowance, *, is_short: bool = False, fetched: Allowance | None = None) -> bool:
-        """Return whether an allowance has no debt, or at most twice a correct member's recent work of the same kind.
-
-        With `fetched`, half of the least work of a member is reserved for that part of the allowance.
-        """
-        now = self._clock.now_ms()
-        if fetched is not None:
-            fetched.grow(now)  # with the allowance, so that work in both is of the same age
-        if allowance.grow(now, self._verifier.average_us / SIGNATURE_US) >= 0:
-            return True
-        settings = self._settings()
-        faults = settings.membership.quorum.faults
-        if not faults:
-            return True  # a group that tolerates no fault must trust every member
-        others = (self._accounts[one.name] for one in settings.membership.members if one.name != settings.name)
-        caused = sorted((account.compared_us(now, is_short) for account in others), reverse=True)
-        reserved = 0 if fetched is None else max(0, caused[-1] / 2 - fetched.recent_us(now))
+    def _can_pay(self, account: _Account) -> bool:
+        """Return whether a member has no debt, or at most twice a correct member's recent work of the same kind."""
+        now, faults = self._clock.now_ms(), self._settings().membership.quorum.faults
+        # All three grow together, so that their recent work is of the same age.
+        own_us, short_us, _ = (self._grow(one) for one in (account.own, account.short, account.fetched))
         # The f members with the most work may be faulty.
-        return allowance.midpoint_us(now) + reserved <= 2 * caused[faults]
+        if short_us < 0 and account.short.midpoint_us(now) > 2 * self._caused(is_short=True)[faults]:
+            return False
+        if own_us >= 0:
+            return True
+        caused = self._caused()
+        reserved = max(0, RESERVED * caused[-1] - account.fetched.recent_us(now))
+        return account.own.midpoint_us(now) + reserved <= 2 * caused[faults]
+
+    def _can_relay(self, peer: str, allowance: Allowance) -> bool:
+        """Return whether a member has no debt for relayed batches, or at most twice the work of the busiest other one.
+
+        A leader's proposals may overtake all batches of that member.
+        """
+        if self._grow(allowance) >= 0:
+            return True
+        return allowance.midpoint_us(self._clock.now_ms()) <= 2 * self._caused(without=peer)[0]
+
+    def _grow(self, allowance: Allowance) -> float:
+        return allowance.grow(self._clock.now_ms(), self._verifier.average_us / SIGNATURE_US)
+
+    def _caused(self, *, is_short: bool = False, without: str = "") -> list[float]:
+        """Return the recent work of the other members, the greatest first."""
+        now, settings = self._clock.now_ms(), self._settings()
+        names = (member.name for member in settings.membership.members if member.name not in (settings.name, without))
+        return sorted((self._accounts[name].compared_us(now, is_short) for name in names), reverse=True)
 
 
 def _may_be_lost(frame: Frame) -> bool:
