@@ -214,6 +214,7 @@ class NodeRuntime:
                 on_work=self.limits.charge,
                 on_answer=self.limits.charge_answer,
                 on_relayed_work=self.limits.charge_relayed,
+                length_discount=self.limits.length_discount,
                 may_offer=self.limits.may_offer,
                 is_requested=replica.bodies.is_requested,
                 offerer_of=lambda digest, sender: self._name_of(replica.bodies.offered_by(digest, sender)),
@@ -382,7 +383,8 @@ class NodeRuntime:
             self._events.publish(event)
 
     def _backlog(self) -> Backlog:
-        return Backlog(self.replica.mempool.batches_by_member, self.replica.dissemination.execution_lags())
+        mempool = self.replica.mempool
+        return Backlog(mempool.batches_by_member, self.replica.dissemination.execution_lags(), mempool.bytes_by_member)
 
     def _name_of(self, member: int | None) -> str | None:
         return None if member is None else self.settings.membership.name(member)

@@ -60,11 +60,11 @@ SHORT_BYTES = 65_536
 """Greatest length of a short message: a vote, a proposal, a request or its answer, but never a batch."""
 
 
-def batch_us(body: BatchBody) -> int:
-    """Return the microseconds to verify, store and execute a batch that has been received."""
+def batch_us(body: BatchBody, discount: int = 1) -> int:
+    """Return the microseconds to verify, store and execute a received batch; `discount` divides its length."""
     # A batch that claims more requests is malformed, and has no effect.
     requests = min(request_count(body.blob), MAX_REQUESTS)
-    stored = max(len(body.blob), most_commands(body.ref) * COMMAND_BYTES)
+    stored = max(len(body.blob), most_commands(body.ref) * COMMAND_BYTES) // discount
     return min(BATCH_US + requests * (SIGNATURE_US + REQUEST_US) + stored // STORED_BYTES_PER_US, DEAREST_BATCH_US)
 
 

@@ -17,7 +17,7 @@ from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameType
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
 from tests.node.ingress.test_pipeline import PBFT, Stage, frame_of
-from tests.node.ingress.test_rate_limiter import Clock, Heard, offers_until_in_debt
+from tests.node.ingress.test_rate_limiter import Clock, Heard, discount_beside, offers_until_in_debt
 from tests.node.test_replica_loop import Rig
 from tests.replica.parts import Note, body_of
 
@@ -117,7 +117,20 @@ def _look_at_long_batches_in_one_read() -> str | None:
     return None if len(heard.parts) == 3 else "several pass for one debt"
 
 
+def _look_at_the_discount() -> str | None:
+    """Beside long waiting batches of others, a member pays in full for the length of its own."""
+    discount = discount_beside(Heard(Clock()), 0, 500_000, 0, 0)
+    return None if discount == 1 else f"it pays one part in {discount}"
+
+
 MUTANTS = (
+    Mutant(
+        "work: long batches are cheap beside busy members",
+        "A flood of long batches takes most of the throughput of a busy group.",
+        "bftkit.node.ingress.rate_limiter:BUSY_BYTES",
+        lambda original: 1 << 60,
+        (DirectCheck(_look_at_the_discount),),
+    ),
     Mutant(
         "work: a batch costs the commands that it claims",
         "A member sends a few bytes to the leader alone, and the others stop reading from that leader.",

@@ -188,3 +188,14 @@ def test_no_batch_is_verified_ahead_for_a_member_whose_offers_are_dropped():
         claims_in=lambda blob: [(b"key", b"statement", b"signature")], may_offer=lambda peer: False
     ).pipeline
     assert pipeline._claims([(PBFT.membership.name(1), frame_of(make_batch(0, 1, [b"x"], 1)))]) == []
+
+
+async def test_a_discount_is_for_the_length_of_a_batch_and_not_for_its_requests():
+    work, body = [], make_batch(0, 1, [bytes(3_599)], 1)
+    stage, frame = (
+        Stage(on_work=lambda peer, us, is_short: work.append(us), length_discount=lambda peer: 4),
+        frame_of(body),
+    )
+    await stage.through(1, frame)
+    assert work[0] == BATCH_US + REQUEST_US + SIGNATURE_US + 900 // STORED_BYTES_PER_US
+    assert work[1] == processing_us(len(frame.payload) - 3_600, data=900)

@@ -12,7 +12,9 @@ import pytest
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.ingress.rate_limiter import (
     ALONE_BATCHES,
+    BUSY_BYTES,
     CONTENTION_MS,
+    LENGTH_DISCOUNT,
     OFFER_WEIGHT,
     OWED_US,
     PLENTY_PORTION_BYTES,
@@ -290,6 +292,19 @@ async def test_no_member_waits_in_a_group_that_tolerates_no_fault(clock):
     heard = Heard(clock, costs={BODY: 2 * SAVED_US})
     heard.limits._settings().membership.quorum = Quorum.of(FaultModel.BYZANTINE, 3)
     assert await heard.hear(BODY) + await heard.hear(BODY) == 0
+
+
+def discount_beside(heard: Heard, *lengths: int) -> int:
+    heard.limits._backlog = lambda: Backlog((), False, lengths)
+    return heard.limits.length_discount("n3")
+
+
+def test_the_length_of_batches_costs_less_while_others_have_little_waiting():
+    heard = Heard(Clock())
+    assert discount_beside(heard, 0, BUSY_BYTES - 1, 0, 9 * BUSY_BYTES) == LENGTH_DISCOUNT
+    assert discount_beside(heard, 1, BUSY_BYTES - 1, 0, 0) == discount_beside(heard, 0, 0, 0, 0) == 1
+    heard.clock.now += CONTENTION_MS
+    assert discount_beside(heard, 0, 0, 0, 0) == LENGTH_DISCOUNT
 
 
 async def offers_until_in_debt(heard: Heard, *, has_flooded: bool) -> int:

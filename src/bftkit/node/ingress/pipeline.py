@@ -95,6 +95,8 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Called instead for receiving a requested batch that is committed, or is dropped."""
     on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
     """Called for a batch that was fetched because a member has proposed it, or else offered it."""
+    length_discount: Callable[[str], int] = lambda peer: 1
+    """Returns the divisor of the price for the length of a batch that a member sends unasked."""
     may_offer: Callable[[str], bool] = lambda peer: True
     """Returns whether a member can pay for another batch that it offers."""
     is_requested: Callable[[bytes], bool] = lambda digest: False
@@ -117,6 +119,7 @@ class _Payer(NamedTuple):
 
     name: str
     role: Literal["origin", "proposer", "offerer"]
+    length_discount: int = 1
 
 
 class VerifyPipeline:
@@ -238,14 +241,14 @@ class VerifyPipeline:
             known = self.counters.verified - verified - new
             if isinstance(message, Commits) and self._extends_log(message):
                 new = known = 0  # a member that helps this one to catch up sends hundreds of new signatures
-            data = data_length(message)
-            us = processing_us(len(frame.payload) - data, new, known, data=data)
-            if frame.type is FrameType.CONTROL:
-                us += LONE_MESSAGE_US + listed_us(message)  # the rate limiter passes each request alone
             payer = None
             if event is not None and isinstance(message, BatchBody) and not message.ref.control:
                 payer = self._payer(sender, message.ref)
                 event = self._checked_batch(event, payer, charged)
+            data, discount = data_length(message), 1 if payer is None else payer.length_discount
+            us = processing_us(len(frame.payload) - data, new, known, data=data // discount)
+            if frame.type is FrameType.CONTROL:
+                us += LONE_MESSAGE_US + listed_us(message)  # the rate limiter passes each request alone
             if event is not None and payer is not None and payer.role != "origin":
                 # A correct leader passes on what a faulty member sends to it alone: that must not put it into debt.
                 self._callbacks.on_relayed_work(payer.name, us, payer.role == "proposer")
@@ -272,7 +275,7 @@ class VerifyPipeline:
             if payer.role == "offerer" and not self._callbacks.may_offer(payer.name):
                 return None
             if payer.role == "origin":
-                self._callbacks.on_work(payer.name, batch_us(body), False)
+                self._callbacks.on_work(payer.name, batch_us(body, payer.length_discount), False)
             elif (body.ref.digest, payer.name) in charged:
                 return None  # with copies, a faulty member could make a correct one pay many times
             else:
@@ -297,8 +300,10 @@ class VerifyPipeline:
             return _Payer(proposer, "proposer")
         if (offerer := callbacks.offerer_of(ref.digest, sender)) is not None:
             return _Payer(offerer, "offerer")
-        is_unsolicited = sender == ref.origin and not callbacks.is_requested(ref.digest)
-        return _Payer(self._settings.membership.name(sender), "origin") if is_unsolicited else None
+        if sender != ref.origin or callbacks.is_requested(ref.digest):
+            return None
+        name = self._settings.membership.name(sender)
+        return _Payer(name, "origin", callbacks.length_discount(name))
 
     def _extends_log(self, message: Commits) -> bool:
         """Return whether decisions continue those known here; true only once for the same decisions."""

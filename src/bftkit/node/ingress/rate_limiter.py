@@ -73,6 +73,11 @@ CONTENTION_MS = 1_000
 """Time over which that share is averaged."""
 ALONE_BATCHES = 16
 """Most waiting batches while a member in debt need not wait: a correct one has only a few undecided."""
+BUSY_BYTES = 65_536
+"""Length of the waiting batches of others from which on a member pays in full for the length of its own."""
+LENGTH_DISCOUNT = 8
+"""Divisor of that price otherwise. A slowed leader delays the proposals behind its batches, so the few requests of
+others would wait far longer than they do behind a busy one."""
 SUSPECTED_MS = 5_000
 """Time after a wait for its own debt in which a member pays more for the batches that it proposes or offers."""
 PAUSE_S = 0.01
@@ -127,6 +132,8 @@ class Backlog(NamedTuple):
     """For each member, the number of its batches that wait to be ordered."""
     execution_lags: bool
     """Whether so much waits for execution that correct members hold back their batches."""
+    lengths: Sequence[int] = ()
+    """For each member, the bytes of its batches that wait."""
 
 
 class _Account:
@@ -142,7 +149,7 @@ class _Account:
         self.contention = CONTENDED
         """Share of the time in which batches of others have waited, while this member was in debt."""
         self.sampled_at = now_ms - CONTENTION_MS * 2
-        self.suspected_until = 0
+        self.full_price_until = self.suspected_until = 0
         self.disconnects = 0
 
     def compared_us(self, now_ms: int, is_short: bool) -> float:
@@ -215,6 +222,13 @@ class RateLimiter:
     def on_disconnected(self, peer: str) -> None:
         """Drop the frames of a member that wait for its debt: they would keep its next connection from being read."""
         self._accounts[peer].disconnects += 1
+
+    def length_discount(self, peer: str) -> int:
+        """Return the divisor of the price for the length of a batch that a member sends now."""
+        now, account, own = self._clock.now_ms(), self._accounts[peer], self._settings().membership.index(peer)
+        if sum(length for one, length in enumerate(self._backlog().lengths) if one != own) >= BUSY_BYTES:
+            account.full_price_until = now + CONTENTION_MS
+        return 1 if now < account.full_price_until else LENGTH_DISCOUNT
 
     def may_offer(self, peer: str) -> bool:
         """Return whether a member can pay for another batch that it offers."""

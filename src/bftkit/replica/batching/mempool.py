@@ -238,6 +238,11 @@ class Mempool:
         return tuple(self._count_of_member)
 
     @property
+    def bytes_by_member(self) -> tuple[int, ...]:
+        """Return the length of those batches."""
+        return tuple(self._bytes_of_member)
+
+    @property
     def in_flight(self) -> int:
         """Return the number of own uncommitted batches made since the start."""
         return len(self._keys_of_batch)
