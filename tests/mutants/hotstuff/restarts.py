@@ -133,6 +133,13 @@ def _what_was_given_up_is_said() -> str | None:
 
 MUTANTS = (
     Mutant(
+        "hotstuff: the record that replaces all others is not read",
+        "A replica that restarts after a checkpoint has lost the block that the next ones build on.",
+        "bftkit_hotstuff.recovery:_replay_snapshot",
+        doing_nothing,
+        (Schedules("hotstuff"),),
+    ),
+    Mutant(
         "hotstuff: the last vote is forgotten",
         "A replica that restarts may vote again in the rounds that it has voted in or given up.",
         "bftkit_hotstuff.recovery:restore",

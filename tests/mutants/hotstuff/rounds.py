@@ -19,7 +19,7 @@ from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Proposal, Timeout
 from bftkit_hotstuff.state import initial_state
 from tests.mutants.hotstuff.schedules import UnderLoad, aimed, calm, committed_under_load, rough
-from tests.mutants.runner import DirectCheck, Mutant
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
 
 
 def _one_is_enough(original: Any) -> Any:
@@ -140,6 +140,13 @@ def _falling(original: Any) -> Any:
 
 
 MUTANTS = (
+    Mutant(
+        "hotstuff: a timeout certificate ends no round",
+        "The group stays in the round of a silent leader for good (Jolteon Fig. 2, Advance Round).",
+        "bftkit_hotstuff.pacemaker:take_tc",
+        doing_nothing,
+        (Schedules("hotstuff"),),
+    ),
     Mutant(
         "hotstuff: one message moves a round",
         "A single TIMEOUT ends a round (Jolteon Fig. 2: a quorum does; cf. edgedlt/hotstuff2).",
