@@ -27,7 +27,7 @@ class DirectStream:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
         self._file = close_in_children(self._descriptor)
         self._left: deque[bytes] = deque()
-        self.has_received = False
+        self.has_received: bool = False
         """Whether `receive` has returned any data."""
 
     def write(self, item: bytes) -> bool:
