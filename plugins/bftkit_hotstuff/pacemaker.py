@@ -225,7 +225,8 @@ def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]
     node = state.proposal
     if node is not None:
         if node.missing:
-            out.append(FetchBatches(tuple(node.missing.values()), state.others))
+            sources = tuple(dict.fromkeys((node.block.author, *state.others)))
+            out.append(FetchBatches(tuple(node.missing.values()), sources))
         if node.id == state.voted_block and not state.has_timed_out:
             if node.block.author == state.own and node.proposal is not None:
                 out.append(Broadcast(node.proposal))

@@ -117,7 +117,8 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
     state.proposal = node
     node.missing = {ref.digest: ref for ref in block.refs if not state.pending.holds(ref)}
     if node.missing:
-        sources = (sender, *(peer for peer in state.others if peer != sender))
+        # The first source pays for the batches. That must not be a correct member that has only relayed the proposal.
+        sources = tuple(dict.fromkeys((block.author, sender, *state.others)))
         out.append(FetchBatches(tuple(node.missing.values()), sources))
     else:
         _note_complete(state, node)

@@ -102,6 +102,11 @@ def test_a_vote_waits_for_the_bodies():
     assert sent(replica.have(B), Vote) == [Vote(1, block.header().id)]
 
 
+def test_the_author_of_a_relayed_proposal_is_asked_first_and_so_pays_for_its_batches():
+    out = Lone().hear(2, RelayedProposal(proposal(block_on(None, 1, [A]))))
+    assert [one.sources[:2] for one in out if isinstance(one, FetchBatches)] == [(1, 2)]
+
+
 def test_a_body_that_was_decided_before_completes_a_block():
     replica = Lone()
     replica.see(block_on(None, 1, [A]))
