@@ -17,6 +17,7 @@ from bftkit.core.inputs import (
     EpochEnded,
     ReadIndexRequest,
     Received,
+    SuspectLeader,
     TimerFired,
     TransferLeadership,
 )
@@ -100,6 +101,12 @@ def on_timer_fired(state: State, event: TimerFired) -> list[EngineOutput]:
     return TIMER_HANDLERS[event.timer](state, event)
 
 
+def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
+    """Skip a leader whose proposals cost too much."""
+    state.slow_leaders.on_costly(event.member, state.now)
+    return []
+
+
 def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> list[EngineOutput]:
     """Ignore an input that HotStuff has no use for: reads are ordered in the log, and each round has another leader."""
     return []
@@ -114,6 +121,7 @@ INPUT_HANDLERS: dict[type, Handler] = {
     EpochEnded: on_sealed,
     ReadIndexRequest: on_nothing,
     TransferLeadership: on_nothing,
+    SuspectLeader: on_suspect_leader,
 }
 
 
@@ -212,6 +220,7 @@ SPEC = EngineSpec(
     lane_key=lane_key,
     commit_problem=commit_problem,
     is_redundant=is_redundant,
+    suspects_leaders=True,
     signing={
         PROPOSAL_KIND: SigningRule(guarded=True),
         VOTE_KIND: SigningRule(guarded=True, raises_floor=0),

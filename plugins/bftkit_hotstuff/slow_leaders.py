@@ -84,6 +84,11 @@ class SlowLeaderTracker:
         self._took.pop(member, None)
         self._judge(member, now, self._timeout_ms)
 
+    def on_costly(self, member: ReplicaIndex, now: int) -> None:
+        """Judge a member whose proposals cost too much, as if its last rounds had timed out."""
+        self._failed[member] = max(self._failed[member], FAILURES_IN_A_ROW)
+        self._judge(member, now, self._timeout_ms)
+
     def is_skipped(self, leader: ReplicaIndex, now: int) -> bool:
         """Return whether replicas should not wait for this leader now."""
         return now < self._until[leader]

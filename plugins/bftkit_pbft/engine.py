@@ -15,6 +15,7 @@ from bftkit.core.inputs import (
     EpochEnded,
     ReadIndexRequest,
     Received,
+    SuspectLeader,
     TimerFired,
     TransferLeadership,
 )
@@ -75,6 +76,7 @@ from bftkit_pbft.validation import check, claims, commit_problem, lane_key, refe
 from bftkit_pbft.view_change import (
     on_caught_up,
     on_suspect,
+    on_suspect_leader,
     on_view_change,
     on_view_change_copy,
     on_view_change_timeout,
@@ -133,6 +135,7 @@ INPUT_HANDLERS: dict[type, Handler] = {
     EpochEnded: on_sealed,
     ReadIndexRequest: on_nothing,
     TransferLeadership: on_nothing,
+    SuspectLeader: on_suspect_leader,
 }
 
 
@@ -195,6 +198,7 @@ SPEC = EngineSpec(
     lane_key=lane_key,
     commit_problem=commit_problem,
     is_redundant=is_redundant,
+    suspects_leaders=True,
     signing={
         PRE_PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),
         PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),

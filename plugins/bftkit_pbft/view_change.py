@@ -1,7 +1,7 @@
 """View changes: suspecting the primary, leaving its view, and VIEW-CHANGE messages (PBFT §4.4, liveness §4.5.2)."""
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import CaughtUp, Received, TimerFired
+from bftkit.core.inputs import CaughtUp, Received, SuspectLeader, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, ReportEquivocation, Send
 from bftkit.core.votes import Evidence
 from bftkit_pbft.checkpointing import on_synced
@@ -42,6 +42,14 @@ def on_watch_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     out.append(Broadcast(Suspect(state.view)))
     forward_to_all(state, out)
     return out
+
+
+def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
+    """Broadcast that this replica suspects the primary, whose proposals cost too much; not again at once."""
+    view, heard = state.suspected[state.own]
+    is_repeated = view == state.view and state.now - heard < state.options.retransmit_delay_ms
+    is_primary = state.active and state.sealed is None and event.member == state.primary
+    return [Broadcast(Suspect(state.view))] if is_primary and not is_repeated else []
 
 
 def on_suspect(state: State, event: Received) -> list[EngineOutput]:

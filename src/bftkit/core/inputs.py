@@ -99,6 +99,13 @@ class TransferLeadership(msgspec.Struct, frozen=True, gc=False):
     target: ReplicaIndex
 
 
+class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
+    """Do not wait for this leader: its proposals have cost too much, and for some seconds its batches come late."""
+
+    now: int
+    member: ReplicaIndex
+
+
 EngineInput = (
     Received
     | BatchesAvailable
@@ -108,5 +115,6 @@ EngineInput = (
     | EpochEnded
     | ReadIndexRequest
     | TransferLeadership
+    | SuspectLeader
 )
 """Every input of `ConsensusEngine.step`."""

@@ -9,7 +9,7 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import ReadIndexRequest, Received, TimerFired, TransferLeadership
+from bftkit.core.inputs import ReadIndexRequest, Received, SuspectLeader, TimerFired, TransferLeadership
 from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.commands import AnyControl, ChangeState
 from bftkit.reconfig.epoch_chain import EpochTransition
@@ -124,6 +124,13 @@ class TimeReached(msgspec.Struct, frozen=True):
     """Milliseconds since 1970, UTC."""
 
 
+class PauseBatches(msgspec.Struct, frozen=True, gc=False):
+    """Make no batches from requests, or do so again: this member has far more ordered than the others."""
+
+    now: int
+    is_paused: bool
+
+
 class DiskMeasured(msgspec.Struct, frozen=True, gc=False):
     """The free space on this replica's disk, and what its log and snapshots take there."""
 
@@ -161,9 +168,11 @@ ReplicaInput = (
     | ChainProvided
     | TimeReached
     | DiskMeasured
+    | PauseBatches
     | LinkUp
     | LinkDown
     | ReadIndexRequest
     | TransferLeadership
+    | SuspectLeader
 )
 """Every input of `Replica.step`."""

@@ -20,6 +20,7 @@ from bftkit.core.inputs import (
     CaughtUp,
     ReadIndexRequest,
     Received,
+    SuspectLeader,
     TimerFired,
     TransferLeadership,
 )
@@ -272,8 +273,10 @@ class Replica:
             inputs.DiskMeasured: self.log_budget.on_measured,
             # clients and operators
             inputs.Submitted: lambda event: self.dissemination.on_submitted(event, self.checkpoints.divergence),
+            inputs.PauseBatches: self.dissemination.on_pause,
             ReadIndexRequest: self.host.queue,
             TransferLeadership: self.host.queue,
+            SuspectLeader: self.host.queue,
             inputs.OrderControlCommand: self.readiness.on_control_command,
             inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),
             inputs.ChainProvided: self.epoch_sync.on_chain_given,

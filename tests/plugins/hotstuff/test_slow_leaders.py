@@ -49,6 +49,13 @@ def test_a_leader_that_says_nothing_is_passed_over():
     assert [who for who in range(4) if made.is_skipped(who, 9_000)] == [2]
 
 
+def test_a_leader_whose_proposals_cost_too_much_is_not_waited_for():
+    made = patience()
+    made.on_costly(2, 40)
+    assert [who for who in range(4) if made.is_skipped(who, 40 + 1_000)] == [2]
+    assert made.grace_for(2, 40, 6) == 0
+
+
 def test_no_leader_is_slow_for_a_short_or_a_usual_delay():
     made = patience()
     made.on_proposal(1, 40 + 31)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, SuspectLeader
 from bftkit.core.outputs import Broadcast, ForwardBatches, Persist, ReportEquivocation, Send, SetTimer
 from bftkit_pbft.messages import (
     CommitVote,
@@ -56,6 +56,16 @@ def test_a_backup_suspects_a_primary_that_does_not_serve_a_batch():
     assert [one.to for one in out if isinstance(one, ForwardBatches)] == [0, 1, 2], "so that the others watch it too"
     assert not sent(out, ViewChange), "alone it goes on voting"
     assert sent(backup.hear(0, PrePrepare(0, 1, (A,))), Prepare)
+
+
+def test_a_backup_suspects_a_primary_that_its_node_finds_too_costly():
+    backup = Lone(own=3)
+    assert not sent(backup.step(SuspectLeader(backup.now, 1)), Suspect), "that member does not lead"
+    out = backup.step(SuspectLeader(backup.now, 0))
+    assert [one.view for one in sent(out, Suspect)] == [0]
+    assert not sent(out, ViewChange), "alone it goes on voting"
+    backup.hear(3, Suspect(0))
+    assert not sent(backup.step(SuspectLeader(backup.now, 0)), Suspect), "not again at once"
 
 
 def test_a_view_that_enough_members_suspect_is_left():

@@ -4,7 +4,7 @@ from bftkit.core.inputs import BatchesAvailable
 from bftkit.core.outputs import FetchBatches
 from bftkit.replica.batching.body_index import MAX_BODY_REQUESTS
 from bftkit.replica.batching.dissemination import FETCH_TIMER
-from bftkit.replica.inputs import Executed, Submission, Submitted
+from bftkit.replica.inputs import Executed, PauseBatches, Submission, Submitted
 from bftkit.replica.messages import FetchBodies, OfferBodies
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.parts import Host, body_of, settings_of
@@ -145,3 +145,12 @@ def test_own_batches_follow_the_speed_of_execution():
     host.step(Executed(0, 1, quick_commands=600))
     host.step(Submitted(0, tuple(Submission(number, b"%d" % number, b"\xc0", 300) for number in range(4))))
     assert [ref.count for ref in host.replica.mempool.uncommitted] == [600, 600]
+
+
+def test_requests_wait_in_the_mempool_while_batches_are_paused():
+    host = host_with_small_quotas()
+    host.replica.step(PauseBatches(host.now, is_paused=True))
+    host.replica.step(Submitted(host.now, (Submission(1, b"key", b"\xc4\x01x", 1),)))
+    assert (host.replica.mempool.waiting_requests, host.replica.mempool.in_flight) == (1, 0)
+    host.replica.step(PauseBatches(host.now, is_paused=False))
+    assert (host.replica.mempool.waiting_requests, host.replica.mempool.in_flight) == (0, 1)

@@ -27,7 +27,7 @@ from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.mempool import Mempool
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
-from bftkit.replica.inputs import Submitted
+from bftkit.replica.inputs import PauseBatches, Submitted
 from bftkit.replica.messages import FetchBodies, OfferBodies
 from bftkit.replica.outputs import DeleteBodies, Refuse, Report
 from bftkit.replica.sync.commit_log import CommitLog
@@ -62,6 +62,7 @@ class Dissemination:
         self.requested: dict[bytes, BatchRef] = {}
         """Bodies that the engine has requested and not received. It learns of their arrival even if they are decided by
         then."""
+        self._is_paused = False
 
     def handlers(self) -> dict[type[Any], Callable[[ReplicaIndex, Any], None]]:
         """Return the handler of each message about bodies, by message type."""
@@ -98,6 +99,10 @@ class Dissemination:
         self._context.emit(*(Refuse(token, OVERLOADED, retry_ms) for token in self._mempool.evicted))
         self._mempool.evicted.clear()
 
+    def on_pause(self, event: PauseBatches) -> None:
+        """Stop to make batches, or go on. Meanwhile requests wait in the mempool, where clients take turns."""
+        self._is_paused = event.is_paused
+
     def _is_overloaded(self) -> bool:
         """Return whether so many commits wait for execution that new requests must be refused."""
         return self._commits.waiting > self._context.settings.tuning.execution_lag
@@ -133,7 +138,7 @@ class Dissemination:
         from making batches at all.
         """
         mempool = self._mempool
-        if not mempool.fits_in_flight(self._budget.room_in_flight()):
+        if self._is_paused or not mempool.fits_in_flight(self._budget.room_in_flight()):
             return 0
         if not self.execution_lags():
             return self._context.settings.tuning.max_batches_in_flight

@@ -1,13 +1,14 @@
 """Leadership transfers at random moments, as a node requests them before an orderly stop.
 
-They are no fault, but the target may be disconnected, lagging or down, and reads may be waiting.
+They are no fault, but the target may be disconnected, lagging or down, and reads may be waiting. An engine that
+suspects leaders is told instead that the target's proposals cost too much, as a node's allowances would.
 """
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import TransferLeadership
+from bftkit.core.inputs import SuspectLeader, TransferLeadership
 from bftkit.testing.sim.run_context import RunContext
 
 if TYPE_CHECKING:
@@ -35,6 +36,14 @@ def _begin(context: RunContext, nodes: "Sequence[SimulatedNode]", target: Replic
         if _leads(node):
             context.hits["hand_overs"] += 1
             _request_transfer(context, node, target, MOST_REQUESTS)
+        elif node.alive and node.replica.settings.spec.suspects_leaders:
+            node.later(0, _suspect, node, target)
+
+
+def _suspect(node: "SimulatedNode", target: ReplicaIndex) -> None:
+    settings = node.replica.settings
+    if settings.spec.suspects_leaders and target < len(settings.membership) and target != settings.own:
+        node.turn(SuspectLeader(node.clock.now_ms(), target))
 
 
 def _leads(node: "SimulatedNode") -> bool:
