@@ -190,9 +190,10 @@ def test_there_are_enough_and_every_package_has_some():
 
 
 def test_most_are_looked_for_in_simulated_groups():
-    """What only a look of its own finds is something that no simulated run shows."""
-    alone = [name for name, each in KNOWN.items() if all(isinstance(one, DirectCheck) for one in each.hunts)]
-    assert len(alone) <= len(KNOWN) // 4, alone
+    """What only a direct check finds, no simulated run shows. The simulator runs neither the node nor its network."""
+    simulated = [each for each in KNOWN.values() if not each.target.startswith(("bftkit.node.", "bftkit.network."))]
+    alone = [each.name for each in simulated if all(isinstance(one, DirectCheck) for one in each.hunts)]
+    assert len(alone) <= len(simulated) // 5, alone
 
 
 def test_the_product_knows_nothing_of_mutants():

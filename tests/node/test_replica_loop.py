@@ -21,7 +21,8 @@ from bftkit.node import replica_loop as shard_module
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.ingress.peer_codec import PeerCodec
-from bftkit.node.replica_loop import LoopCallbacks, ReplicaLoop
+from bftkit.node.loop_callbacks import LoopCallbacks
+from bftkit.node.replica_loop import ReplicaLoop
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replica.inputs import ChunksLost, LinkDown, LinkUp
 from bftkit.replica.message_cost import DATA_BYTES_PER_US, SIGNATURE_US

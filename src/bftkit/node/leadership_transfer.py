@@ -11,7 +11,7 @@ import anyio
 
 from bftkit.clock import Clock
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import TransferLeadership
+from bftkit.core.inputs import SuspectLeader, TransferLeadership
 from bftkit.node.replica_loop import ReplicaLoop
 from bftkit.replica.replica import Replica
 
@@ -52,6 +52,14 @@ async def transfer_leadership_if_slow(loop: ReplicaLoop, clock: Clock, disk_hang
         await anyio.sleep(CHECK_INTERVAL_S)
         if loop.disk_is_full or disk_hangs() or _lags(loop.replica):
             await transfer_leadership(loop, clock, disk_hangs=disk_hangs())
+
+
+def suspect_leader(loop: ReplicaLoop, clock: Clock, name: str) -> None:
+    """Tell the engine that a member's proposals have cost too much, if it can use that."""
+    settings = loop.replica.settings
+    member = settings.membership.voter(name)
+    if member is not None and settings.spec.suspects_leaders:
+        loop.handle(SuspectLeader(clock.now_ms(), member))
 
 
 def _leader(replica: Replica) -> ReplicaIndex | None:

@@ -17,11 +17,11 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from bftkit.clock import Clock
+from bftkit.core.batch import BatchBody
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
 from bftkit.core.statement import SignedMessage, statement_bytes
 from bftkit.errors import FrameTooLarge
-from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.network.priority_channel import PriorityChannel
 from bftkit.network.transport import LinkStatistics, Transport
 from bftkit.node import log_sync
@@ -31,6 +31,7 @@ from bftkit.node.health.deferred_sends import DeferredSends, is_vote
 from bftkit.node.ingress.peer_codec import Encoded, PeerCodec
 from bftkit.node.load_shedding import LoadShedder
 from bftkit.node.log_sync import LogSync
+from bftkit.node.loop_callbacks import LoopCallbacks
 from bftkit.node.monitoring.counters import ReplicaLoopCounters
 from bftkit.node.snapshot_io import ChunkWorker, keep_chunk, served_chunk
 from bftkit.node.timers import TimerHeap, draw
@@ -78,30 +79,6 @@ DISK_IS_FULL = "space on its disk: until there is some, it votes for nothing new
 
 LONGEST_SLEEP_S = 0.5
 """Longest sleep of the timer loop: a clock of a program may run at another pace than the event loop's."""
-
-
-NodeOutput = Refuse | Report | ReadIndexReady | LoadEngine | AwaitTime | EnterEpoch
-"""Outputs of the replica that other parts of the node perform. `EngineLoaded` answers `LoadEngine`, `TimeReached`
-answers `AwaitTime`."""
-
-
-def _raise(error: Exception) -> None:
-    raise error
-
-
-class LoopCallbacks(msgspec.Struct, frozen=True, kw_only=True):
-    """What a replica loop calls in the other parts of its node."""
-
-    on_output: Callable[[NodeOutput], None] = lambda output: None
-    """Performs an output that is not the loop's own."""
-    on_final: Callable[[int], None] = lambda delay_ms: None
-    """Called with the milliseconds from the creation of each own batch to its decision."""
-    on_answer: Callable[[str, int, bool], None] = lambda peer, us, is_short: None
-    """Called with a member, the microseconds of work for a message to it alone, and whether that message is short."""
-    on_failure: Callable[[Exception], None] = _raise
-    """Called with the error of a turn that ran in another task than the loop's own."""
-    hit: Hit = pass_by
-    """Called at each failpoint."""
 
 
 class ReplicaLoop:
@@ -382,7 +359,10 @@ class ReplicaLoop:
         if output.to == self._epoch_settings.own:
             self._deliver_to_self(message)
             return
-        self._answer(output.to, message, int(message is not output.message))
+        signatures = int(message is not output.message)
+        message = self._callbacks.before_send(self._epoch_settings.membership.name(output.to), message)
+        if message is not None:
+            self._answer(output.to, message, signatures)
 
     def _broadcast(self, output: Broadcast) -> None:
         message = self._signed(output.message)
@@ -390,6 +370,8 @@ class ReplicaLoop:
         if encoded is not None:
             for peer in self._epoch_settings.audience(message):
                 self._post_message(self._epoch_settings.membership.name(peer), message, encoded)
+        if type(message) is BatchBody:
+            self._callbacks.on_own_batch(message)
         self._deliver_to_self(message)
 
     def _deliver_to_self(self, message: Any) -> None:

@@ -33,10 +33,12 @@ from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.frontend.request_handler import RequestHandler
 from bftkit.node.health.monitor import HealthMonitor
+from bftkit.node.ingress.contention import Backlog
 from bftkit.node.ingress.pipeline import PipelineCallbacks, VerifyPipeline
-from bftkit.node.ingress.rate_limiter import Backlog, RateLimiter
+from bftkit.node.ingress.rate_limiter import RateLimiter
 from bftkit.node.ingress.signature_workers import SignatureWorkers
-from bftkit.node.leadership_transfer import transfer_leadership, transfer_leadership_if_slow
+from bftkit.node.leadership_transfer import suspect_leader, transfer_leadership, transfer_leadership_if_slow
+from bftkit.node.loop_callbacks import LoopCallbacks, NodeOutput
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
@@ -48,14 +50,14 @@ from bftkit.node.monitoring.report_events import ReportEvents
 from bftkit.node.reconfig.epoch_history import epoch_notification
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.recovery import recover_replica
-from bftkit.node.replica_loop import LoopCallbacks, NodeOutput, ReplicaLoop
+from bftkit.node.replica_loop import ReplicaLoop
 from bftkit.node.safety.data_folder import damage_found
 from bftkit.node.safety.disk_space import measure_disk
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import NodeStatus
-from bftkit.replica.inputs import LinkDown, LinkUp, Submission, Submitted
+from bftkit.replica.inputs import LinkDown, LinkUp, PauseBatches, Submission, Submitted
 from bftkit.replica.message_validation import validate_requests
 from bftkit.replica.outputs import AwaitTime, EnterEpoch, LoadEngine, Refuse, Report
 from bftkit.replica.recovery import LoggedRecord
@@ -171,14 +173,16 @@ class NodeRuntime:
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
         self.metrics: NodeMetrics = NodeMetrics(settings.genesis.config.group, settings.spec.name)
-        self.limits: RateLimiter = RateLimiter(clock, lambda: replica.settings, self._backlog, verifier)
+        self.limits: RateLimiter = RateLimiter(clock, lambda: replica.settings, replica.bodies, self._backlog, verifier)
         self.apply_loop: ApplyLoop = ApplyLoop(
             executor, disk.bodies, disk.snapshots, clock, self._on_applied, parts.hit, may_block=parts.may_block
         )
         callbacks = LoopCallbacks(
             on_output=self._on_output,
             on_final=self.metrics.note_final,
-            on_answer=self.limits.charge_answer,
+            on_answer=self.limits.charge,
+            before_send=self.limits.batches.before_send,
+            on_own_batch=self.limits.batches.on_own_batch,
             on_failure=self._fail,
             hit=parts.hit,
         )
@@ -212,13 +216,11 @@ class NodeRuntime:
             self.workers,
             PipelineCallbacks(
                 on_work=self.limits.charge,
-                on_answer=self.limits.charge_answer,
-                on_relayed_work=self.limits.charge_relayed,
-                length_discount=self.limits.length_discount,
-                may_offer=self.limits.may_offer,
-                is_requested=replica.bodies.is_requested,
-                offerer_of=lambda digest, sender: self._name_of(replica.bodies.offered_by(digest, sender)),
-                proposer_of=lambda digest: self._name_of(replica.bodies.named_by(digest)),
+                admit_batch=self.limits.batches.admit,
+                would_admit=self.limits.batches.would_admit,
+                transfer_discount=self.limits.batches.transfer_discount,
+                on_fetch=self.limits.batches.on_fetch,
+                expects_chunks=lambda: replica.state_transfer.download is not None,
                 claims_in=executor.claims_in,
                 validate_requests=partial(validate_requests, bodies=replica.bodies, claims_in=executor.claims_in),
                 is_redundant=replica.is_redundant,
@@ -280,6 +282,7 @@ class NodeRuntime:
         self.replica_loop.start(tasks, self._uncommitted)
         tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.replica_loop, parts.clock)
         self.pipeline.start(tasks)
+        tasks.start_soon(self._guarded, self._limit_batches)
         # Before any peer connects: the epoch decides who the peers are.
         await changes.rejoin()
         parts.hit("node.before_listen")
@@ -383,11 +386,16 @@ class NodeRuntime:
             self._events.publish(event)
 
     def _backlog(self) -> Backlog:
-        mempool = self.replica.mempool
-        return Backlog(mempool.batches_by_member, self.replica.dissemination.execution_lags(), mempool.bytes_by_member)
+        mempool, lags = self.replica.mempool, self.replica.dissemination.execution_lags()
+        return Backlog(mempool.batches_by_member, mempool.bytes_by_member, len(mempool), lags)
 
-    def _name_of(self, member: int | None) -> str | None:
-        return None if member is None else self.settings.membership.name(member)
+    async def _limit_batches(self) -> None:
+        loop, clock = self.replica_loop, self._parts.clock
+        await self.limits.batches.run(
+            self.pipeline.submit_released,
+            partial(suspect_leader, loop, clock),
+            lambda is_paused: loop.handle(PauseBatches(clock.now_ms(), is_paused)),
+        )
 
     async def _submit(self, submissions: tuple[Submission, ...]) -> None:
         await self.replica_loop.submit([(CLIENTS, Submitted(self._parts.clock.now_ms(), submissions))])

@@ -42,9 +42,9 @@ BATCH_US = 150
 """Microseconds to store, to order and to execute one batch, without its requests. Estimated from a profile of a flood
 of batches with one request."""
 
-STORED_BYTES_PER_US = 150
-"""Bytes of a batch that are logged, decoded and later deleted in one microsecond, with the snapshots that they bring
-about. Measured on a node that is flooded with batches of the greatest length."""
+STORED_BYTES_PER_US = 64
+"""Bytes of a batch that are received, logged, decoded and later deleted in one microsecond, with the snapshots that
+they bring about. Estimated from the throughput that batches of the greatest length take from a busy group."""
 
 COMMAND_BYTES = 128
 """A shorter command costs as much as one of this length: about what the simplest state machine needs for it."""

@@ -1,5 +1,7 @@
 """Which batches a member fetches and takes, and which member pays for them, broken on purpose."""
 
+from collections.abc import Callable
+from inspect import iscoroutinefunction
 from typing import Any
 
 import anyio
@@ -8,77 +10,25 @@ import msgspec
 from bftkit.core.batch import BatchBody, make_batch
 from bftkit.errors import MalformedMessage
 from bftkit.execution.executor import Executor
+from bftkit.node.ingress.batch_allowances import BatchAllowances, Role
 from bftkit.replica import message_validation
 from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.message_cost import BATCH_US, batch_us
 from bftkit.replica.messages import OfferBodies
 from bftkit.testing.byzantine.message_kinds import proposed_batches
 from bftkit.testing.byzantine.mutation import with_value
 from bftkit.wire.auth import verify
 from tests.mutants.library.schedules import REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules
-from tests.node.ingress.test_pipeline import Stage, frame_of
+from tests.node.ingress import test_batch_limiter as limits
+from tests.node.ingress import test_contention as contention
+from tests.node.ingress import test_pipeline_charges as charges
 from tests.replica.parts import Journal, batch_of, envelope, open_session, settings_of
 
 _BODY = make_batch(0, 1, [b"\xc4\x01x"], 1)
 
 
-def _charging_valid_ones(original: Any) -> Any:
-    def checked_batch(self: Any, event: Any, payer: Any, charged: Any) -> Any:
-        callbacks, charges = self._callbacks, []
-        self._callbacks = msgspec.structs.replace(callbacks, on_relayed_work=lambda *charge: charges.append(charge))
-        checked = original(self, event, payer, charged)
-        self._callbacks = callbacks
-        for charge in charges if checked is not None else ():
-            callbacks.on_relayed_work(*charge)
-        return checked
-
-    return checked_batch
-
-
-def _charges_of_a_proposer(copies: int, **callbacks: Any) -> list[Any]:
-    """Return what a proposer is charged for the requests when another member sends copies of its batch."""
-    work: list[Any] = []
-    stage = Stage(on_relayed_work=lambda *charge: work.append(charge), proposer_of=lambda digest: "n2", **callbacks)
-    anyio.run(stage.through, 3, *[frame_of(_BODY)] * copies)
-    return [charge for charge in work if charge[1] >= batch_us(_BODY)]
-
-
 def _reject(*arguments: Any) -> BatchBody:
     raise MalformedMessage("an invalid signature")
-
-
-def _check_the_price_of_an_invalid_batch() -> str | None:
-    """An invalid batch costs as much as a valid one."""
-    valid, invalid = _charges_of_a_proposer(1), _charges_of_a_proposer(1, validate_requests=_reject)
-    return None if invalid == valid else f"an invalid batch costs {invalid}, a valid one {valid}"
-
-
-def _charging_the_sender_for_bytes(original: Any) -> Any:
-    def open_all(self: Any, waiting: Any) -> Any:
-        callbacks, (sender, _) = self._callbacks, waiting[0]
-
-        def charge(peer: str, us: int, is_proposed: bool) -> None:
-            if us < BATCH_US:
-                callbacks.on_work(sender, us, False)
-
-        self._callbacks = msgspec.structs.replace(callbacks, on_relayed_work=charge)
-        return original(self, waiting)
-
-    return open_all
-
-
-def _check_the_bytes_of_a_proposed_batch() -> str | None:
-    """A member that sends a batch for a proposal pays nothing from its own allowance."""
-    work: list[Any] = []
-    _charges_of_a_proposer(1, on_work=lambda *charge: work.append(charge))
-    return f"it pays {work}" if work else None
-
-
-def _check_copies() -> str | None:
-    """A proposer pays once for copies of a batch that arrive together."""
-    charges = len(_charges_of_a_proposer(3))
-    return None if charges == 1 else f"it pays {charges} times"
 
 
 def _refusing_every_flaw(original: Any) -> Any:
@@ -145,20 +95,206 @@ def _check_a_late_answer() -> str | None:
     return None if bodies.is_requested(_BODY.ref.digest) else "the second answer counts as unsolicited"
 
 
-MUTANTS = (
-    Mutant(
-        "work: the bytes of relayed batches count as a member's own",
-        "A flood of long batches to the leader alone puts that leader into debt.",
-        "bftkit.node.ingress.pipeline:VerifyPipeline._open_all",
-        _charging_the_sender_for_bytes,
-        (DirectCheck(_check_the_bytes_of_a_proposed_batch),),
+def _fails(test: Callable[..., Any], *arguments: Any) -> tuple[DirectCheck]:
+    """Return a hunt by one test of the node's limits, which the simulator does not run."""
+
+    def look() -> str | None:
+        try:
+            anyio.run(test, *arguments) if iscoroutinefunction(test) else test(*arguments)
+        except AssertionError:
+            return f"{test.__name__} fails"
+        return None
+
+    look.__doc__ = test.__name__.removeprefix("test_").replace("_", " ").capitalize()
+    return (DirectCheck(look),)
+
+
+def _value(value: Any) -> Callable[[Any], Any]:
+    return lambda original: value
+
+
+def _answering(value: Any) -> Callable[[Any], Any]:
+    return lambda original: lambda *arguments, **options: value
+
+
+def _keeping_copies(original: Any) -> Any:
+    def admit_unasked(self: Any, origin: Any, body: BatchBody) -> bool:
+        waiting = self._waiting[origin.name]
+        waiting += [body] * (body in waiting)
+        return bool(original(self, origin, body))
+
+    return admit_unasked
+
+
+def _on_the_first_request(original: Any) -> Any:
+    def charge_for_supply(self: Any, peer: str, digest: bytes, paid: Any) -> None:
+        paid.fetched_by.add("another")
+        original(self, peer, digest, paid)
+
+    return charge_for_supply
+
+
+def _only_after_an_offer(original: Any) -> Any:
+    return lambda self, peer, digest, paid: original(self, peer, digest, paid) if paid.offered_to else None
+
+
+def _verifying_first(original: Any) -> Any:
+    def open_all(self: Any, waiting: Any) -> Any:
+        callbacks = self._callbacks
+        self._callbacks = msgspec.structs.replace(callbacks, admit_batch=lambda *arguments: True)
+        events = original(self, waiting)
+        self._callbacks = callbacks
+        return [one for one in events if callbacks.admit_batch("n1", one[1].message, set())]
+
+    return open_all
+
+
+_LIMITS = (
+    (
+        "an origin may send any amount",
+        "batch_allowances:BatchAllowances.can_pay",
+        _answering(True),
+        _fails(limits.test_batches_beyond_the_allowance_wait_and_pass_in_order),
     ),
-    Mutant(
-        "work: invalid batches are free",
-        "No member pays for the signatures that are verified in an invalid batch.",
-        "bftkit.node.ingress.pipeline:VerifyPipeline._checked_batch",
-        _charging_valid_ones,
-        (DirectCheck(_check_the_price_of_an_invalid_batch),),
+    (
+        "an origin gets twice what correct ones use",
+        "batch_allowances:MORE_THAN_OTHERS",
+        _value(2),
+        _fails(limits.test_beside_busy_members_an_origin_gets_about_as_much_as_they_use),
+    ),
+    (
+        "long batches are cheap beside busy members",
+        "contention:Contention.others_are_busy",
+        _answering(False),
+        _fails(limits.test_beside_busy_members_an_origin_gets_half_of_the_share),
+    ),
+    (
+        "a member in debt waits though it is alone",
+        "contention:Contention.is_alone",
+        _answering(False),
+        _fails(limits.test_an_origin_that_is_alone_never_waits),
+    ),
+    (
+        "each batch of another member slows a member in debt",
+        "contention:CONTENDED",
+        _value(0.001),
+        _fails(contention.test_batches_of_others_count_only_if_they_wait_often),
+    ),
+    (
+        "a batch that stops the node counts like many short ones",
+        "allowance:_weighed",
+        lambda original: lambda us: us,
+        _fails(limits.test_batches_that_stop_the_node_for_long_get_less),
+    ),
+    (
+        "a full queue costs its origin nothing",
+        "batch_limiter:FLOOD_SURCHARGE",
+        _value(0),
+        _fails(limits.test_an_origin_that_fills_its_queue_is_not_read_and_gets_less),
+    ),
+    (
+        "an origin gets a share from each member that it sends other batches to",
+        "batch_limiter:BatchLimiter._charge_for_supply",
+        _only_after_an_offer,
+        _fails(limits.test_an_origin_pays_for_the_members_that_it_has_left_out),
+    ),
+    (
+        "one faulty member's request costs a correct origin",
+        "batch_limiter:BatchLimiter._charge_for_supply",
+        _on_the_first_request,
+        _fails(limits.test_requests_of_f_members_cost_the_origin_nothing, (1,)),
+    ),
+    (
+        "a backup takes more than it can offer to the leader",
+        "batch_limiter:OFFER_SURCHARGE",
+        _value(0),
+        _fails(limits.test_a_backup_can_afford_to_offer_what_it_takes_from_a_member_that_leaves_the_leader_out, 5_000),
+    ),
+    (
+        "a surcharge for a correct member raises the limit of a faulty one",
+        "batch_allowances:BatchAllowances.penalise",
+        lambda original: BatchAllowances.spend,
+        _fails(limits.test_a_surcharge_for_a_correct_member_raises_no_limit_of_a_faulty_one),
+    ),
+    (
+        "a batch that a proposal names goes on waiting",
+        "batch_limiter:BatchLimiter._is_needed",
+        _answering(False),
+        _fails(limits.test_a_waiting_batch_that_a_proposal_names_passes_at_once_and_is_not_fetched),
+    ),
+    (
+        "a leader pays for each copy of a waiting batch",
+        "batch_limiter:BatchLimiter._admit_unasked",
+        _keeping_copies,
+        _fails(limits.test_a_leader_pays_once_for_the_copies_of_a_waiting_batch),
+    ),
+    (
+        "each copy of a batch is charged",
+        "batch_limiter:BatchLimiter.admit",
+        lambda original: lambda self, peer, body, charged: original(self, peer, body, set()),
+        _fails(limits.test_a_leader_pays_once_for_copies_that_arrive_together),
+    ),
+    (
+        "a leader pays for the batches that its proposals overtake",
+        "batch_allowances:BatchAllowances.refund",
+        _answering(None),
+        _fails(limits.test_the_origin_pays_for_a_batch_that_a_proposal_has_only_overtaken, (1, 3)),
+    ),
+    (
+        "a leader is compared with an idle member",
+        "batch_allowances:BatchAllowances._usual",
+        lambda original: lambda self, payer: original(self, payer._replace(role=Role.ORIGIN)),
+        _fails(limits.test_a_leader_may_propose_as_much_as_the_busiest_origin_makes),
+    ),
+    (
+        "a leader in debt goes on supplying its batches",
+        "batch_limiter:BatchLimiter._is_refused",
+        _answering(False),
+        _fails(limits.test_batches_that_a_leader_in_debt_names_are_taken_only_from_others),
+    ),
+    (
+        "a leader that has overspent gets a new chance at once",
+        "batch_limiter:PENALTY_US",
+        _value(0),
+        _fails(limits.test_a_leader_that_has_overspent_is_reported_and_gets_no_new_chance_at_once),
+    ),
+    (
+        "a leader has as many batches of its own ordered as of others",
+        "batch_limiter:OWN_PROPOSED_WEIGHT",
+        _value(1),
+        _fails(limits.test_a_leader_gets_only_half_as_many_of_its_own_batches_through_its_proposals),
+    ),
+    (
+        "a correct member makes more batches than the others take",
+        "batch_limiter:BatchLimiter._may_make_batches",
+        _answering(True),
+        _fails(limits.test_this_node_pauses_its_own_batches_while_it_cannot_pay_for_them),
+    ),
+    (
+        "relayed batches count as a member's own work",
+        "batch_limiter:BatchLimiter._charge",
+        lambda original: lambda self, payer, body: original(self, payer._replace(role=Role.ORIGIN), body),
+        _fails(limits.test_a_proposed_batch_costs_neither_the_member_whose_name_it_has_nor_the_leader_as_origin),
+    ),
+    (
+        "bytes of no use are as cheap as others",
+        "batch_limiter:BatchLimiter.transfer_discount",
+        _answering(1),
+        _fails(limits.test_only_the_bytes_of_a_batch_that_is_of_use_are_cheap),
+    ),
+    (
+        "invalid batches are free",
+        "pipeline:VerifyPipeline._open_all",
+        _verifying_first,
+        _fails(charges.test_a_batch_is_admitted_and_so_paid_for_before_it_is_found_invalid),
+    ),
+)
+"""The node's limits for batches: what is wrong, the target in `bftkit.node.ingress`, the variant, and the hunt."""
+
+MUTANTS = (
+    *(
+        Mutant(f"work: {wrong}", f"{wrong.capitalize()} (decision 0064).", f"bftkit.node.ingress.{target}", make, hunts)
+        for wrong, target, make, hunts in _LIMITS
     ),
     Mutant(
         "offers: every flaw is a reason to refuse a batch",
@@ -191,13 +327,6 @@ MUTANTS = (
         "bftkit.replica.batching.body_index:BodyIndex.is_requested",
         lambda original: lambda self, digest: self.is_wanted(digest),
         (DirectCheck(_check_a_late_answer),),
-    ),
-    Mutant(
-        "work: each copy of a batch is charged",
-        "A Byzantine member makes a correct proposer pay many times for one batch.",
-        "bftkit.node.ingress.pipeline:VerifyPipeline._checked_batch",
-        lambda original: lambda self, event, payer, charged: original(self, event, payer, set()),
-        (DirectCheck(_check_copies),),
     ),
 )
 """All of them."""

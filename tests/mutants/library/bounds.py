@@ -7,14 +7,15 @@ import anyio
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.node.ingress.rate_limiter import CONTENTION_MS, HALVED_MS, OWED_US, SAVED_US, Allowance, RateLimiter
+from bftkit.node.ingress.allowance import HALVED_MS, SAVED_US, Allowance
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from bftkit.wire.framing import Frame
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
-from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Clock, Heard, share_beside_others, work_of_a_flood
+from tests.node.ingress.limits import Clock
+from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Heard
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -108,15 +109,6 @@ def _check_who_named_a_batch() -> str | None:
     return None if payers == (2, None) else f"{payers[0]} pays before the commit, {payers[1]} after it"
 
 
-def _check_relayed_work() -> str | None:
-    """What a correct member relays for a flooding one does not count as its own work."""
-    limits = Heard(Clock()).limits
-    for _ in range(12):
-        limits.charge_relayed("n3", OWED_US, False)
-    limits.charge_relayed("n1", 4 * SAVED_US, True)
-    return "a member in debt may offer more" if limits.may_offer("n3") else None
-
-
 def _check_votes_beside_batches() -> str | None:
     """A member that floods with votes is in debt, however many batches the others send."""
     limits = Heard(Clock()).limits
@@ -124,15 +116,6 @@ def _check_votes_beside_batches() -> str | None:
     limits.charge("n2", 4 * SAVED_US)
     limits.charge("n3", 2 * SAVED_US, is_short=True)
     return "its votes pass" if limits._can_pay(limits._accounts["n3"]) else None
-
-
-def _check_proposals_of_a_flooding_member() -> str | None:
-    """A member that has waited for its own debt pays in full for the batches that it proposes."""
-    heard = Heard(Clock())
-    heard.limits.charge("n3", SAVED_US + 1)
-    anyio.run(_hear_while_time_passes, heard, VOTE)
-    heard.limits.charge_relayed("n3", SAVED_US + 1, True)
-    return None if heard.limits._accounts["n3"].proposed.left_us < 0 else "it pays only a part"
 
 
 def _check_a_large_piece_of_work() -> str | None:
@@ -143,39 +126,6 @@ def _check_a_large_piece_of_work() -> str | None:
     # By now its work has faded to 7.1 parts, and the midpoint is 8.5. Twice the work of another member is 8.
     heard.limits.charge("n1", 4 * SAVED_US)
     return None if anyio.run(_hear_while_time_passes, heard, BODY) else "its next batch passes at once"
-
-
-def _check_a_member_in_debt_beside_others() -> str | None:
-    """A member in debt waits while a batch of another member does, and only then."""
-    waits = []
-    for batches in ((0, 0, 0, 5), (0, 1, 0, 5)):
-        heard = Heard(Clock(), costs={BODY: SAVED_US})
-        heard.waiting_batches = batches
-        heard.clock.now += CONTENTION_MS
-        waits.append(anyio.run(_hear_while_time_passes, heard, *[BODY] * 50) > 0)
-    return None if waits == [False, True] else f"it waits alone: {waits[0]}, beside another member: {waits[1]}"
-
-
-def _check_a_member_in_debt_beside_a_light_load() -> str | None:
-    """A member in debt is not slowed down for batches of others that wait for a twentieth of the time."""
-    heard = Heard(Clock(), costs={BODY: 10_000})
-    with patch.object(anyio, "sleep", heard.clock.sleep):
-        share = anyio.run(share_beside_others, heard, 10)
-    return None if share > 0.9 else f"it gets {share:.0%} of the time"
-
-
-def _check_the_work_of_a_flood() -> str | None:
-    """Beside busy members, a flood of batches gets one and a half times their work, also if they fetch it."""
-    work = anyio.run(work_of_a_flood, Heard(Clock(), costs={BODY: 5_000}), {"n1": 4_000, "n2": 4_000}, 2_000)
-    return None if work < 1.6 * 4_000 else f"it gets {work / 4_000:.1f} times their work"
-
-
-def _check_a_leader_beside_one_busy_member() -> str | None:
-    """A leader may propose as many batches as one busy member makes."""
-    heard = Heard(Clock())
-    heard.limits.charge("n1", 4 * SAVED_US)
-    heard.limits.charge_relayed("n3", 4 * SAVED_US, True)
-    return "its proposals wait" if anyio.run(_hear_while_time_passes, heard, BULK) else None
 
 
 def _check_votes_that_have_waited() -> str | None:
@@ -195,44 +145,9 @@ MUTANTS = (
     Mutant(
         "work: large pieces are favoured",
         "A flood of large batches gets more than twice the work of correct members.",
-        "bftkit.node.ingress.rate_limiter:Allowance.midpoint_us",
+        "bftkit.node.ingress.allowance:Allowance.midpoint_us",
         lambda original: Allowance.recent_us,
         (DirectCheck(_check_a_large_piece_of_work),),
-    ),
-    Mutant(
-        "work: a member in debt waits though it is alone",
-        "A member to which all clients are connected is slowed down, though no other member needs the node.",
-        "bftkit.node.ingress.rate_limiter:RateLimiter._is_alone",
-        lambda original: lambda self, peer: False,
-        (DirectCheck(_check_a_member_in_debt_beside_others),),
-    ),
-    Mutant(
-        "work: each batch of another member slows a member in debt",
-        "A few requests through other members hold the member with all the load to a tenth of a core.",
-        "bftkit.node.ingress.rate_limiter:CONTENDED",
-        lambda original: 0.001,
-        (DirectCheck(_check_a_member_in_debt_beside_a_light_load),),
-    ),
-    Mutant(
-        "work: what members fetch excuses a flood",
-        "Correct members that fetch the batches of a flood raise the limit of that flood.",
-        "bftkit.node.ingress.rate_limiter:RateLimiter.charge_answer",
-        lambda original: RateLimiter.charge,
-        (DirectCheck(_check_the_work_of_a_flood),),
-    ),
-    Mutant(
-        "work: nothing is reserved for fetching",
-        "A flood of batches gets twice the work of a correct member, though no member has failed.",
-        "bftkit.node.ingress.rate_limiter:RESERVED",
-        lambda original: 0,
-        (DirectCheck(_check_the_work_of_a_flood),),
-    ),
-    Mutant(
-        "work: a leader is compared with an idle member",
-        "A correct leader whose proposals overtake the batches of the only busy member goes into debt.",
-        "bftkit.node.ingress.rate_limiter:RateLimiter._caused",
-        lambda original: lambda self, **how: original(self, **how)[bool(how.get("without")) :],
-        (DirectCheck(_check_a_leader_beside_one_busy_member),),
     ),
     Mutant(
         "work: waiting votes are never dropped",
@@ -240,13 +155,6 @@ MUTANTS = (
         "bftkit.node.ingress.rate_limiter:PATIENCE",
         lambda original: 1 << 60,
         (DirectCheck(_check_votes_that_have_waited),),
-    ),
-    Mutant(
-        "work: a flooding member proposes at a discount",
-        "Its proposals bring a correct leader more batches than that one can afford to propose again.",
-        "bftkit.node.ingress.rate_limiter:SUSPECTED_MS",
-        lambda original: 0,
-        (DirectCheck(_check_proposals_of_a_flooding_member),),
     ),
     *(
         Mutant(
@@ -273,21 +181,14 @@ MUTANTS = (
     Mutant(
         "work: votes are compared with batches",
         "The batches of correct members raise how many votes a flooding member may send.",
-        "bftkit.node.ingress.rate_limiter:_Account.compared_us",
-        lambda original: lambda self, now_ms, is_short: original(self, now_ms, False),
+        "bftkit.node.ingress.rate_limiter:RateLimiter._usual_us",
+        lambda original: lambda self, kind: original(self, lambda account: account.all),
         (DirectCheck(_check_votes_beside_batches),),
-    ),
-    Mutant(
-        "work: relayed batches count as a member's own work",
-        "Correct members that relay a flood raise what the flooding member may cause.",
-        "bftkit.node.ingress.rate_limiter:RateLimiter.charge_relayed",
-        lambda original: lambda self, peer, us, is_proposed: self.charge(peer, us),
-        (DirectCheck(_check_relayed_work),),
     ),
     Mutant(
         "work: a member owes nothing",
         "The work that a member causes is not charged to it.",
-        "bftkit.node.ingress.rate_limiter:Allowance.spend",
+        "bftkit.node.ingress.allowance:Allowance.spend",
         doing_nothing,
         (DirectCheck(_check_a_member_in_debt),),
     ),

@@ -1,6 +1,5 @@
 """What the work for a message costs, in a node and in the simulator, broken on purpose."""
 
-from functools import partial
 from typing import Any
 
 import anyio
@@ -9,15 +8,16 @@ import msgspec
 from bftkit.core.batch import decode_header, make_batch
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Send
-from bftkit.node.ingress.rate_limiter import OWED_US, SHARE_US_PER_MS
+from bftkit.node.ingress.allowance import OWED_US, SHARE_US_PER_MS
 from bftkit.replica.message_cost import batch_us, processing_us
 from bftkit.replica.messages import FetchBodies
 from bftkit.testing import Profile, World
 from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameType
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
+from tests.node.ingress.limits import Clock
 from tests.node.ingress.test_pipeline import PBFT, Stage, frame_of
-from tests.node.ingress.test_rate_limiter import Clock, Heard, discount_beside, offers_until_in_debt
+from tests.node.ingress.test_rate_limiter import Heard
 from tests.node.test_replica_loop import Rig
 from tests.replica.parts import Note, body_of
 
@@ -104,12 +104,6 @@ def _look_at_claimed_commands() -> str | None:
     return None if us < 1_000 else f"40 bytes cost {us} us"
 
 
-def _look_at_long_offers() -> str | None:
-    """A member that has flooded may offer far fewer batches than a correct one."""
-    few, many = (anyio.run(partial(offers_until_in_debt, Heard(Clock()), has_flooded=has)) for has in (True, False))
-    return None if 4 * few < many else f"it may offer {few}, a correct one {many}"
-
-
 def _look_at_long_batches_in_one_read() -> str | None:
     """A member with savings pays for a long batch before its next one passes."""
     heard, batch = Heard(Clock()), Frame(FrameType.BODY, bytes(100_000))
@@ -117,33 +111,13 @@ def _look_at_long_batches_in_one_read() -> str | None:
     return None if len(heard.parts) == 3 else "several pass for one debt"
 
 
-def _look_at_the_discount() -> str | None:
-    """Beside long waiting batches of others, a member pays in full for the length of its own."""
-    discount = discount_beside(Heard(Clock()), 0, 500_000, 0, 0)
-    return None if discount == 1 else f"it pays one part in {discount}"
-
-
 MUTANTS = (
-    Mutant(
-        "work: long batches are cheap beside busy members",
-        "A flood of long batches takes most of the throughput of a busy group.",
-        "bftkit.node.ingress.rate_limiter:BUSY_BYTES",
-        lambda original: 1 << 60,
-        (DirectCheck(_look_at_the_discount),),
-    ),
     Mutant(
         "work: a batch costs the commands that it claims",
         "A member sends a few bytes to the leader alone, and the others stop reading from that leader.",
         "bftkit.replica.message_cost:most_commands",
         lambda original: lambda ref: ref.count,
         (DirectCheck(_look_at_claimed_commands),),
-    ),
-    Mutant(
-        "work: a flooding member offers at a discount",
-        "A member that offers long batches takes four fifths of the throughput.",
-        "bftkit.node.ingress.rate_limiter:OFFER_WEIGHT",
-        lambda original: 1,
-        (DirectCheck(_look_at_long_offers),),
     ),
     Mutant(
         "work: long batches pass together",

@@ -10,10 +10,12 @@ import pytest
 from bftkit.core.batch import make_batch, parse_body
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.log import CommitEntry, CommitProof
+from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import Statement
 from bftkit.errors import MalformedMessage
 from bftkit.execution.requests import MAX_REQUESTS
-from bftkit.node.ingress.rate_limiter import OWED_US
+from bftkit.node.ingress.allowance import OWED_US
+from bftkit.node.ingress.batch_limiter import Arrival
 from bftkit.replica.message_cost import (
     BATCH_US,
     COMMAND_BYTES,
@@ -27,7 +29,7 @@ from bftkit.replica.message_cost import (
     batch_us,
     processing_us,
 )
-from bftkit.replica.messages import Commits, FetchBodies, OfferBodies
+from bftkit.replica.messages import Commits, FetchBodies, OfferBodies, SnapshotChunk
 from bftkit.wire.framing import Frame, FrameType
 from bftkit_pbft.messages import proposal_digest
 from tests.node.ingress.test_pipeline import MESSAGE, PBFT, Stage, certificate, engine_vote, frame_of, signature
@@ -62,50 +64,6 @@ async def test_a_known_signature_costs_little():
     assert work == [processing_us(size, 4), processing_us(size, 1, 3)]
 
 
-@pytest.mark.parametrize(
-    ("sender", "proposer", "offerer", "is_requested", "payer"),
-    [
-        pytest.param(1, None, None, False, (1,), id="broadcast by its origin"),
-        pytest.param(1, None, 1, True, (1, False), id="offered by a member whose name it has"),
-        pytest.param(3, None, 2, True, (2, False), id="offered by another member"),
-        pytest.param(3, 2, None, True, (2, True), id="proposed"),
-        pytest.param(1, 2, None, True, (2, True), id="proposed, with the name of the member that answers"),
-        pytest.param(1, None, None, True, None, id="committed"),
-        pytest.param(3, None, None, False, None, id="not taken"),
-    ],
-)
-@pytest.mark.parametrize("is_valid", [True, False])
-async def test_the_requests_in_a_batch_are_charged_to_the_member_that_had_it_taken(
-    sender, proposer, offerer, is_requested, payer, is_valid
-):
-    reject = Mock(side_effect=MalformedMessage("an invalid signature"))
-    body, work = make_batch(0, 1, [b"\xc4\x01x"] * 100, 100), []
-    frame, name = frame_of(body), PBFT.membership.name
-    stage = Stage(
-        on_work=lambda *charge: work.append(charge),
-        on_answer=lambda *charge: work.append((*charge, "answer")),
-        on_relayed_work=lambda *charge: work.append(charge),
-        proposer_of=lambda digest: proposer and name(proposer),
-        offerer_of=lambda digest, sender: offerer and name(offerer),
-        is_requested=lambda digest: is_requested,
-        validate_requests=lambda settings, verify, sender, body: body if is_valid else reject(),
-    )
-    assert len(await stage.through(sender, frame)) == is_valid
-    price = BATCH_US + 100 * (REQUEST_US + SIGNATURE_US) + 100 * COMMAND_BYTES // STORED_BYTES_PER_US
-    requests = [(name(payer[0]), price, *(payer[1:] or [False]))] if payer else []
-    transfer = processing_us(len(frame.payload) - len(body.blob), data=len(body.blob))
-    is_relayed = is_valid and payer is not None and len(payer) > 1
-    of_the_sender = name(sender), transfer, "answer" if is_requested else False
-    assert work == [*requests, (name(payer[0]), transfer, payer[1]) if is_relayed else of_the_sender]
-
-
-async def test_a_proposer_pays_once_for_the_copies_of_a_batch_that_another_member_sends():
-    work, frame = [], frame_of(make_batch(0, 1, [b"\xc4\x01x"], 1))
-    stage = Stage(on_relayed_work=lambda *charge: work.append(charge), proposer_of=lambda digest: "n2")
-    assert len(await stage.through(3, frame, frame, frame)) == 1
-    assert len(work) == 2, "its requests and its bytes"
-
-
 async def test_a_batch_is_no_short_message_even_if_it_is_dropped():
     """A correct member sends batches of the next epoch to one that lags."""
     short = []
@@ -113,13 +71,6 @@ async def test_a_batch_is_no_short_message_even_if_it_is_dropped():
     frames = frame_of(make_batch(1, 1, [b"\xc4\x01x"], 1)), Frame(FrameType.BULK, bytes(SHORT_BYTES + 1))
     assert await stage.through(1, *frames, Frame(FrameType.BULK, b"?")) == []
     assert short == [False, False, True]
-
-
-async def test_a_batch_costs_no_more_than_the_requests_that_fit_into_it():
-    work, body = [], make_batch(0, 1, [], 1)
-    stage = Stage(on_work=lambda peer, us, is_short: work.append(us))
-    await stage.through(1, frame_of(parse_body(body.header, b"\xdd\xff\xff\xff\xff")))
-    assert work[0] == BATCH_US + MAX_REQUESTS * (REQUEST_US + SIGNATURE_US)
 
 
 @pytest.mark.parametrize(
@@ -135,17 +86,6 @@ def test_a_batch_costs_its_bytes_and_at_least_a_price_for_each_command(length, c
 def test_no_batch_costs_more_than_its_origin_can_owe():
     """The leader that proposes it pays a part of its price, and must be able to."""
     assert batch_us(make_batch(0, 1, [bytes(500_000)], 1 << 40)) == OWED_US
-
-
-@pytest.mark.parametrize("can_pay", [True, False])
-async def test_an_offered_batch_is_dropped_unverified_while_its_offerer_is_in_debt(can_pay):
-    verified = []
-    stage = Stage(
-        validate_requests=lambda *arguments: verified.append(arguments) or arguments[-1],
-        offerer_of=lambda digest, sender: PBFT.membership.name(2),
-        may_offer=lambda peer: can_pay or peer != PBFT.membership.name(2),
-    )
-    assert len(await stage.through(3, frame_of(make_batch(0, 1, [b"\xc4\x01x"], 1)))) == len(verified) == can_pay
 
 
 def decided(position: int, signers=(0, 1, 2)) -> CommitEntry:
@@ -183,19 +123,59 @@ def test_workers_verify_ahead_only_the_batches_that_their_sender_pays_for():
     assert [statement for _, statement, _ in claims] == [own.blob]
 
 
-def test_no_batch_is_verified_ahead_for_a_member_whose_offers_are_dropped():
+def test_no_batch_is_verified_ahead_for_a_member_whose_batches_wait_or_are_dropped():
     pipeline = Stage(
-        claims_in=lambda blob: [(b"key", b"statement", b"signature")], may_offer=lambda peer: False
+        claims_in=lambda blob: [(b"key", b"statement", b"signature")], would_admit=lambda peer: False
     ).pipeline
     assert pipeline._claims([(PBFT.membership.name(1), frame_of(make_batch(0, 1, [b"x"], 1)))]) == []
 
 
-async def test_a_discount_is_for_the_length_of_a_batch_and_not_for_its_requests():
-    work, body = [], make_batch(0, 1, [bytes(3_599)], 1)
-    stage, frame = (
-        Stage(on_work=lambda peer, us, is_short: work.append(us), length_discount=lambda peer: 4),
-        frame_of(body),
+def test_a_batch_costs_no_more_than_the_requests_that_fit_into_it():
+    body = parse_body(make_batch(0, 1, [], 1).header, b"\xdd\xff\xff\xff\xff")
+    assert (
+        batch_us(body) == BATCH_US + MAX_REQUESTS * (REQUEST_US + SIGNATURE_US) + COMMAND_BYTES // STORED_BYTES_PER_US
     )
-    await stage.through(1, frame)
-    assert work[0] == BATCH_US + REQUEST_US + SIGNATURE_US + 900 // STORED_BYTES_PER_US
-    assert work[1] == processing_us(len(frame.payload) - 3_600, data=900)
+
+
+def test_a_discount_is_for_the_length_of_a_batch_and_not_for_its_requests():
+    body = make_batch(0, 1, [bytes(3_599)], 1)
+    assert batch_us(body, 4) == BATCH_US + REQUEST_US + SIGNATURE_US + 900 // STORED_BYTES_PER_US
+
+
+@pytest.mark.parametrize(("discount", "data"), [(1, 3_600), (4, 900), (None, None)])
+async def test_the_sender_pays_for_the_bytes_of_a_batch_and_more_if_they_are_of_no_use(discount, data):
+    work, frame = [], frame_of(make_batch(0, 1, [bytes(3_599)], 1))
+    stage = Stage(on_work=lambda *charge: work.append(charge), transfer_discount=lambda peer, ref: discount)
+    await stage.through(2, frame)
+    length = len(frame.payload)
+    assert work == [("n2", processing_us(length - 3_600, data=data) if data else processing_us(length), False)]
+
+
+async def test_a_chunk_costs_more_while_no_snapshot_is_fetched():
+    work, frame = [], frame_of(SnapshotChunk(4, MerkleRoot(1, 1, bytes(32)), 0, bytes(90_000), ()))
+    for is_fetching in (True, False):
+        stage = Stage(on_work=lambda peer, us, is_short: work.append(us), expects_chunks=Mock(return_value=is_fetching))
+        await stage.through(2, frame)
+    assert work == [processing_us(len(frame.payload) - 90_000, data=90_000), processing_us(len(frame.payload))]
+
+
+async def test_a_batch_is_admitted_and_so_paid_for_before_it_is_found_invalid():
+    admit, reject = Mock(return_value=True), Mock(side_effect=MalformedMessage("an invalid signature"))
+    stage = Stage(admit_batch=admit, validate_requests=reject)
+    assert await stage.through(1, frame_of(make_batch(0, 1, [b"x"], 1))) == []
+    assert (admit.call_count, stage.pipeline.counters.rejected) == (1, 1)
+
+
+async def test_a_batch_that_is_not_admitted_is_verified_only_when_it_is_released():
+    body, validate = make_batch(0, 1, [b"x"], 1), Mock(side_effect=lambda *arguments: arguments[-1])
+    stage = Stage(admit_batch=lambda *arguments: False, validate_requests=validate)
+    assert (await stage.through(1, frame_of(body)), validate.call_count) == ([], 0)
+    await stage.pipeline.submit_released([Arrival("removed", body), Arrival("n1", body)])
+    assert [(event.sender, event.message) for event in stage.inbox.receive_nowait()] == [(1, body)]
+    assert validate.call_count == 1
+
+
+async def test_requests_for_batches_are_reported():
+    on_fetch, message = Mock(), FetchBodies((bytes(32),))
+    await Stage(on_fetch=on_fetch).through(2, frame_of(message))
+    on_fetch.assert_called_once_with("n2", message)

@@ -155,6 +155,7 @@ async def status_of(node: NodeView) -> NodeStatus:
     counters |= {"surplus": node.pipeline.counters.surplus}
     counters |= {"rejected": node.pipeline.counters.rejected, "requests": node.request_handler.counters.requests}
     counters |= {"reads": node.reads.count, "unheard": node.limits.dropped}
+    counters |= {"delayed_batches": node.limits.batches.delayed}
     working = NodeStatus(
         id=settings.name,
         versions=own_versions(),

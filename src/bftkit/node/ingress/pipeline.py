@@ -3,7 +3,7 @@
 1. Decode only the envelope, and drop frames of another group or epoch before they cost more.
 2. Choose a lane: all messages of one proposal take the same one.
 3. In the lane, decode the message, let the engine check its form, drop it if it is a redundant vote, and verify all its
-   signatures.
+   signatures. A batch may have to wait before that: see `bftkit.node.ingress.batch_limiter`.
 4. Pass the message to the replica.
 
 A lane is a queue with a task on the event loop. Worker processes verify signatures ahead if many wait and the machine
@@ -13,7 +13,7 @@ has free cores: see `bftkit.node.ingress.signature_workers`.
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import anyio
 import msgspec
@@ -26,6 +26,7 @@ from bftkit.core.inputs import Received
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import MalformedMessage, WireError
 from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS, PriorityChannel
+from bftkit.node.ingress.batch_limiter import Arrival, Charged
 from bftkit.node.ingress.next_epoch_buffer import NextEpochBuffer
 from bftkit.node.ingress.peer_codec import ENGINE_KIND, REPLICA_KIND, PeerCodec
 from bftkit.node.ingress.shard_router import ShardRouter
@@ -34,7 +35,6 @@ from bftkit.observability.stage_times import StageTimes
 from bftkit.replica.message_cost import (
     LONE_MESSAGE_US,
     SHORT_BYTES,
-    batch_us,
     data_length,
     listed_us,
     processing_us,
@@ -47,7 +47,7 @@ from bftkit.replica.message_validation import (
     validate_body,
     validate_message,
 )
-from bftkit.replica.messages import BULK_MESSAGES, CROSS_EPOCH_MESSAGES, Commits
+from bftkit.replica.messages import BULK_MESSAGES, CROSS_EPOCH_MESSAGES, Commits, FetchBodies, SnapshotChunk
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.wire.auth import SignatureVerifier
@@ -91,20 +91,13 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
 
     on_work: Callable[[str, int, bool], None] = lambda peer, us, is_short: None
     """Called with a member, the processor time that it has caused in microseconds, and whether by a short message."""
-    on_answer: Callable[[str, int], None] = lambda peer, us: None
-    """Called instead for receiving a requested batch that is committed, or is dropped."""
-    on_relayed_work: Callable[[str, int, bool], None] = lambda peer, us, is_proposed: None
-    """Called for a batch that was fetched because a member has proposed it, or else offered it."""
-    length_discount: Callable[[str], int] = lambda peer: 1
-    """Returns the divisor of the price for the length of a batch that a member sends unasked."""
-    may_offer: Callable[[str], bool] = lambda peer: True
-    """Returns whether a member can pay for another batch that it offers."""
-    is_requested: Callable[[bytes], bool] = lambda digest: False
-    """Returns whether a batch may be the answer to a request."""
-    offerer_of: Callable[[bytes, ReplicaIndex], str | None] = lambda digest, sender: None
-    """Returns the member that has offered a batch that is being fetched, see `BodyIndex.offered_by`."""
-    proposer_of: Callable[[bytes], str | None] = lambda digest: None
-    """Returns the member whose proposal names a batch that is being fetched, see `BodyIndex.named_by`."""
+    admit_batch: Callable[[str, BatchBody, Charged], bool] = lambda peer, body, charged: True
+    """Returns whether to verify a batch now. This and the next three are methods of `BatchLimiter`."""
+    would_admit: Callable[[str], bool] = lambda peer: True
+    transfer_discount: Callable[[str, BatchRef], int | None] = lambda peer, ref: 1
+    on_fetch: Callable[[str, FetchBodies], None] = lambda peer, message: None
+    expects_chunks: Callable[[], bool] = lambda: True
+    """Returns whether a snapshot is being fetched."""
     claims_in: ClaimsIn = lambda blob, in_sessions=True: ()
     validate_requests: Callable[[ReplicaSettings, VerifySignature, ReplicaIndex, BatchBody], BatchBody | None] = (
         lambda settings, verify, sender, body: body
@@ -112,14 +105,6 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Verifies the requests in a batch, see `bftkit.replica.message_validation.validate_requests`."""
     is_redundant: IsRedundant = nothing_is_redundant
     """Returns whether an engine message is no longer needed. The sender has paid for it all the same."""
-
-
-class _Payer(NamedTuple):
-    """The member that pays for a batch, and why."""
-
-    name: str
-    role: Literal["origin", "proposer", "offerer"]
-    length_discount: int = 1
 
 
 class VerifyPipeline:
@@ -223,7 +208,7 @@ class VerifyPipeline:
     def _open_all(self, waiting: Sequence[tuple[str, Frame]]) -> list[tuple[int, Received]]:
         """Return the inputs for the replica, each with its priority; invalid messages are counted and dropped."""
         events: list[tuple[int, Received]] = []
-        charged: set[tuple[bytes, str]] = set()
+        charged: Charged = set()
         for peer, frame in waiting:
             self.counters.received += 1
             # Look up the index here and not earlier: a new epoch may have begun while the frame waited.
@@ -241,69 +226,44 @@ class VerifyPipeline:
             known = self.counters.verified - verified - new
             if isinstance(message, Commits) and self._extends_log(message):
                 new = known = 0  # a member that helps this one to catch up sends hundreds of new signatures
-            payer = None
-            if event is not None and isinstance(message, BatchBody) and not message.ref.control:
-                payer = self._payer(sender, message.ref)
-                event = self._checked_batch(event, payer, charged)
-            data, discount = data_length(message), 1 if payer is None else payer.length_discount
-            us = processing_us(len(frame.payload) - data, new, known, data=data // discount)
-            if frame.type is FrameType.CONTROL:
-                us += LONE_MESSAGE_US + listed_us(message)  # the rate limiter passes each request alone
-            if event is not None and payer is not None and payer.role != "origin":
-                # A correct leader passes on what a faulty member sends to it alone: that must not put it into debt.
-                self._callbacks.on_relayed_work(payer.name, us, payer.role == "proposer")
-            elif isinstance(message, BatchBody) and self._is_answer(message.ref, payer):
-                self._callbacks.on_answer(peer, us)
-            else:
-                is_short = frame.type is not FrameType.BODY and len(frame.payload) <= SHORT_BYTES
-                self._callbacks.on_work(peer, us, is_short)
+            us = self._receiving_us(peer, frame, message, new, known)
+            if isinstance(message, FetchBodies):
+                self._callbacks.on_fetch(peer, message)
+            elif isinstance(message, BatchBody) and not message.ref.control:
+                is_admitted = self._callbacks.admit_batch(peer, message, charged)
+                event = self._checked_batch(sender, message) if is_admitted else None
+            self._callbacks.on_work(peer, us, frame.type is not FrameType.BODY and len(frame.payload) <= SHORT_BYTES)
             if event is not None:
                 events.append((_PRIORITIES.get(frame.type, CONTROL), event))
         return events
 
-    def _is_answer(self, ref: BatchRef, payer: _Payer | None) -> bool:
-        return (payer is None or payer.role != "origin") and self._callbacks.is_requested(ref.digest)
+    def _receiving_us(self, peer: str, frame: Frame, message: Any, new: int, known: int) -> int:
+        """Return the price of a frame with so many new and known signatures."""
+        discount: int | None = None
+        if isinstance(message, BatchBody):
+            discount = self._callbacks.transfer_discount(peer, message.ref)
+        elif isinstance(message, SnapshotChunk) and self._callbacks.expects_chunks():
+            discount = 1
+        # Raw data of no use costs as much as fields, so that a flood of it gets less than a member that catches up.
+        data = 0 if discount is None else data_length(message)
+        us = processing_us(len(frame.payload) - data, new, known, data=data // (discount or 1))
+        # The rate limiter passes each request alone.
+        return us + LONE_MESSAGE_US + listed_us(message) if frame.type is FrameType.CONTROL else us
 
-    def _checked_batch(self, event: Received, payer: _Payer | None, charged: set[tuple[bytes, str]]) -> Received | None:
-        """Charge for a batch, valid or not, and verify its requests; return None if the batch is dropped.
+    async def submit_released(self, batches: Sequence[Arrival]) -> None:
+        """Take batches that have waited for their admission."""
+        senders = ((self._settings.membership.index(peer), body) for peer, body in batches)
+        events = (self._checked_batch(sender, body) for sender, body in senders if sender is not None)
+        await self._give([(PROPOSALS, event) for event in events if event is not None])
 
-        It is dropped unverified while the member that relays it is in debt: that member offers it again. `charged`
-        has the digests of the batches before it that the replica has not got yet, each with the member that relays it.
-        """
-        sender, body = event.sender, event.message
-        if payer is not None:
-            if payer.role == "offerer" and not self._callbacks.may_offer(payer.name):
-                return None
-            if payer.role == "origin":
-                self._callbacks.on_work(payer.name, batch_us(body, payer.length_discount), False)
-            elif (body.ref.digest, payer.name) in charged:
-                return None  # with copies, a faulty member could make a correct one pay many times
-            else:
-                charged.add((body.ref.digest, payer.name))
-                self._callbacks.on_relayed_work(payer.name, batch_us(body), payer.role == "proposer")
+    def _checked_batch(self, sender: ReplicaIndex, body: BatchBody) -> Received | None:
+        """Verify the requests in a batch; return None if it is dropped."""
         try:
             checked = self._callbacks.validate_requests(self._settings, self._verify, sender, body)
         except WireError as error:
             self._reject(sender, str(error))
             return None
-        return None if checked is None else msgspec.structs.replace(event, message=checked)
-
-    def _payer(self, sender: ReplicaIndex, ref: BatchRef) -> _Payer | None:
-        """Return the member that pays for verifying, storing and executing a batch, now or later.
-
-        The member pays that has made this replica take the batch: its proposer, its offerer, or its origin that sends
-        it unasked. The origin is not signed, so it means nothing in a batch that was requested. No member
-        pays for a requested batch that is committed already: this replica lags, and needs it.
-        """
-        callbacks = self._callbacks
-        if (proposer := callbacks.proposer_of(ref.digest)) is not None:
-            return _Payer(proposer, "proposer")
-        if (offerer := callbacks.offerer_of(ref.digest, sender)) is not None:
-            return _Payer(offerer, "offerer")
-        if sender != ref.origin or callbacks.is_requested(ref.digest):
-            return None
-        name = self._settings.membership.name(sender)
-        return _Payer(name, "origin", callbacks.length_discount(name))
+        return None if checked is None else Received(self._clock.now_ms(), sender, checked, None, self._settings.epoch)
 
     def _extends_log(self, message: Commits) -> bool:
         """Return whether decisions continue those known here; true only once for the same decisions."""
@@ -334,7 +294,7 @@ class VerifyPipeline:
                     header, blob = decode_body(frame.payload)
                     made = decode_header(header)
                     # The sender pays for these. Others may be dropped, and would have been verified for free.
-                    is_paid = made.origin == sender and self._callbacks.may_offer(peer)
+                    is_paid = made.origin == sender and self._callbacks.would_admit(peer)
                     if is_paid and made.epoch <= self._settings.epoch:
                         claims += self._callbacks.claims_in(blob)
             else:

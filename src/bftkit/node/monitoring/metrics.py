@@ -40,6 +40,7 @@ COUNTERS = {
     "rejected": "Invalid messages of peers.",
     "surplus": "Redundant votes of peers, dropped without verification.",
     "unheard": "Messages dropped because their sender exceeded its rate limit.",
+    "delayed_batches": "Batches of other members that had to wait because their sender exceeded its allowance.",
     "refused_connections": "Connections that either side refused.",
     **_LOOP_COUNTERS,
     **{f"stage_{name}": text for name, text in _STAGE_COUNTERS.items()},
@@ -106,6 +107,7 @@ class NodeMetrics:
         self._count("surplus", node.pipeline.counters.surplus)
         self._count("refused_connections", node.audit.refusals)
         self._count("unheard", node.limits.dropped)
+        self._count("delayed_batches", node.limits.batches.delayed)
         self._count("requests", node.request_handler.counters.requests)
         self._count("reads", node.reads.count)
         self._gauge("height", replica.commits.height)

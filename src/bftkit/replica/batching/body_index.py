@@ -145,6 +145,11 @@ class BodyIndex:
         """Return whether a body that arrives may be an answer to a request, also a late one."""
         return digest in self._wanted or digest in self._requested_again
 
+    def is_requested_again(self, digest: bytes) -> bool:
+        """Return whether a body was requested more than once: then also from others than its first source."""
+        wanted = self._wanted.get(digest)
+        return digest in self._requested_again or (wanted is not None and wanted.asked > 1)
+
     def offered_by(self, digest: bytes, sender: ReplicaIndex | None = None) -> ReplicaIndex | None:
         """Return the member that offered a body that is being fetched, or None if a proposal or a commit names it.
 

@@ -1,0 +1,124 @@
+"""The allowances of the members for batches: how large they are, and who can pay.
+
+While the others are busy, each member gets about as much as a correct one uses. So one member of four takes no more
+than a quarter of the work for batches.
+"""
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple
+
+from bftkit.clock import Clock
+from bftkit.core.batch import BatchBody
+from bftkit.node.ingress.allowance import OWED_US, SAVED_US, Allowance
+from bftkit.node.ingress.contention import Contention
+from bftkit.replica.message_cost import SIGNATURE_US, batch_us
+from bftkit.replica.settings import ReplicaSettings
+from bftkit.wire.auth import SignatureVerifier
+
+BUSY_PART = 0.5
+"""Part of the share that a member gets while the others are busy."""
+LENGTH_DISCOUNT = 8
+"""Divisor of the price for the length of a batch while they are not."""
+MORE_THAN_OTHERS = 1.1
+"""A debt does not count while a member causes at most so many times the work of a correct one."""
+OWN_MORE_THAN_OTHERS = 1.35
+"""The same when this node judges itself. Higher, because under an even load a leader is up to a third faster than the
+others; but so low that it can pay for the rest as proposer."""
+OFFERED_PART = 0.25
+"""What a member may offer, as a part of what f members may send unasked."""
+BURST_US = SAVED_US // 4
+"""Most that a member can save up as origin."""
+PENALTY_US = 4 * OWED_US
+"""Greatest debt after a penalty. `OFFERED_PART` pays for the dearest batch in the time in which this is paid back."""
+
+
+class Role(Enum):
+    """Why a member pays for a batch. It has an allowance for each role."""
+
+    ORIGIN = auto()
+    """It has sent the batch unasked, in its own name."""
+    PROPOSER = auto()
+    OFFERER = auto()
+
+
+class Payer(NamedTuple):
+    """A member in one role."""
+
+    name: str
+    role: Role
+
+
+class BatchAllowances:
+    """The allowances of all members, in all roles."""
+
+    def __init__(
+        self, clock: Clock, settings: Callable[[], ReplicaSettings], contention: Contention, verifier: SignatureVerifier
+    ) -> None:
+        """`settings` returns those of the current epoch; `verifier` measures how long a signature takes."""
+        self._clock = clock
+        self._settings = settings
+        self._contention = contention
+        self._verifier = verifier
+        self._allowances: dict[Payer, Allowance] = {}
+
+    def length_discount(self, name: str) -> int:
+        """Return the divisor of the price for the length of a batch that a member pays for."""
+        return 1 if self._contention.others_are_busy(name) else LENGTH_DISCOUNT
+
+    def price(self, name: str, body: BatchBody) -> int:
+        """Return the microseconds that a member pays for a batch. They are the same in all roles."""
+        return batch_us(body, self.length_discount(name))
+
+    def can_pay(self, payer: Payer) -> bool:
+        """Return whether a member has no debt, or no other one needs this node, or it causes as much as others do."""
+        allowance = self._of(payer)
+        if allowance.left_us >= 0 or self._grow(payer) >= 0 or self._contention.is_alone(payer.name):
+            return True
+        if allowance.left_us < -OWED_US - BURST_US:
+            return False  # only penalties lead so far
+        factor = OWN_MORE_THAN_OTHERS if payer.name == self._settings().name else MORE_THAN_OTHERS
+        return allowance.midpoint_us(self._clock.now_ms()) <= factor * self._shares(payer) * self._usual(payer)
+
+    def spend(self, payer: Payer, us: int) -> None:
+        """Charge a member for a batch."""
+        # A leader takes any amount from an origin that is alone. It must have no debt when others begin to wait.
+        if payer.role is Role.ORIGIN or not self._contention.is_alone(payer.name):
+            self._grow(payer)
+            self._of(payer).spend(us)
+
+    def penalise(self, payer: Payer, us: int) -> None:
+        """Charge a member for more than this node's own work. That raises no other member's limit."""
+        self._grow(payer)
+        self._of(payer).owe(us, PENALTY_US)
+
+    def refund(self, payer: Payer, us: int) -> None:
+        """Take back a recent charge."""
+        self._of(payer).refund(us)
+
+    def _usual(self, payer: Payer) -> float:
+        """Return the recent work of the origin that a member is compared with. This node is one of them."""
+        membership, now = self._settings().membership, self._clock.now_ms()
+        work = {one.name: self._of(Payer(one.name, Role.ORIGIN)).recent_us(now) for one in membership.members}
+        if payer.role is Role.ORIGIN:
+            return sorted(work.values(), reverse=True)[membership.quorum.faults]  # the f busiest ones may be faulty
+        # A correct member may have to pass on the batches of the busiest one.
+        return max(us for name, us in work.items() if name != payer.name)
+
+    def _shares(self, payer: Payer) -> float:
+        """Return the size of an allowance, as a multiple of an origin's."""
+        faults = self._settings().membership.quorum.faults
+        # A correct leader proposes what f faulty members have sent to it alone, and what others offer.
+        return {Role.ORIGIN: 1, Role.PROPOSER: faults + 1, Role.OFFERER: faults * OFFERED_PART}[payer.role]
+
+    def _grow(self, payer: Payer) -> float:
+        part = self._shares(payer) * (BUSY_PART if self._contention.others_are_busy(payer.name) else 1)
+        return self._of(payer).grow(self._clock.now_ms(), part * SIGNATURE_US / self._verifier.average_us)
+
+    def _of(self, payer: Payer) -> Allowance:
+        if payer not in self._allowances:
+            # An offerer must be able to pass on an origin's whole burst, and a proposer both.
+            faults = self._settings().membership.quorum.faults
+            saved = {Role.ORIGIN: BURST_US, Role.OFFERER: 2 * faults * BURST_US, Role.PROPOSER: (faults + 1) * SAVED_US}
+            self._allowances[payer] = Allowance(self._clock.now_ms(), saved[payer.role])
+        return self._allowances[payer]
