@@ -203,19 +203,25 @@ def valid_batches(known: Knowledge) -> Flood:
     return _batches(known, cycle([_blob(requests) for requests in valid_reads(known)]))
 
 
-def small_batches(known: Knowledge) -> Flood:
-    """Yield valid batches of one command, which belongs to no session; they claim to hold countless ones."""
-    request = canonical(SignedCommands((FAR, 0), 1, 1, 0, msgspec.Raw(canonical([b"x"])), _wrong_signature()))
-    frames = _batches(known, repeat((_blob([request])[0], FAR)))
+def small_batches(known: Knowledge, *, claimed: int = 1) -> Flood:
+    """Yield batches of one command, which belongs to no session; their headers claim so many commands."""
+    frames = _batches(known, repeat((_blob([_stray_request(b"x")])[0], claimed)))
     return cycle([b"".join(islice(frames, COPIES)) for _ in range(VOTES // COPIES)])
+
+
+def _stray_request(command: bytes) -> bytes:
+    """Return a request of an unknown session: it is refused alone, so its batch is valid."""
+    return canonical(SignedCommands((FAR, 0), 1, 1, 0, msgspec.Raw(canonical([command])), _wrong_signature()))
+
+
+def longest_request(known: Knowledge) -> bytes:
+    """Return a request that fills a batch."""
+    return _stray_request(bytes(known.settings.limits.max_batch_bytes - 256))
 
 
 def large_batches(known: Knowledge, *, offers: bool = False) -> Flood:
     """Yield batches of the greatest length, whose commands belong to no session."""
-    room = known.settings.limits.max_batch_bytes - 256
-    commands = msgspec.Raw(canonical([bytes(room)]))
-    request = canonical(SignedCommands((FAR, 0), 1, 1, 0, commands, _wrong_signature()))
-    return _batches(known, repeat(_blob([request])), offers=offers)
+    return _batches(known, repeat(_blob([longest_request(known)])), offers=offers)
 
 
 def batch_offers(known: Knowledge) -> Flood:
@@ -373,9 +379,13 @@ FLOODS: dict[str, Callable[[Knowledge], Flood]] = {
     "invalid-batches": invalid_batches,
     "valid-batches": valid_batches,
     "large-batches": large_batches,
+    "paced-requests": valid_batches,
+    "paced-batches": large_batches,
+    "paired-batches": large_batches,
     "split-batches": large_batches,
     "offered-batches": partial(large_batches, offers=True),
     "small-batches": small_batches,
+    "miscounted-batches": partial(small_batches, claimed=FAR),
     "batch-offers": batch_offers,
     "body-requests": body_requests,
     "commit-requests": commit_requests,

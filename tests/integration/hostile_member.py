@@ -12,6 +12,8 @@ member (at the end it opens new connections, so that no more of the flood arrive
 ``slow-leader``        sends its proposals shortly before the others give up
 ``withholding-leader`` proposes its own batches, and sends their bodies to no other member
 ``invalid-leader``     proposes full batches of its own, in which only the last request has a wrong signature
+``greedy-leader``      makes and proposes valid batches of the greatest length, as many as the group orders
+``hoarding-leader``    the same, but sends them only on request
 
 When the attack begins and when it ends, the member logs the number of `messages` that it has sent, withheld, delayed or
 left unread for it so far; for ``reconnects`` and ``handshakes``, the number of its handshakes.
@@ -23,13 +25,14 @@ import logging
 import os
 import signal
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import cycle
+from itertools import combinations, count, cycle, islice
 from typing import Any
 
 import anyio
+import anyio.lowlevel
 import msgspec
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
@@ -49,7 +52,7 @@ from bftkit.replica.inputs import Submission, Submitted
 from bftkit.replica.replica import Replica
 from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
-from tests.integration.hostile_floods import FLOODS, Flood, Knowledge, invalid_request, valid_reads
+from tests.integration.hostile_floods import FLOODS, Flood, Knowledge, invalid_request, longest_request, valid_reads
 
 BEGIN, END = signal.SIGUSR1, signal.SIGUSR2
 TURN_S = 0.01
@@ -74,7 +77,9 @@ GIVEN_UP_S = 2.0
 
 SENDER_ATTACKS = ("silent-leader", "slow-leader", "withholding-leader")
 """Attacks of a leader that withholds or delays its messages."""
-LEADER_ATTACKS = (*SENDER_ATTACKS, "invalid-leader")
+GREEDY_ATTACKS = ("greedy-leader", "hoarding-leader")
+"""Attacks of a leader that has many valid batches of its own ordered."""
+LEADER_ATTACKS = (*SENDER_ATTACKS, "invalid-leader", *GREEDY_ATTACKS)
 """Attacks of a member that leads."""
 READER_ATTACKS = ("slow-reader", "deaf")
 """Attacks of a member that does not read."""
@@ -84,6 +89,10 @@ HANDSHAKES = "handshakes"
 """The attack of a member whose further connections all fail."""
 DIALLERS = NetworkTuning().max_unauthenticated_per_address
 """Their simultaneous handshakes with each member: as many as one machine may have. One by one they are too few."""
+PACED = ("paced-batches", "paced-requests", "paired-batches", "split-batches")
+"""Floods with few batches that are not proposed yet, so that the others see no more than a busy correct member."""
+MOST_UNPROPOSED = 8
+"""Those batches, for each member that they are sent to."""
 REQUESTS = ("body-requests", "commit-requests", "chunk-requests")
 """Floods of requests. The member drops the answers, to save its own processor time."""
 
@@ -99,10 +108,13 @@ class HostileTransport:
         self._flood: Flood | None = FLOODS[attack](self._known) if attack in FLOODS else None
         self._reads = valid_reads(self._known) if attack == "invalid-leader" else []
         self._is_attacking = False
+        self._turns = count()
+        self._unproposed = defaultdict[str, list[bytes]](list)
+        """The batches of a paced flood that each member was sent, until a proposal names them."""
         self._messages = 0
         """Messages sent, withheld, delayed or left unread for the attack."""
         self._headers: set[bytes] = set()
-        """Those of the batches that have arrived during a flood of requests."""
+        """Those of the batches that have arrived during a flood of requests, or that a hoarding leader has kept."""
         self._late: deque[tuple[float, str, int, Sequence[bytes | memoryview]]] = deque()
 
     # --- The interface of a transport ---------------------------------------------------------------------------------
@@ -114,7 +126,18 @@ class HostileTransport:
             if self._attack == "slow-leader":
                 self._late.append((anyio.current_time() + LATE_S, peer, priority, buffers))
             return True
+        if self._is_attacking and self._attack == "hoarding-leader" and self._is_broadcast_batch(peer, buffers):
+            return True
         return self._inner.send(peer, priority, buffers)
+
+    def _is_broadcast_batch(self, peer: str, buffers: Sequence[bytes | memoryview]) -> bool:
+        """Return whether a message is a batch that goes to a member for the first time: later copies are answers."""
+        if len(buffers) == 1:
+            return False  # only a batch has its header in a buffer of its own
+        sent = peer.encode() + bytes(buffers[1])
+        is_first = sent not in self._headers
+        self._headers.add(sent)
+        return is_first
 
     def _is_target(self, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
         """Return whether a message is one that the attack of this leader is about."""
@@ -137,6 +160,8 @@ class HostileTransport:
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled, and attack between the two signals."""
+        runtime: Any = handler
+        runtime.limits.batches._may_make_batches = lambda: True  # a correct node would limit itself
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._obey)
             if self._flood is not None:
@@ -149,6 +174,8 @@ class HostileTransport:
             tasks.start_soon(self._send_late)
             tasks.start_soon(self._supply_batches, handler)
             tasks.start_soon(self._submit_invalid, handler)
+            if self._attack in GREEDY_ATTACKS:
+                tasks.start_soon(self._submit_long, handler)
             await self._inner.run(_Reader(handler, self), task_status=task_status)
 
     # --- The attack ---------------------------------------------------------------------------------------------------
@@ -269,6 +296,17 @@ class HostileTransport:
             runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), submissions))
             self._messages += 1
 
+    async def _submit_long(self, runtime: Any) -> None:
+        """Give the replica the longest requests, as fast as it makes batches of them."""
+        request = longest_request(self._known)
+        while True:
+            await anyio.sleep(TURN_S)
+            while self._is_attacking and runtime.replica.mempool.waiting_bytes < len(request):
+                submission = Submission(-1, os.urandom(16), request, 1)
+                runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), (submission,)))
+                self._messages += 1
+                await anyio.lowlevel.checkpoint()
+
     async def _pour(self, flood: Flood) -> None:
         """Send the flood at its rate to each member that reads it."""
         due = 0.0
@@ -278,17 +316,29 @@ class HostileTransport:
             if not self._is_attacking:
                 continue
             due += min(MOST_QUEUED, (anyio.current_time() - before) * self._rate)
-            readers = [name for name, link in self.statistics().items() if link.outbox_bytes < MOST_QUEUED]
-            while readers and due > 0:
+            while due > 0 and (readers := self._readers()):
                 frame = next(flood)
                 if not frame:
                     break
                 due -= len(frame)
-                for place, name in enumerate(readers):
-                    own = next(flood) if place and self._attack == "split-batches" else frame
-                    self._messages += self._inner.send(name, PROPOSALS, (own,))
+                for name in readers:
+                    self._messages += self._inner.send(name, PROPOSALS, (frame,))
+                    self._unproposed[name].extend(islice(reversed(self._known.batches), self._attack in PACED))
             due = min(due, 0.0)
             self._inner.flush()
+
+    def _readers(self) -> list[str]:
+        """Return the receivers of the next frame of the flood."""
+        links = self.statistics()
+        if self._attack not in PACED:
+            return [name for name, link in links.items() if link.outbox_bytes < MOST_QUEUED]
+        proposed, names = set(self._known.digests), list(links)
+        for digests in self._unproposed.values():
+            digests[:] = [digest for digest in digests if digest not in proposed]
+        size = {"split-batches": 1, "paired-batches": len(names) - 1}.get(self._attack, len(names))
+        free = (name for name in names if len(self._unproposed[name]) < MOST_UNPROPOSED)
+        groups = list(combinations(free, size))
+        return list(groups[next(self._turns) % len(groups)]) if groups else []
 
 
 def _undecided_requests(replica: Replica) -> int:

@@ -9,9 +9,13 @@ others with ``--mib-per-s``:
 ``invalid-batches``     batches full of requests with wrong signatures
 ``valid-batches``       batches full of valid reads of a client of its own
 ``large-batches``       batches of the greatest length
+``paced-requests``      full batches of valid reads, but only a few at a time, as a correct member would
+``paced-batches``       batches of the greatest length, a few at a time
+``paired-batches``      the same, but each one to all members but one
 ``split-batches``       the same, but other ones to each member
-``offered-batches``     the same in the name of another member, each behind an offer of it
-``small-batches``       batches of one command that claim a million
+``offered-batches``     many of them in the name of another member, each behind an offer of it
+``small-batches``       batches of one command
+``miscounted-batches``  the same, which claim a million
 ``batch-offers``        offers of batches that do not exist
 ``body-requests``       requests for the bodies of the last batches
 ``commit-requests``     requests for the last commits
@@ -36,6 +40,8 @@ Or it does its own part badly:
 ``slow-leader``         it proposes so late that the others have almost given up
 ``withholding-leader``  it proposes batches that only it has
 ``invalid-leader``      it proposes full batches with one wrong signature each
+``greedy-leader``       it proposes valid batches of its own making, as many and as long as it can
+``hoarding-leader``     the same, but it sends them only on request
 
 ``client-flood`` is a client that submits ``--times`` the commands that the cluster executed before. ``none``
 attacks nothing: it shows how much the machine alone changes the figures.
@@ -61,7 +67,7 @@ that mean for each attack (see `mean_of`) and, in ``runs``, an object for each r
 ``attacker_messages``     what was sent, withheld, delayed or left unread; of a client, its envelopes
 ``attacker_cpu``          processors that the attacker has used beyond what it used before
 ``member_cpu``            the same for each other member: less than 0 where the attack leaves it less to do
-``rejected``, ``verified``  for each other member, messages that it has refused since, and signatures it has checked
+``rejected``, ``verified``, ``delayed_batches``  for each other member, how much these counters have grown since
 ``flood``                 the replies to a hostile client, see `client_flood`
 ``views``, ``lost``, ``executed_twice``, ``unknown``, ``equal_state``, ``tls``, ``fsync``, ``wrong``, ``safe``
                           as in `endurance_run`; the state need only be equal on all other members
@@ -105,6 +111,7 @@ MEMBER_ATTACKS = (*FLOODS, *DIALLING_ATTACKS, *hostile_member.READER_ATTACKS, *h
 CLIENT_ATTACK = "client-flood"
 ATTACKS = (*MEMBER_ATTACKS, CLIENT_ATTACK)
 NO_ATTACK = "none"
+COUNTERS = ("rejected", "verified", "delayed_batches")
 
 KEPT = 0.7
 """Share of the throughput that must remain during an attack."""
@@ -311,7 +318,7 @@ def measure(folder: Path, name: str, plan: HostilePlan) -> dict[str, Any]:
             **said,
             "attacker_cpu": round(more["attacker"], 2),
             "member_cpu": {one: round(more[one], 2) for one in cluster.honest},
-            **{what: _counted(stage.load.events, what, cluster.honest) for what in ("rejected", "verified")},
+            **{what: _counted(stage.load.events, what, cluster.honest) for what in COUNTERS},
             "views": stage.view,
             **outcome(stage.load.events, on_disk=syncs_to_disk(cluster.folder)),
             # The attacker may lag: what the others have not yet read of its flood delays its own synchronisation.
