@@ -67,3 +67,14 @@ async def test_closing_the_stream_closes_both_descriptors():
         with pytest.raises(OSError, match="Bad file descriptor"):
             stream.write(b"late")
         await stream.aclose()
+
+
+async def test_closing_frees_what_was_read_ahead():
+    """A member that floods and reconnects would otherwise leave megabytes behind each time."""
+    async with ends() as (stream, far):
+        await far.send(bytes(10_000))
+        await stream.receive(1)
+        protocol = getattr(stream._stream, "_protocol", None)  # trio reads nothing ahead
+        assert protocol is None or protocol.read_queue
+        await stream.aclose()
+        assert protocol is None or not protocol.read_queue

@@ -72,3 +72,6 @@ class DirectStream:
             await self._stream.aclose()
         finally:
             forget(self._file)
+            # On asyncio, anyio keeps what was read ahead: megabytes, until the garbage collector finds this stream.
+            if (protocol := getattr(self._stream, "_protocol", None)) is not None:
+                protocol.read_queue.clear()
