@@ -12,7 +12,7 @@ member (at the end it opens new connections, so that no more of the flood arrive
 ``slow-leader``        sends its proposals shortly before the others give up
 ``withholding-leader`` proposes its own batches, and sends their bodies to no other member
 ``invalid-leader``     proposes full batches of its own, in which only the last request has a wrong signature
-``greedy-leader``      makes and proposes valid batches of the greatest length, as many as the group orders
+``greedy-leader``      makes and proposes valid batches of the greatest length, six at a time
 ``hoarding-leader``    the same, but sends them only on request
 
 When the attack begins and when it ends, the member logs the number of `messages` that it has sent, withheld, delayed or
@@ -28,7 +28,7 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import combinations, count, cycle, islice
+from itertools import combinations, count, cycle
 from typing import Any
 
 import anyio
@@ -38,6 +38,7 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.clock import SystemClock
+from bftkit.core.batch import decode_header
 from bftkit.core.inputs import CaughtUp, Received
 from bftkit.errors import HandshakeRefused, WireError
 from bftkit.execution.requests import MAX_REQUESTS
@@ -128,13 +129,18 @@ class HostileTransport:
             return True
         if self._is_attacking and self._attack == "hoarding-leader" and self._is_broadcast_batch(peer, buffers):
             return True
+        if self._is_attacking and self._attack in PACED and priority == PROPOSALS and len(buffers) == 1:
+            self._known.hear(_frames_in(buffers))  # its own proposals name batches of the flood, too
         return self._inner.send(peer, priority, buffers)
 
     def _is_broadcast_batch(self, peer: str, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Return whether a message is a batch that goes to a member for the first time: later copies are answers."""
+        """Return whether a message is an own batch that goes to a member for the first time, and so no answer."""
         if len(buffers) == 1:
             return False  # only a batch has its header in a buffer of its own
-        sent = peer.encode() + bytes(buffers[1])
+        header = bytes(buffers[1])[2:]  # behind its length
+        if decode_header(header).origin != self._known.settings.own:
+            return False
+        sent = peer.encode() + header
         is_first = sent not in self._headers
         self._headers.add(sent)
         return is_first
@@ -323,7 +329,8 @@ class HostileTransport:
                 due -= len(frame)
                 for name in readers:
                     self._messages += self._inner.send(name, PROPOSALS, (frame,))
-                    self._unproposed[name].extend(islice(reversed(self._known.batches), self._attack in PACED))
+                    if self._attack in PACED:
+                        self._unproposed[name].append(next(reversed(self._known.batches)))
             due = min(due, 0.0)
             self._inner.flush()
 

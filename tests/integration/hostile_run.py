@@ -40,7 +40,7 @@ Or it does its own part badly:
 ``slow-leader``         it proposes so late that the others have almost given up
 ``withholding-leader``  it proposes batches that only it has
 ``invalid-leader``      it proposes full batches with one wrong signature each
-``greedy-leader``       it proposes valid batches of its own making, as many and as long as it can
+``greedy-leader``       it proposes valid batches of the greatest length, and does not pause as a correct one would
 ``hoarding-leader``     the same, but it sends them only on request
 
 ``client-flood`` is a client that submits ``--times`` the commands that the cluster executed before. ``none``
