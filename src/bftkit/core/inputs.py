@@ -100,7 +100,7 @@ class TransferLeadership(msgspec.Struct, frozen=True, gc=False):
 
 
 class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
-    """Do not wait for this leader: its proposals have cost too much, and for some seconds its batches come late."""
+    """Do not wait for this leader: it has caused too much work, and the node delays its proposals or batches."""
 
     now: int
     member: ReplicaIndex

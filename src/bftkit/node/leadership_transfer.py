@@ -55,7 +55,7 @@ async def transfer_leadership_if_slow(loop: ReplicaLoop, clock: Clock, disk_hang
 
 
 def suspect_leader(loop: ReplicaLoop, clock: Clock, name: str) -> None:
-    """Tell the engine that a member's proposals have cost too much, if it can use that."""
+    """Tell the engine that a debt delays a member's proposals, if it can use that."""
     settings = loop.replica.settings
     member = settings.membership.voter(name)
     if member is not None and settings.spec.suspects_leaders:

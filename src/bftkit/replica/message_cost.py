@@ -50,7 +50,7 @@ COMMAND_BYTES = 128
 """A shorter command costs as much as one of this length: about what the simplest state machine needs for it."""
 
 DEAREST_BATCH_US = 100_000
-"""Highest price of a batch, and the greatest debt of a member. A faulty member never pays more for one, so a correct
+"""Highest price of a batch, and the greatest debt for one. A faulty member never pays more for it, so a correct
 leader that proposes its batches could not afford a higher price."""
 
 LISTED_US = 2

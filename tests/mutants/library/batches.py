@@ -10,7 +10,7 @@ import msgspec
 from bftkit.core.batch import BatchBody, make_batch
 from bftkit.errors import MalformedMessage
 from bftkit.execution.executor import Executor
-from bftkit.node.ingress.batch_allowances import BatchAllowances, Role
+from bftkit.node.ingress.batch_allowances import BatchAllowances, PayerRole
 from bftkit.replica import message_validation
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.messages import OfferBodies
@@ -243,7 +243,7 @@ _LIMITS = (
     (
         "a leader is compared with an idle member",
         "batch_allowances:BatchAllowances._usual",
-        lambda original: lambda self, payer: original(self, payer._replace(role=Role.ORIGIN)),
+        lambda original: lambda self, payer: original(self, payer._replace(role=PayerRole.ORIGIN)),
         _fails(limits.test_a_leader_may_propose_as_much_as_the_busiest_origin_makes),
     ),
     (
@@ -257,6 +257,12 @@ _LIMITS = (
         "batch_limiter:PENALTY_US",
         _value(0),
         _fails(limits.test_a_leader_that_has_overspent_is_reported_and_gets_no_new_chance_at_once),
+    ),
+    (
+        "the group waits for a leader that is in debt",
+        "batch_limiter:BatchLimiter.report_costly",
+        _answering(None),
+        _fails(limits.test_a_leader_is_reported_again_while_an_accomplice_supplies_its_batches),
     ),
     (
         "a leader has as many batches of its own ordered as of others",
@@ -273,7 +279,7 @@ _LIMITS = (
     (
         "relayed batches count as a member's own work",
         "batch_limiter:BatchLimiter._charge",
-        lambda original: lambda self, payer, body: original(self, payer._replace(role=Role.ORIGIN), body),
+        lambda original: lambda self, payer, body: original(self, payer._replace(role=PayerRole.ORIGIN), body),
         _fails(limits.test_a_proposed_batch_costs_neither_the_member_whose_name_it_has_nor_the_leader_as_origin),
     ),
     (

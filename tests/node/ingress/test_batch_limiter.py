@@ -15,7 +15,7 @@ from bftkit.node.ingress.batch_allowances import (
     LENGTH_DISCOUNT,
     OFFERED_PART,
     Payer,
-    Role,
+    PayerRole,
 )
 from bftkit.node.ingress.batch_limiter import MOST_WAITING, REMEMBERED, Arrival
 from bftkit.replica.messages import FetchBodies, OfferBodies
@@ -26,7 +26,7 @@ BASE = SHARE_US_PER_MS * BUSY_PART
 TICK_MS = 10
 
 
-def left(node: Limited, name: str, role: Role = Role.ORIGIN) -> float:
+def left(node: Limited, name: str, role: PayerRole = PayerRole.ORIGIN) -> float:
     return node.batches._allowances._of(Payer(name, role)).left_us
 
 
@@ -245,14 +245,14 @@ def test_a_leader_pays_once_for_the_copies_of_a_waiting_batch():
         node.receive(3, body)
     node.bodies.want((body.ref,), (1,))
     assert node.batches.release() == [Arrival("n3", body)]
-    assert left(node, "n1", Role.PROPOSER) == 2 * SAVED_US - 5_000
+    assert left(node, "n1", PayerRole.PROPOSER) == 2 * SAVED_US - 5_000
 
 
 def test_a_leader_pays_once_for_copies_that_arrive_together():
     node, charged = Limited(), set()
     body = proposed(node)
     assert [node.batches.admit("n2", body, charged) for _ in range(3)] == [True, False, False]
-    assert left(node, "n1", Role.PROPOSER) == 2 * SAVED_US - 5_000
+    assert left(node, "n1", PayerRole.PROPOSER) == 2 * SAVED_US - 5_000
 
 
 def test_a_proposed_batch_costs_neither_the_member_whose_name_it_has_nor_the_leader_as_origin():
@@ -262,7 +262,7 @@ def test_a_proposed_batch_costs_neither_the_member_whose_name_it_has_nor_the_lea
     node.bodies.ask_again(0)
     assert node.receive(3, retried), "an answer: the leader may have forged the name"
     assert (left(node, "n1"), left(node, "n3")) == (BURST_US, BURST_US)
-    assert left(node, "n1", Role.PROPOSER) == 2 * SAVED_US - 10_000
+    assert left(node, "n1", PayerRole.PROPOSER) == 2 * SAVED_US - 10_000
 
 
 @pytest.mark.parametrize("senders", [(3, 1), (1, 3)], ids=["before the answer", "after the answer"])
@@ -271,7 +271,7 @@ def test_the_origin_pays_for_a_batch_that_a_proposal_has_only_overtaken(senders)
     body = proposed(node)
     for sender in senders:
         node.receive(sender, body)
-    assert (left(node, "n3"), left(node, "n1", Role.PROPOSER)) == (BURST_US - 5_000, 2 * SAVED_US)
+    assert (left(node, "n3"), left(node, "n1", PayerRole.PROPOSER)) == (BURST_US - 5_000, 2 * SAVED_US)
 
 
 def test_a_committed_batch_costs_no_member_anything():
@@ -279,14 +279,14 @@ def test_a_committed_batch_costs_no_member_anything():
     body = proposed(node)
     node.bodies.record_commit(body.ref, 1)
     assert node.receive(3, body)
-    assert (left(node, "n3"), left(node, "n1", Role.PROPOSER)) == (BURST_US, 2 * SAVED_US)
+    assert (left(node, "n3"), left(node, "n1", PayerRole.PROPOSER)) == (BURST_US, 2 * SAVED_US)
 
 
 def test_a_leader_can_propose_all_that_a_faulty_member_sends_and_offers_to_it_alone():
     leader, backup = Limited(), Limited()
 
     def propose(body: BatchBody) -> None:
-        backup.clock.now = leader.clock.now
+        backup.settle(leader.clock.now - backup.clock.now)
         for one in (body, backup.batch(2, body.ref.size // 64 // 4)):
             backup.bodies.want((one.ref,), (1,))
             assert backup.receive(1, one)
@@ -309,7 +309,7 @@ def test_a_leader_gathers_no_debt_while_no_other_member_needs_the_node():
     node.lengths = [0] * 4
     node.settle()
     assert all(node.receive(1, proposed(node, us=OWED_US)) for _ in range(100))
-    assert left(node, "n1", Role.PROPOSER) == 2 * SAVED_US
+    assert left(node, "n1", PayerRole.PROPOSER) == 2 * SAVED_US
 
 
 def overspend(node: Limited) -> None:

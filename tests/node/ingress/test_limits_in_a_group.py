@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from bftkit.admin.cluster import Cluster
-from bftkit.node.ingress.batch_allowances import Payer, Role
+from bftkit.node.ingress.batch_allowances import Payer, PayerRole
 from bftkit.node.node import Node
 from bftkit.testing.sim.workload import Sum
 
@@ -40,17 +40,17 @@ async def until(condition: Callable[[], object]) -> None:
 
 async def test_backups_vote_for_a_proposal_whose_batch_has_waited(nodes):
     for backup in nodes[1:]:
-        debts_at(backup, Payer("n0", Role.ORIGIN))
+        debts_at(backup, Payer("n0", PayerRole.ORIGIN))
     assert (await nodes[0].submit(b"1", timeout=60)).result == b"1"
     assert sum(backup.runtime.limits.batches.delayed for backup in nodes[1:]) >= 2
 
 
 async def test_a_primary_that_cannot_pay_for_its_proposals_is_replaced(nodes):
     for backup in nodes[1:]:
-        debts = debts_at(backup, Payer("n0", Role.ORIGIN))
+        debts = debts_at(backup, Payer("n0", PayerRole.ORIGIN))
         # Its next batch brings it into debt as proposer.
         backup.runtime.limits.batches._allowances.spend = lambda payer, us, debts=debts: debts.update(
-            {payer} & {Payer("n0", Role.PROPOSER)}
+            {payer} & {Payer("n0", PayerRole.PROPOSER)}
         )
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(lambda: nodes[0].submit(b"1", timeout=120))
@@ -61,7 +61,7 @@ async def test_a_primary_that_cannot_pay_for_its_proposals_is_replaced(nodes):
 
 async def test_a_node_makes_no_batch_while_it_cannot_pay_for_its_own(nodes):
     node = nodes[1]
-    debts = debts_at(node, Payer("n1", Role.ORIGIN))
+    debts = debts_at(node, Payer("n1", PayerRole.ORIGIN))
     await node.submit(b"1", timeout=60)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(lambda: node.submit(b"1", timeout=60))

@@ -9,6 +9,7 @@ import pytest
 
 from bftkit.core.batch import make_batch, parse_body
 from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.inputs import Received
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import Statement
@@ -84,7 +85,7 @@ def test_a_batch_costs_its_bytes_and_at_least_a_price_for_each_command(length, c
 
 
 def test_no_batch_costs_more_than_its_origin_can_owe():
-    """The leader that proposes it pays a part of its price, and must be able to."""
+    """The leader that proposes it pays its price too, and must be able to."""
     assert batch_us(make_batch(0, 1, [bytes(500_000)], 1 << 40)) == OWED_US
 
 
@@ -179,3 +180,11 @@ async def test_requests_for_batches_are_reported():
     on_fetch, message = Mock(), FetchBodies((bytes(32),))
     await Stage(on_fetch=on_fetch).through(2, frame_of(message))
     on_fetch.assert_called_once_with("n2", message)
+
+
+async def test_a_batch_with_a_reconfiguration_command_needs_admission_too():
+    """A member can send a valid command in any number of batches."""
+    body, admit = make_batch(0, 1, [b"x"], 1, control=True), Mock(return_value=False)
+    stage = Stage(admit_batch=admit)
+    stage.pipeline._open = lambda sender, frame: Received(0, sender, body)
+    assert (await stage.through(1, frame_of(body)), admit.call_count) == ([], 1)

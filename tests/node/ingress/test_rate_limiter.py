@@ -13,7 +13,6 @@ from bftkit.node.ingress.allowance import OWED_US, SAVED_US, SHARE_US_PER_MS, Al
 from bftkit.node.ingress.batch_limiter import MOST_WAITING
 from bftkit.node.ingress.rate_limiter import PLENTY_PORTION_BYTES, PORTION_BYTES, PORTION_FRAMES, SHORT_WEIGHT
 from bftkit.replica.message_cost import processing_us
-from bftkit.replica.settings import ReplicaTuning
 from bftkit.wire.framing import Frame, FrameType
 from tests.node.ingress.limits import Clock, Limited
 
@@ -90,13 +89,6 @@ async def test_a_correct_member_never_waits_for_its_votes(clock):
         clock.now += 1
         assert await heard.hear(VOTE, VOTE, VOTE, peer="n1") == 0
         assert await heard.hear(VOTE, VOTE, peer="n2") == 0
-
-
-@pytest.mark.anyio
-async def test_a_correct_member_may_send_all_its_batches_of_single_commands_at_once(clock):
-    heard = Heard(clock, costs={BODY: processing_us(0, 1_024, data=200_000)})
-    await heard.hear(*[BODY] * ReplicaTuning().max_batches_in_flight, VOTE)
-    assert heard.frames[-1] == VOTE
 
 
 @pytest.mark.anyio
@@ -227,14 +219,6 @@ async def test_the_batches_of_others_excuse_no_flood_of_short_messages(clock, fl
 
 
 @pytest.mark.anyio
-async def test_the_votes_of_a_member_with_more_batches_than_its_share_do_not_wait(clock):
-    heard = Heard(clock, costs={BODY: 300})
-    for _ in range(10_000):
-        clock.now += 1
-        assert await heard.hear(BODY, VOTE, peer="n1") + await heard.hear(BODY, VOTE, peer="n2") == 0
-
-
-@pytest.mark.anyio
 async def test_frames_that_wait_for_a_debt_are_dropped_when_their_connection_ends(clock, monkeypatch):
     heard = Heard(clock, costs={PROPOSAL: SAVED_US})
 
@@ -273,6 +257,15 @@ async def test_votes_pass_while_batches_of_their_sender_wait_but_not_beyond_a_fu
 
     monkeypatch.setattr(anyio, "sleep", release_meanwhile)
     assert await heard.hear(PROPOSAL) > 0
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("debt_us", "costly"), [(1_000, set()), (OWED_US, {"n3"})])
+async def test_a_member_whose_connection_waits_for_long_is_reported_as_a_costly_leader(clock, debt_us, costly):
+    heard = Heard(clock)
+    heard.limits.charge("n3", SAVED_US + debt_us)
+    assert await heard.hear(PROPOSAL)
+    assert heard.batches._costly == costly
 
 
 @pytest.mark.parametrize(("members", "trusts"), [(3, True), (4, False)])

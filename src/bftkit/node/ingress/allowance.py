@@ -2,7 +2,7 @@
 
 Work is charged at the prices of `bftkit.replica.message_cost`. Those are the prices of one processor; on a slower or
 busier one, where verifying a signature takes longer, allowances grow more slowly. A debt is limited, and time always
-pays it back. So an allowance only acts like a slow link, which every protocol survives.
+pays it back. So an allowance delays messages, which every protocol survives, and silences no member.
 """
 
 from bftkit.core.quorum import FaultModel

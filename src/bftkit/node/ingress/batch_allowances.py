@@ -1,7 +1,6 @@
 """The allowances of the members for batches: how large they are, and who can pay.
 
-While the others are busy, each member gets about as much as a correct one uses. So one member of four takes no more
-than a quarter of the work for batches.
+While the others are busy, each member gets about as much as a correct one uses.
 """
 
 from collections.abc import Callable
@@ -30,10 +29,11 @@ OFFERED_PART = 0.25
 BURST_US = SAVED_US // 4
 """Most that a member can save up as origin."""
 PENALTY_US = 4 * OWED_US
-"""Greatest debt after a penalty. `OFFERED_PART` pays for the dearest batch in the time in which this is paid back."""
+"""Greatest debt after a penalty. While an origin pays it back, a member that has offered the origin's dearest batch
+earns the price of the next one."""
 
 
-class Role(Enum):
+class PayerRole(Enum):
     """Why a member pays for a batch. It has an allowance for each role."""
 
     ORIGIN = auto()
@@ -42,11 +42,15 @@ class Role(Enum):
     OFFERER = auto()
 
 
+_SAVED_US = {PayerRole.ORIGIN: BURST_US, PayerRole.OFFERER: 2 * BURST_US / OFFERED_PART, PayerRole.PROPOSER: SAVED_US}
+"""Most savings for each share. An offerer must be able to pass on an origin's whole burst, and a proposer both."""
+
+
 class Payer(NamedTuple):
     """A member in one role."""
 
     name: str
-    role: Role
+    role: PayerRole
 
 
 class BatchAllowances:
@@ -83,7 +87,7 @@ class BatchAllowances:
     def spend(self, payer: Payer, us: int) -> None:
         """Charge a member for a batch."""
         # A leader takes any amount from an origin that is alone. It must have no debt when others begin to wait.
-        if payer.role is Role.ORIGIN or not self._contention.is_alone(payer.name):
+        if payer.role is PayerRole.ORIGIN or not self._contention.is_alone(payer.name):
             self._grow(payer)
             self._of(payer).spend(us)
 
@@ -99,17 +103,19 @@ class BatchAllowances:
     def _usual(self, payer: Payer) -> float:
         """Return the recent work of the origin that a member is compared with. This node is one of them."""
         membership, now = self._settings().membership, self._clock.now_ms()
-        work = {one.name: self._of(Payer(one.name, Role.ORIGIN)).recent_us(now) for one in membership.members}
-        if payer.role is Role.ORIGIN:
+        work = {one.name: self._of(Payer(one.name, PayerRole.ORIGIN)).recent_us(now) for one in membership.members}
+        if payer.role is PayerRole.ORIGIN:
             return sorted(work.values(), reverse=True)[membership.quorum.faults]  # the f busiest ones may be faulty
         # A correct member may have to pass on the batches of the busiest one.
         return max(us for name, us in work.items() if name != payer.name)
 
     def _shares(self, payer: Payer) -> float:
         """Return the size of an allowance, as a multiple of an origin's."""
-        faults = self._settings().membership.quorum.faults
+        quorum = self._settings().membership.quorum
+        if payer.role is PayerRole.OFFERER:
+            return quorum.faults * OFFERED_PART
         # A correct leader proposes what f faulty members have sent to it alone, and what others offer.
-        return {Role.ORIGIN: 1, Role.PROPOSER: faults + 1, Role.OFFERER: faults * OFFERED_PART}[payer.role]
+        return quorum.weak if payer.role is PayerRole.PROPOSER else 1
 
     def _grow(self, payer: Payer) -> float:
         part = self._shares(payer) * (BUSY_PART if self._contention.others_are_busy(payer.name) else 1)
@@ -117,8 +123,6 @@ class BatchAllowances:
 
     def _of(self, payer: Payer) -> Allowance:
         if payer not in self._allowances:
-            # An offerer must be able to pass on an origin's whole burst, and a proposer both.
-            faults = self._settings().membership.quorum.faults
-            saved = {Role.ORIGIN: BURST_US, Role.OFFERER: 2 * faults * BURST_US, Role.PROPOSER: (faults + 1) * SAVED_US}
-            self._allowances[payer] = Allowance(self._clock.now_ms(), saved[payer.role])
+            saved_us = _SAVED_US[payer.role] * self._shares(payer)
+            self._allowances[payer] = Allowance(self._clock.now_ms(), saved_us)
         return self._allowances[payer]

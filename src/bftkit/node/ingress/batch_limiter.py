@@ -21,7 +21,7 @@ import anyio
 
 from bftkit.core.batch import BatchBody, BatchRef
 from bftkit.node.ingress.allowance import PAUSE_S, trusts_members
-from bftkit.node.ingress.batch_allowances import PENALTY_US, BatchAllowances, Payer, Role
+from bftkit.node.ingress.batch_allowances import PENALTY_US, BatchAllowances, Payer, PayerRole
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.messages import FetchBodies, OfferBodies
 from bftkit.replica.settings import ReplicaSettings
@@ -72,7 +72,7 @@ class BatchLimiter:
         """The batches that each member has sent unasked and cannot pay for yet, the oldest first."""
         self._paid: dict[bytes, _Paid] = {}
         self._costly: set[str] = set()
-        """Members whose proposals have cost more than they can pay, until `run` has reported them."""
+        """Members whose proposals are delayed by a debt, until `run` has reported them."""
         self._wake = anyio.Event()
         self.delayed: int = 0
         """Batches that had to wait."""
@@ -86,15 +86,15 @@ class BatchLimiter:
         if (relayer := self._relayer(peer, body.ref.digest)) is not None:
             return self._admit_relayed(peer, body, relayer, charged)
         if self._is_unasked(peer, body.ref):
-            return self._admit_unasked(Payer(peer, Role.ORIGIN), body)
+            return self._admit_unasked(Payer(peer, PayerRole.ORIGIN), body)
         return True  # it is committed, and this replica lags; or else it is dropped before it is verified
 
     def _admit_relayed(self, peer: str, body: BatchBody, relayer: Payer, charged: Charged) -> bool:
-        digest, origin = body.ref.digest, Payer(peer, Role.ORIGIN)
+        digest, origin = body.ref.digest, Payer(peer, PayerRole.ORIGIN)
         if (digest, relayer) in charged:
             return False  # with copies, a faulty member could make a correct one pay many times
         # Only the proposer was asked so far. So this is no answer: the proposal has overtaken the origin's message.
-        is_overtaken = relayer.role is Role.PROPOSER and peer != relayer.name and self._is_origin(peer, body.ref)
+        is_overtaken = relayer.role is PayerRole.PROPOSER and peer != relayer.name and self._is_origin(peer, body.ref)
         if is_overtaken and not self._bodies.is_requested_again(digest) and self._allowances.can_pay(origin):
             self._charge(origin, body)
         elif self._is_refused(peer, digest):
@@ -109,7 +109,7 @@ class BatchLimiter:
         if self._bodies.is_known(digest):
             # A copy never waits: it would fill the queue of a member whose batches the proposals overtake.
             paid = self._paid.get(digest)
-            if paid is not None and paid.payer.role is Role.PROPOSER and self._allowances.can_pay(origin):
+            if paid is not None and paid.payer.role is PayerRole.PROPOSER and self._allowances.can_pay(origin):
                 self._allowances.refund(paid.payer, self._paid.pop(digest).us)
         elif waiting or not self._allowances.can_pay(origin):
             if not waiting:
@@ -125,7 +125,7 @@ class BatchLimiter:
         """Return whether a new batch in a member's own name would be admitted now, whether it offers it or not."""
         if trusts_members(self._settings()):
             return True
-        can_pay = (self._allowances.can_pay(Payer(peer, role)) for role in (Role.ORIGIN, Role.OFFERER))
+        can_pay = (self._allowances.can_pay(Payer(peer, role)) for role in (PayerRole.ORIGIN, PayerRole.OFFERER))
         return not self._waiting[peer] and all(can_pay)
 
     def has_room(self, peer: str) -> bool:
@@ -152,20 +152,25 @@ class BatchLimiter:
                 self._charge_for_supply(peer, digest, paid)
 
     def _charge_for_supply(self, peer: str, digest: bytes, paid: _Paid) -> None:
-        """One member's request alone must cost the payer nothing, or faulty members could slow any other down.
+        """Charge for a request after this node has offered the batch, or once f + 1 members have requested it.
 
-        It counts after this node has offered the batch, which it does only if a leader is late with it; and once f + 1
-        members have requested it.
+        Other requests must cost the payer nothing, or faulty members could slow any correct one down. A node offers a
+        batch only if a leader is late with it.
         """
-        faults = self._settings().membership.quorum.faults
-        if peer in paid.offered_to and paid.payer.role is not Role.PROPOSER:
+        weak = self._settings().membership.quorum.weak
+        if peer in paid.offered_to and paid.payer.role is not PayerRole.PROPOSER:
             del self._paid[digest]
             self._allowances.penalise(paid.payer, OFFER_SURCHARGE * paid.us)
-        elif peer not in paid.fetched_by and paid.payer.role is Role.ORIGIN:
+        elif peer not in paid.fetched_by and paid.payer.role is PayerRole.ORIGIN:
             paid.fetched_by.add(peer)
-            if (count := len(paid.fetched_by)) > faults:
+            if (count := len(paid.fetched_by)) >= weak:
                 # One price for each of them. The first f were not charged when they asked.
-                self._allowances.penalise(paid.payer, (count if count == faults + 1 else 1) * paid.us)
+                self._allowances.penalise(paid.payer, (count if count == weak else 1) * paid.us)
+
+    def report_costly(self, peer: str) -> None:
+        """Have `run` report a member whose proposals are delayed by a debt."""
+        self._costly.add(peer)
+        self._wake.set()
 
     def on_disconnected(self, peer: str) -> None:
         """Drop the waiting batches of a member, like those that its connection has lost; keep the needed ones."""
@@ -195,13 +200,13 @@ class BatchLimiter:
         """Charge this node for a batch of its own: the others do, and they are compared with it."""
         settings = self._settings()
         if not trusts_members(settings):
-            self._allowances.spend(Payer(settings.name, Role.ORIGIN), self._allowances.price(settings.name, body))
+            self._allowances.spend(Payer(settings.name, PayerRole.ORIGIN), self._allowances.price(settings.name, body))
             if not self._may_make_batches():
                 self._wake.set()
 
     def _may_make_batches(self) -> bool:
         settings = self._settings()
-        return trusts_members(settings) or self._allowances.can_pay(Payer(settings.name, Role.ORIGIN))
+        return trusts_members(settings) or self._allowances.can_pay(Payer(settings.name, PayerRole.ORIGIN))
 
     # -- waiting batches --------------------------------------------------------------------------
 
@@ -213,7 +218,7 @@ class BatchLimiter:
     ) -> None:
         """Pass waiting batches to `take` as soon as they are paid for or needed, until cancelled.
 
-        `on_costly` is called with a member that cannot pay for its proposals. `pause_batches` is called with True
+        `on_costly` is called with a member whose proposals are delayed by a debt. `pause_batches` is called with True
         when this node cannot pay for its own batches any more, and with False when it can again.
         """
         is_paused = False
@@ -244,13 +249,13 @@ class BatchLimiter:
 
     def _pay_for_waiting(self, peer: str, body: BatchBody, *, is_oldest: bool) -> bool:
         """Charge for a waiting batch if it may pass; return whether it may."""
-        origin, price = Payer(peer, Role.ORIGIN), self._allowances.price(peer, body)
+        origin, price = Payer(peer, PayerRole.ORIGIN), self._allowances.price(peer, body)
         is_copy = self._bodies.is_known(body.ref.digest)  # another member has supplied it meanwhile
         if not (is_copy or (is_oldest and self._allowances.can_pay(origin))):
             if not self._is_needed(peer, body.ref.digest):
                 return False
             relayer = self._relayer(peer, body.ref.digest)
-            if relayer == Payer(peer, Role.PROPOSER):
+            if relayer == Payer(peer, PayerRole.PROPOSER):
                 self._spend(relayer, OWN_PROPOSED_WEIGHT * price)
                 if not self._allowances.can_pay(relayer):
                     self._allowances.penalise(origin, PENALTY_US)  # a correct one pauses its batches long before
@@ -279,9 +284,9 @@ class BatchLimiter:
         """Return the member whose proposal or offer makes this replica take an undecided batch, if there is one."""
         membership = self._settings().membership
         if (proposer := self._bodies.named_by(digest)) is not None:
-            return Payer(membership.name(proposer), Role.PROPOSER)
+            return Payer(membership.name(proposer), PayerRole.PROPOSER)
         if (offerer := self._bodies.offered_by(digest, membership.index(peer))) is not None:
-            return Payer(membership.name(offerer), Role.OFFERER)
+            return Payer(membership.name(offerer), PayerRole.OFFERER)
         return None
 
     def _is_refused(self, peer: str, digest: bytes) -> bool:
@@ -290,7 +295,7 @@ class BatchLimiter:
         One that a proposal names is always taken from others than the proposer: they have limited it themselves.
         """
         relayer = self._relayer(peer, digest)
-        if relayer is None or (relayer.role is Role.PROPOSER and peer != relayer.name):
+        if relayer is None or (relayer.role is PayerRole.PROPOSER and peer != relayer.name):
             return False
         return not self._allowances.can_pay(relayer)
 
@@ -304,11 +309,10 @@ class BatchLimiter:
                 del self._paid[next(iter(self._paid))]
 
     def _spend(self, payer: Payer, us: int) -> None:
-        was_solvent = payer.role is Role.PROPOSER and self._allowances.can_pay(payer)
+        was_solvent = payer.role is PayerRole.PROPOSER and self._allowances.can_pay(payer)
         self._allowances.spend(payer, us)
-        if payer.role is Role.PROPOSER and not self._allowances.can_pay(payer):
+        if payer.role is PayerRole.PROPOSER and not self._allowances.can_pay(payer):
             # A leader that is slowed down slows the group. It is better replaced, and given no new chance at once.
             if was_solvent:
                 self._allowances.penalise(payer, PENALTY_US)
-            self._costly.add(payer.name)  # each time, because a suspicion expires
-            self._wake.set()
+            self.report_costly(payer.name)  # each time, because a suspicion expires

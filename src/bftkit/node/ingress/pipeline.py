@@ -229,7 +229,7 @@ class VerifyPipeline:
             us = self._receiving_us(peer, frame, message, new, known)
             if isinstance(message, FetchBodies):
                 self._callbacks.on_fetch(peer, message)
-            elif isinstance(message, BatchBody) and not message.ref.control:
+            elif isinstance(message, BatchBody):
                 is_admitted = self._callbacks.admit_batch(peer, message, charged)
                 event = self._checked_batch(sender, message) if is_admitted else None
             self._callbacks.on_work(peer, us, frame.type is not FrameType.BODY and len(frame.payload) <= SHORT_BYTES)

@@ -9,7 +9,7 @@ A limit must never silence a correct member:
 * A member in debt waits only while others need this node. If nearly all clients are connected to one member, it may
   take all the time that there is, as long as execution keeps up.
 * A debt does not count while the member causes at most twice what others do. So correct members share a slow node,
-  however much they need, and one of them can take over the clients of a failed one.
+  however much they need.
 * Short messages, such as votes, requests and their answers, take from a second, smaller allowance as well, where they
   are compared with the short messages of others. The batches of a busy group must not excuse a flood of votes.
 * Votes and requests that have waited for a while are dropped, or they would delay the proposals and answers behind them
@@ -131,6 +131,7 @@ class RateLimiter:
                 self.dropped += len(frames) - len(others)
                 self.charge(peer, (len(frames) - len(others)) * SIGNATURE_US, is_short=True)
                 frames = others
+                self.batches.report_costly(peer)  # as leader, it would keep the group waiting as long
 
     def _can_pay(self, account: _Account) -> bool:
         """Return whether a member has no debt, or at most twice a correct member's recent work of the same kind."""
