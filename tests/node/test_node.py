@@ -266,7 +266,8 @@ async def test_frames_that_wait_for_a_debt_are_dropped_when_their_member_disconn
             returned.set()
 
         runtime.on_peer_up("n2")
-        runtime.limits.charge_relayed("n2", 10_000_000, is_proposed=True)
+        runtime.limits._contention.is_alone = lambda peer: False
+        runtime.limits.charge("n2", 10_000_000)
         with anyio.fail_after(10):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(receive)
