@@ -117,9 +117,7 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
     state.proposal = node
     node.missing = {ref.digest: ref for ref in block.refs if not state.pending.holds(ref)}
     if node.missing:
-        # The first source pays for the batches. That must not be a correct member that has only relayed the proposal.
-        sources = tuple(dict.fromkeys((block.author, sender, *state.others)))
-        out.append(FetchBatches(tuple(node.missing.values()), sources))
+        out.append(FetchBatches(tuple(node.missing.values()), state.batch_sources(block.author, sender)))
     else:
         _note_complete(state, node)
     want_block(state, block.justify, out)

@@ -34,8 +34,6 @@ class Heard(Limited):
 
     def __init__(self, clock: Clock, *, costs: dict[Frame, int] | None = None, engine: str = "pbft") -> None:
         super().__init__(clock, engine)
-        self.contention.is_alone = lambda peer: self.is_alone  # type: ignore[method-assign]
-        self.is_alone = False
         self.began = clock.now
         self.parts: list[list[Frame]] = []
         self._costs = {VOTE: VOTE_US} | (costs or {})
@@ -237,9 +235,11 @@ async def test_frames_that_wait_for_a_debt_are_dropped_when_their_connection_end
 @pytest.mark.anyio
 async def test_a_member_in_debt_need_not_wait_while_it_is_alone(clock):
     heard = Heard(clock, costs={BODY: SAVED_US})
-    heard.is_alone = True
+    heard.lengths = [0, 0, 0, 1]
+    heard.settle()
     assert await heard.hear(*[BODY] * 50) == 0
-    heard.is_alone = False
+    heard.execution_lags = True
+    clock.now += 1
     assert await heard.hear(BODY) >= OWED_US / SHARE_US_PER_MS
 
 

@@ -5,9 +5,12 @@ busier one, where verifying a signature takes longer, allowances grow more slowl
 pays it back. So an allowance delays messages, which every protocol survives, and silences no member.
 """
 
-from bftkit.core.quorum import FaultModel
-from bftkit.replica.message_cost import DEAREST_BATCH_US
+from collections.abc import Iterable
+
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.replica.message_cost import DEAREST_BATCH_US, SIGNATURE_US
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.wire.auth import SignatureVerifier
 
 SHARE_US_PER_MS = 100
 """Growth of an allowance, in microseconds for each millisecond: a tenth of a core."""
@@ -24,6 +27,16 @@ PAUSE_S = 0.01
 def trusts_members(settings: ReplicaSettings) -> bool:
     """Return whether a group needs no allowances: it tolerates no Byzantine member, which could do worse than flood."""
     return settings.spec.fault_model is FaultModel.CRASH or not settings.membership.quorum.faults
+
+
+def relative_speed(verifier: SignatureVerifier) -> float:
+    """Return how fast this node is now, as a part of the speed at which the prices were measured."""
+    return SIGNATURE_US / verifier.average_us
+
+
+def correct_work_us(work_us: Iterable[float], quorum: Quorum) -> float:
+    """Return the work of the busiest member but f: those may be faulty."""
+    return sorted(work_us, reverse=True)[quorum.faults]
 
 
 class Allowance:

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from bftkit.clock import Clock
 from bftkit.core.batch import BatchBody
-from bftkit.node.ingress.allowance import OWED_US, SAVED_US, Allowance
+from bftkit.node.ingress.allowance import OWED_US, SAVED_US, Allowance, correct_work_us, relative_speed, trusts_members
 from bftkit.node.ingress.contention import Contention
-from bftkit.replica.message_cost import SIGNATURE_US, batch_us
+from bftkit.replica.message_cost import batch_us
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.wire.auth import SignatureVerifier
 
@@ -77,7 +77,9 @@ class BatchAllowances:
     def can_pay(self, payer: Payer) -> bool:
         """Return whether a member has no debt, or no other one needs this node, or it causes as much as others do."""
         allowance = self._of(payer)
-        if allowance.left_us >= 0 or self._grow(payer) >= 0 or self._contention.is_alone(payer.name):
+        if allowance.left_us >= 0 or trusts_members(self._settings()):
+            return True
+        if self._grow(payer) >= 0 or self._contention.is_alone(payer.name):
             return True
         if allowance.left_us < -OWED_US - BURST_US:
             return False  # only penalties lead so far
@@ -105,7 +107,7 @@ class BatchAllowances:
         membership, now = self._settings().membership, self._clock.now_ms()
         work = {one.name: self._of(Payer(one.name, PayerRole.ORIGIN)).recent_us(now) for one in membership.members}
         if payer.role is PayerRole.ORIGIN:
-            return sorted(work.values(), reverse=True)[membership.quorum.faults]  # the f busiest ones may be faulty
+            return correct_work_us(work.values(), membership.quorum)
         # A correct member may have to pass on the batches of the busiest one.
         return max(us for name, us in work.items() if name != payer.name)
 
@@ -119,7 +121,7 @@ class BatchAllowances:
 
     def _grow(self, payer: Payer) -> float:
         part = self._shares(payer) * (BUSY_PART if self._contention.others_are_busy(payer.name) else 1)
-        return self._of(payer).grow(self._clock.now_ms(), part * SIGNATURE_US / self._verifier.average_us)
+        return self._of(payer).grow(self._clock.now_ms(), part * relative_speed(self._verifier))
 
     def _of(self, payer: Payer) -> Allowance:
         if payer not in self._allowances:

@@ -123,8 +123,6 @@ class BatchLimiter:
 
     def would_admit(self, peer: str) -> bool:
         """Return whether a new batch in a member's own name would be admitted now, whether it offers it or not."""
-        if trusts_members(self._settings()):
-            return True
         can_pay = (self._allowances.can_pay(Payer(peer, role)) for role in (PayerRole.ORIGIN, PayerRole.OFFERER))
         return not self._waiting[peer] and all(can_pay)
 
@@ -187,7 +185,7 @@ class BatchLimiter:
             for ref in message.refs:
                 if ref.digest in self._paid:
                     self._paid[ref.digest].offered_to.add(peer)
-        elif type(message) is FetchBodies and not trusts_members(self._settings()):
+        elif type(message) is FetchBodies:
             waiting = ((origin, body.ref.digest) for origin, bodies in self._waiting.items() for body in bodies)
             here = {digest for origin, digest in waiting if self._is_needed(origin, digest)}
             if not here.isdisjoint(message.digests):
@@ -205,8 +203,7 @@ class BatchLimiter:
                 self._wake.set()
 
     def _may_make_batches(self) -> bool:
-        settings = self._settings()
-        return trusts_members(settings) or self._allowances.can_pay(Payer(settings.name, PayerRole.ORIGIN))
+        return self._allowances.can_pay(Payer(self._settings().name, PayerRole.ORIGIN))
 
     # -- waiting batches --------------------------------------------------------------------------
 
@@ -240,7 +237,7 @@ class BatchLimiter:
         for peer, waiting in self._waiting.items():
             kept: list[BatchBody] = []
             for body in waiting:
-                if trusts_members(self._settings()) or self._pay_for_waiting(peer, body, is_oldest=not kept):
+                if self._pay_for_waiting(peer, body, is_oldest=not kept):
                     released.append(Arrival(peer, body))
                 else:
                     kept.append(body)
@@ -249,19 +246,20 @@ class BatchLimiter:
 
     def _pay_for_waiting(self, peer: str, body: BatchBody, *, is_oldest: bool) -> bool:
         """Charge for a waiting batch if it may pass; return whether it may."""
-        origin, price = Payer(peer, PayerRole.ORIGIN), self._allowances.price(peer, body)
+        origin = Payer(peer, PayerRole.ORIGIN)
         is_copy = self._bodies.is_known(body.ref.digest)  # another member has supplied it meanwhile
-        if not (is_copy or (is_oldest and self._allowances.can_pay(origin))):
-            if not self._is_needed(peer, body.ref.digest):
-                return False
-            relayer = self._relayer(peer, body.ref.digest)
-            if relayer == Payer(peer, PayerRole.PROPOSER):
-                self._spend(relayer, OWN_PROPOSED_WEIGHT * price)
-                if not self._allowances.can_pay(relayer):
-                    self._allowances.penalise(origin, PENALTY_US)  # a correct one pauses its batches long before
-                return True
-            if relayer is not None:
-                self._spend(relayer, price)
+        is_paid = is_copy or (is_oldest and self._allowances.can_pay(origin))
+        if not is_paid and not self._is_needed(peer, body.ref.digest):
+            return False
+        price = self._allowances.price(peer, body)
+        relayer = None if is_paid else self._relayer(peer, body.ref.digest)
+        if relayer == Payer(peer, PayerRole.PROPOSER):
+            self._spend(relayer, OWN_PROPOSED_WEIGHT * price)
+            if not self._allowances.can_pay(relayer):
+                self._allowances.penalise(origin, PENALTY_US)  # a correct one pauses its batches long before
+            return True
+        if relayer is not None:
+            self._spend(relayer, price)
         self._charge(origin, body)
         if not self.has_room(peer):
             self._allowances.penalise(origin, FLOOD_SURCHARGE * price)

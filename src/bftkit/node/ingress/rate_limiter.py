@@ -25,7 +25,7 @@ import anyio
 import anyio.lowlevel
 
 from bftkit.clock import Clock
-from bftkit.node.ingress.allowance import PAUSE_S, SAVED_US, Allowance, trusts_members
+from bftkit.node.ingress.allowance import PAUSE_S, SAVED_US, Allowance, correct_work_us, relative_speed, trusts_members
 from bftkit.node.ingress.batch_allowances import BatchAllowances
 from bftkit.node.ingress.batch_limiter import BatchLimiter
 from bftkit.node.ingress.contention import Backlog, Contention
@@ -135,16 +135,16 @@ class RateLimiter:
 
     def _can_pay(self, account: _Account) -> bool:
         """Return whether a member has no debt, or at most twice a correct member's recent work of the same kind."""
-        now, part = self._clock.now_ms(), SIGNATURE_US / self._verifier.average_us
+        now, part = self._clock.now_ms(), relative_speed(self._verifier)
         in_debt = [kind for kind in _KINDS if kind(account).grow(now, part) < 0]
         return all(kind(account).midpoint_us(now) <= 2 * self._usual_us(kind) for kind in in_debt)
 
     def _usual_us(self, kind: Callable[[_Account], Allowance]) -> float:
-        """Return the recent work of the busiest member but f: those may be faulty."""
+        """Return the recent work of a busy, correct member."""
         now, settings = self._clock.now_ms(), self._settings()
         names = (member.name for member in settings.membership.members if member.name != settings.name)
-        work = sorted((kind(self._accounts[name]).recent_us(now) for name in names), reverse=True)
-        return work[settings.membership.quorum.faults]
+        work = (kind(self._accounts[name]).recent_us(now) for name in names)
+        return correct_work_us(work, settings.membership.quorum)
 
 
 def _may_be_lost(frame: Frame) -> bool:
