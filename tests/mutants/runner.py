@@ -32,7 +32,7 @@ from bftkit.testing.engines.twins_scenarios import parse_scenario
 from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import finish, run_schedule
+from bftkit.testing.simulation import Outcome, finish, run_schedule
 
 ENOUGH_S = 60.0
 """A mutant that is not found within so long counts as a survivor."""
@@ -79,21 +79,18 @@ class Schedules(msgspec.Struct, frozen=True):
 
     def run(self, until: float) -> str | None:
         """Return the first violation with its seed, or None when seeds or time run out."""
-        for seed in range(self.first, self.first + self.count):
-            how = self.speak or self.behaviour
-            outcome = run_schedule(
-                seed,
-                engine=mute(self.engine, self.silent_ms) if self.silent_ms else self.engine,
-                replicas=self.replicas,
-                profile=self.profile,
-                settings=self.settings,
-                byzantine={seed % self.replicas: how} if how else {},
-            )
-            if outcome.violations:
-                return f"seed {seed}: {outcome.violations[0]}"
-            if time.monotonic() > until:
-                break
-        return None
+        return _first_violation(self._outcome, range(self.first, self.first + self.count), until)
+
+    def _outcome(self, seed: int) -> Outcome:
+        how = self.speak or self.behaviour
+        return run_schedule(
+            seed,
+            engine=mute(self.engine, self.silent_ms) if self.silent_ms else self.engine,
+            replicas=self.replicas,
+            profile=self.profile,
+            settings=self.settings,
+            byzantine={seed % self.replicas: how} if how else {},
+        )
 
 
 class ArrangedSchedules(msgspec.Struct, frozen=True):
@@ -110,13 +107,17 @@ class ArrangedSchedules(msgspec.Struct, frozen=True):
 
     def run(self, until: float) -> str | None:
         """Return the first violation with its seed, or None when seeds or time run out."""
-        for seed in range(self.first, self.first + self.count):
-            outcome = finish(self.arrange(seed))
-            if outcome.violations:
-                return f"seed {seed}: {outcome.violations[0]}"
-            if time.monotonic() > until:
-                break
-        return None
+        seeds = range(self.first, self.first + self.count)
+        return _first_violation(lambda seed: finish(self.arrange(seed)), seeds, until)
+
+
+def _first_violation(outcome_of: Callable[[int], Outcome], seeds: range, until: float) -> str | None:
+    for seed in seeds:
+        if violations := outcome_of(seed).violations:
+            return f"seed {seed}: {violations[0]}"
+        if time.monotonic() > until:
+            break
+    return None
 
 
 class Scenarios(msgspec.Struct, frozen=True):
