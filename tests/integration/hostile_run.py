@@ -262,8 +262,8 @@ class HostilePlan(Plan, frozen=True, kw_only=True):
     """How long the attack lasts."""
     calm_s: float = 6.0
     """How long the load is measured before and after it."""
-    warm_up_s: float = 5.0
-    """Longer than usual: a new cluster is a few percent faster until its members take snapshots."""
+    warm_up_s: float = 20.0
+    """Long, because a cluster is up to a fifth faster until its caches are full and `Tally` counts beyond 256."""
     rate: float | None = None
     mib_per_s: float = 64.0
     """What a flooding member sends to each of the others, if they read it: more than any allowance pays for."""
