@@ -220,6 +220,13 @@ def test_a_malformed_opening_is_not_answered(fields):
     assert len(runner.executor.sessions) == 0
 
 
+def test_a_key_of_small_order_opens_no_session():
+    runner, identity = Runner(), (1).to_bytes(32, "little")
+    request = msgspec.structs.replace(open_session(), public_key=identity, signature=identity + bytes(32))
+    assert all(verify(*claim) for claim in runner.executor.claims_in(batch_of(request).blob)), "it signs everything"
+    assert (runner.run(request), len(runner.executor.sessions)) == ([], 0)
+
+
 def test_an_unknown_session_executes_nothing():
     runner = Runner()
     assert runner.run(envelope((9, 9), 1, [b"a"])) == []

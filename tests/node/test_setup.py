@@ -10,6 +10,7 @@ import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.config.loader import load_node_config
+from bftkit.core.epoch import Operators
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import read_signing_key
@@ -73,6 +74,7 @@ def test_members_accept_each_other_however_they_are_described(tmp_path):
         ({"addresses": {}}, "no address of n0"),
         ({"engine": "nonsense"}, "nonsense"),
         ({"options": {"heartbeat_ms": "soon"}}, "heartbeat_ms"),
+        ({"operators": Operators((bytes(32),))}, "an operator: the public key is a point of small order"),
         ({"engine": "pbft"}, "at least 4 members"),
     ],
 )

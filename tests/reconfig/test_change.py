@@ -42,6 +42,7 @@ REFUSED = {
     "a name that no node can have": ({"learners": (Member("n4\x1b[2K", KEYS[4].public_key),)}, "a name has 1 to 63"),
     "an operator twice": ({"operators": Operators((KEY, KEY))}, "listed twice"),
     "an operator without a key": ({"operators": Operators((b"short",))}, "32 bytes"),
+    "an operator whose signatures bind nothing": ({"operators": Operators((bytes(32),))}, "small order"),
     "more operators than there are": ({"operators": Operators((KEY,), 2)}, "2 operators must agree"),
     "no operator is enough": ({"operators": Operators((KEY,), 0)}, "0 operators must agree"),
     "too few members": ({"members": MEMBERS[:3]}, "that takes 4"),

@@ -12,6 +12,7 @@ from bftkit.core.epoch import Limits, Operators
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
 from bftkit.core.leader_schedule import MAX_WEIGHT
 from bftkit.core.membership import Member, name_problem
+from bftkit.core.public_key import public_key_problem
 
 _APPLICATION = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 
@@ -25,7 +26,7 @@ def _public_key_rule(value: str) -> str | None:
         return "a public key is written in hexadecimal digits only"
     if len(value) != 2 * PUBLIC_KEY_BYTES:
         return f"a public key has {2 * PUBLIC_KEY_BYTES} hexadecimal digits, this one has {len(value)}"
-    return None
+    return public_key_problem(bytes.fromhex(value))
 
 
 def _digest_rule(value: str) -> str | None:

@@ -19,6 +19,7 @@ from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.from_files import connected_parts
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engine
+from bftkit.reconfig.change import operators_problem
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.storage.files import FileStorage
 from bftkit.wire.auth import SigningKey
@@ -60,6 +61,8 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
         """Return the components of the node; raises ConfigurationError with what is wrong."""
         if self.max_log_bytes is not None and (problem := log_limit_rule(self.max_log_bytes)):
             raise ConfigurationError(f"max_log_bytes: {problem}")
+        if problem := operators_problem(self.operators):
+            raise ConfigurationError(f"operators: {problem}")
         try:
             spec = load_engine(self.engine)
             options = msgspec.to_builtins(msgspec.convert(dict(self.options), spec.options_type))

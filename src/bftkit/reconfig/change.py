@@ -10,7 +10,7 @@ import msgspec
 
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
-from bftkit.core.epoch import EpochConfig, Fallback, Genesis, fallback_config
+from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
 from bftkit.core.ids import canonical, digest_of
 from bftkit.core.membership import Member, name_problem
 from bftkit.core.public_key import public_key_problem
@@ -124,7 +124,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         membership = new.membership()
     except ValueError as error:
         return str(error)
-    problem = _names_problem(new) or _operators_problem(new) or _faults_problem(old, new, change, len(membership))
+    problem = _names_problem(new) or operators_problem(new.operators)
+    problem = problem or _faults_problem(old, new, change, len(membership))
     if problem is None and new.fallback is not None:
         problem = _fallback_problem(old, change, new.fallback, len(membership))
     return problem or _state_problem(old, new)
@@ -181,8 +182,8 @@ def _names_problem(config: EpochConfig) -> str | None:
     return next(filter(None, (name_problem(member.name) for member in config.members + config.learners)), None)
 
 
-def _operators_problem(config: EpochConfig) -> str | None:
-    operators = config.operators
+def operators_problem(operators: Operators) -> str | None:
+    """Return why a group cannot have these operators, or None."""
     if len(set(operators.keys)) != len(operators.keys):
         return "an operator's key is listed twice"
     for problem in map(public_key_problem, operators.keys):
