@@ -406,6 +406,24 @@ def test_a_batch_is_neither_requested_nor_verified_for_an_offerer_in_debt():
     assert (node.batches.would_admit("n3"), node.batches.would_admit("n1")) == (False, True)
 
 
+def test_an_offerer_in_debt_cannot_have_the_broadcast_of_a_correct_origin_dropped():
+    node = Limited()
+    assert node.receive(3, offered(node, 3, OWED_US))
+    body = offered(node, 3)
+    assert node.batches.transfer_discount("n2", body.ref) == 1
+    assert node.receive(2, body)
+    assert left(node, "n2") < BURST_US
+
+
+def test_the_savings_of_a_member_grow_with_the_faults_that_an_epoch_tolerates():
+    node, payer = Limited(engine="raft"), Payer("n1", PayerRole.PROPOSER)
+    assert left(node, *payer) == SAVED_US
+    node.settings = settings_with("pbft")
+    node.settle()
+    node.batches._allowances.spend(payer, 0)
+    assert left(node, *payer) == 2 * SAVED_US
+
+
 def test_an_offerer_in_debt_cannot_keep_its_waiting_batch_from_a_correct_one():
     node = Limited()
     body = in_debt(node)

@@ -115,6 +115,13 @@ async def test_new_signatures_for_known_decisions_are_charged():
     assert await work(decided(1)) == 3 * SIGNATURE_US
 
 
+async def test_one_new_decision_does_not_make_old_ones_free():
+    told = []
+    frame = frame_of(Commits((decided(1), decided(2), decided(3)), 9))
+    await Stage(on_work=lambda peer, us, is_short: told.append(us)).through(3, frame)
+    assert told == [processing_us(len(frame.payload), 6)]
+
+
 def test_workers_verify_ahead_only_the_batches_that_their_sender_pays_for():
     stage = Stage(claims_in=lambda blob: [(b"key", bytes(blob), b"signature")])
     own, foreign, early = (

@@ -76,10 +76,10 @@ class BatchAllowances:
 
     def can_pay(self, payer: Payer) -> bool:
         """Return whether a member has no debt, or no other one needs this node, or it causes as much as others do."""
-        allowance = self._of(payer)
-        if allowance.left_us >= 0 or trusts_members(self._settings()):
+        if trusts_members(self._settings()):
             return True
-        if self._grow(payer) >= 0 or self._contention.is_alone(payer.name):
+        allowance = self._of(payer)
+        if allowance.left_us >= 0 or self._grow(payer) >= 0 or self._contention.is_alone(payer.name):
             return True
         if allowance.left_us < -OWED_US - BURST_US:
             return False  # only penalties lead so far
@@ -120,8 +120,10 @@ class BatchAllowances:
         return quorum.weak if payer.role is PayerRole.PROPOSER else 1
 
     def _grow(self, payer: Payer) -> float:
-        part = self._shares(payer) * (BUSY_PART if self._contention.others_are_busy(payer.name) else 1)
-        return self._of(payer).grow(self._clock.now_ms(), part * relative_speed(self._verifier))
+        allowance, shares = self._of(payer), self._shares(payer)
+        allowance.saved_us = _SAVED_US[payer.role] * shares  # another epoch may tolerate more faults
+        part = shares * (BUSY_PART if self._contention.others_are_busy(payer.name) else 1)
+        return allowance.grow(self._clock.now_ms(), part * relative_speed(self._verifier))
 
     def _of(self, payer: Payer) -> Allowance:
         if payer not in self._allowances:

@@ -83,10 +83,10 @@ class BatchLimiter:
         """Return whether to verify a batch now, and charge for it, valid or not. If not, it waits or is dropped."""
         if trusts_members(self._settings()):
             return True
-        if (relayer := self._relayer(peer, body.ref.digest)) is not None:
-            return self._admit_relayed(peer, body, relayer, charged)
         if self._is_unasked(peer, body.ref):
             return self._admit_unasked(Payer(peer, PayerRole.ORIGIN), body)
+        if (relayer := self._relayer(peer, body.ref.digest)) is not None:
+            return self._admit_relayed(peer, body, relayer, charged)
         return True  # it is committed, and this replica lags; or else it is dropped before it is verified
 
     def _admit_relayed(self, peer: str, body: BatchBody, relayer: Payer, charged: Charged) -> bool:
@@ -135,7 +135,7 @@ class BatchLimiter:
         if trusts_members(self._settings()):
             return 1
         if self._bodies.is_wanted(ref.digest):
-            is_useful = not self._is_refused(peer, ref.digest)
+            is_useful = self._is_unasked(peer, ref) or not self._is_refused(peer, ref.digest)
         else:
             is_useful = self._is_origin(peer, ref) and not self._bodies.is_known(ref.digest)
         return self._allowances.length_discount(peer) if is_useful else None
@@ -276,7 +276,11 @@ class BatchLimiter:
 
     def _is_unasked(self, peer: str, ref: BatchRef) -> bool:
         """Return whether a member sends a batch as its origin. That name means nothing in an answer to a request."""
-        return self._is_origin(peer, ref) and not self._bodies.is_requested(ref.digest)
+        if not self._is_origin(peer, ref):
+            return False
+        # Only offerers are asked for an offered batch. An offerer in debt must not hold up the origin's copy.
+        offerer = self._bodies.offered_by(ref.digest, ref.origin)
+        return not self._bodies.is_requested(ref.digest) if offerer is None else offerer != ref.origin
 
     def _relayer(self, peer: str, digest: bytes) -> Payer | None:
         """Return the member whose proposal or offer makes this replica take an undecided batch, if there is one."""

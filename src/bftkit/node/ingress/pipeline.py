@@ -224,8 +224,10 @@ class VerifyPipeline:
             message = None if event is None else event.message
             new = self._verifier.misses - misses
             known = self.counters.verified - verified - new
-            if isinstance(message, Commits) and self._extends_log(message):
-                new = known = 0  # a member that helps this one to catch up sends hundreds of new signatures
+            if isinstance(message, Commits):
+                # A member that helps this one to catch up sends hundreds of new signatures.
+                part = self._useless_part(message)
+                new, known = round(new * part), round(known * part)
             us = self._receiving_us(peer, frame, message, new, known)
             if isinstance(message, FetchBodies):
                 self._callbacks.on_fetch(peer, message)
@@ -265,16 +267,16 @@ class VerifyPipeline:
             return None
         return None if checked is None else Received(self._clock.now_ms(), sender, checked, None, self._settings.epoch)
 
-    def _extends_log(self, message: Commits) -> bool:
-        """Return whether decisions continue those known here; true only once for the same decisions."""
+    def _useless_part(self, message: Commits) -> float:
+        """Return the part of some decisions that does not continue those known here; each one does so only once."""
         if not message.entries:
-            return False
+            return 1
         first, last = message.entries[0].position, message.entries[-1].position
         known = max(self._commits.position, self._proved)
         if not first <= known + 1 <= last:
-            return False
+            return 1
         self._proved = last
-        return True
+        return sum(entry.position <= known for entry in message.entries) / len(message.entries)
 
     def _claims(self, waiting: Sequence[tuple[str, Frame]]) -> list[SignedBytes]:
         """Return all signatures in waiting messages, for verification ahead; invalid messages are rejected later."""
