@@ -225,7 +225,7 @@ def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]
     node = state.proposal
     if node is not None:
         if node.missing:
-            out.append(FetchBatches(tuple(node.missing.values()), state.batch_sources(node.block.author)))
+            out.append(FetchBatches(tuple(node.missing.values()), state.others, node.block.author))
         if node.id == state.voted_block and not state.has_timed_out:
             if node.block.author == state.own and node.proposal is not None:
                 out.append(Broadcast(node.proposal))

@@ -117,7 +117,9 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
     state.proposal = node
     node.missing = {ref.digest: ref for ref in block.refs if not state.pending.holds(ref)}
     if node.missing:
-        out.append(FetchBatches(tuple(node.missing.values()), state.batch_sources(block.author, sender)))
+        # The sender first: if it has only relayed the proposal, the author probably does not reach this replica.
+        sources = (sender, *(peer for peer in state.others if peer != sender))
+        out.append(FetchBatches(tuple(node.missing.values()), sources, block.author))
     else:
         _note_complete(state, node)
     want_block(state, block.justify, out)

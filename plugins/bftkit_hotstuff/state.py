@@ -214,10 +214,6 @@ class State:
         members = self.quorum.members
         return tuple((self.own + step) % members for step in range(1, members))
 
-    def batch_sources(self, author: ReplicaIndex, *relayers: ReplicaIndex) -> tuple[ReplicaIndex, ...]:
-        """Return the members to ask for the batches of a block. The first one pays for them, so it is the author."""
-        return tuple(dict.fromkeys((author, *relayers, *self.others)))
-
     @property
     def timeout_ms(self) -> int:
         """Return this round's timeout: half as long again for each round that failed since the last commit, with a cap.

@@ -28,6 +28,7 @@ from bftkit_pbft.messages import (
     PreparedProof,
     PrePrepare,
     PrePrepareCopy,
+    Suspect,
     proposal_digest,
 )
 from bftkit_pbft.request_timers import note_committed, note_progress, note_proposed, track_request
@@ -104,6 +105,8 @@ def consider_proposal(
         return out
     digest = proposal_digest(message.refs)
     if slot.refs is None:
+        if repeats_a_batch(state, message):
+            return suspect_costly_primary(state)
         slot.pre_prepare = message
         accept(state, slot, message.refs, digest, out)
     elif slot.digest != digest:
@@ -113,6 +116,25 @@ def consider_proposal(
     elif sender != state.own:
         repeat_votes(state, slot, sender, out)  # it repeats its proposal only while it lacks votes
     return out
+
+
+def repeats_a_batch(state: State, message: PrePrepare) -> bool:
+    """Return whether a proposal names a batch that has another position in the window: it would be executed for free.
+
+    That is no proof of a fault. A primary that has taken over a state may not know of a batch below its checkpoint; its
+    retransmission is accepted once that checkpoint is stable here too.
+    """
+    position = message.position
+    return position > state.committed and any(
+        state.ordered.get(ref.digest, position) != position for ref in message.refs
+    )
+
+
+def suspect_costly_primary(state: State) -> list[EngineOutput]:
+    """Broadcast that this replica suspects the primary; not again at once. It stays in the view until others agree."""
+    view, heard = state.suspected[state.own]
+    is_repeated = view == state.view and state.now - heard < state.options.retransmit_delay_ms
+    return [] if is_repeated else [Broadcast(Suspect(state.view))]
 
 
 def report_second_proposal(slot: Slot, signer: ReplicaIndex, message: PrePrepare, out: list[EngineOutput]) -> None:
@@ -132,9 +154,17 @@ def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, 
     for ref in refs:
         note_proposed(state, ref)
     if slot.missing:
-        out.append(FetchBatches(tuple(slot.missing.values()), state.others))
+        out.append(request_bodies(state, slot))
     vote(state, slot, out)
     decide(state, slot, out)
+
+
+def request_bodies(state: State, slot: Slot) -> FetchBatches:
+    """Return the request for a slot's missing bodies. Decided ones are free if they keep their position."""
+    is_new = slot.pre_prepare is not None and slot.position > state.committed
+    # A primary lacks only bodies of earlier views, for which no other member must pay.
+    proposer = state.primary if is_new or state.primary == state.own else None
+    return FetchBatches(tuple(slot.missing.values()), state.others, proposer)
 
 
 # --- PREPARE and COMMIT -----------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from typing import Any
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.outputs import Broadcast, EngineOutput, FetchBatches
+from bftkit.core.outputs import Broadcast, EngineOutput
 from bftkit_pbft.checkpointing import advance_window
 from bftkit_pbft.messages import (
     Accepted,
@@ -24,6 +24,7 @@ from bftkit_pbft.messages import (
     ViewLeft,
 )
 from bftkit_pbft.new_view import begin_view
+from bftkit_pbft.normal_case import request_bodies
 from bftkit_pbft.state import State, initial_state, place_again
 from bftkit_pbft.window import window_length
 
@@ -53,7 +54,7 @@ def start_again(state: State) -> list[EngineOutput]:
         out.append(Broadcast(state.own_view_change))
     for slot in slots_with_proposals(state):
         if slot.missing:
-            out.append(FetchBatches(tuple(slot.missing.values()), state.others))
+            out.append(request_bodies(state, slot))
     state.entered_at = state.progress_at = state.now
     return out
 

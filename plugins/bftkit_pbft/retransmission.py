@@ -4,7 +4,7 @@ import msgspec
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, TimerFired
-from bftkit.core.outputs import Broadcast, EngineOutput, FetchBatches, ForwardBatches, Send, StartCatchUp
+from bftkit.core.outputs import Broadcast, EngineOutput, ForwardBatches, Send, StartCatchUp
 from bftkit_pbft.messages import (
     CommitVote,
     FetchNewView,
@@ -15,7 +15,7 @@ from bftkit_pbft.messages import (
     ViewChangeCopy,
 )
 from bftkit_pbft.new_view import missing_votes
-from bftkit_pbft.normal_case import may_resend, repeat_votes, send_new_view
+from bftkit_pbft.normal_case import may_resend, repeat_votes, request_bodies, send_new_view
 from bftkit_pbft.request_timers import oldest_tracked
 from bftkit_pbft.state import Slot, State
 
@@ -69,7 +69,7 @@ def repeat_position(state: State, position: int, slot: Slot | None, out: list[En
                 out.append(Send(peer, FetchProposal(state.view, position)))
         return
     if slot.missing:
-        out.append(FetchBatches(tuple(slot.missing.values()), state.others))
+        out.append(request_bodies(state, slot))
     if slot.decision is not None or not slot.voted or position > state.vote_limit:
         return
     if state.primary == state.own and slot.pre_prepare is not None:

@@ -7,7 +7,14 @@ from bftkit.core.votes import Evidence
 from bftkit_pbft.checkpointing import on_synced
 from bftkit_pbft.messages import Suspect, ViewChange, ViewChangeCopy, ViewLeft
 from bftkit_pbft.new_view import keep_named, make_new_view, retry_pending
-from bftkit_pbft.normal_case import fetch_new_view, just_entered, may_resend, send_new_view, send_newer_view
+from bftkit_pbft.normal_case import (
+    fetch_new_view,
+    just_entered,
+    may_resend,
+    send_new_view,
+    send_newer_view,
+    suspect_costly_primary,
+)
 from bftkit_pbft.request_timers import (
     RELAY,
     VIEW_CHANGE,
@@ -45,11 +52,9 @@ def on_watch_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
-    """Broadcast that this replica suspects the primary, whose proposals cost too much; not again at once."""
-    view, heard = state.suspected[state.own]
-    is_repeated = view == state.view and state.now - heard < state.options.retransmit_delay_ms
+    """Suspect the primary if its proposals cost too much."""
     is_primary = state.active and state.sealed is None and event.member == state.primary
-    return [Broadcast(Suspect(state.view))] if is_primary and not is_repeated else []
+    return suspect_costly_primary(state) if is_primary else []
 
 
 def on_suspect(state: State, event: Received) -> list[EngineOutput]:

@@ -14,6 +14,7 @@ member (at the end it opens new connections, so that no more of the flood arrive
 ``invalid-leader``     proposes full batches of its own, in which only the last request has a wrong signature
 ``greedy-leader``      makes and proposes valid batches of the greatest length, six at a time
 ``hoarding-leader``    the same, but sends them only on request
+``repeating-leader``   adds decided batches, full of valid reads, to each of its proposals
 
 When the attack begins and when it ends, the member logs the number of `messages` that it has sent, withheld, delayed or
 left unread for it so far; for ``reconnects`` and ``handshakes``, the number of its handshakes.
@@ -26,7 +27,7 @@ import os
 import signal
 import sys
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import combinations, count, cycle
 from typing import Any
@@ -38,7 +39,8 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.clock import SystemClock
-from bftkit.core.batch import decode_header
+from bftkit.core.batch import BatchRef, decode_header
+from bftkit.core.batch_queue import PendingBatches
 from bftkit.core.inputs import CaughtUp, Received
 from bftkit.errors import HandshakeRefused, WireError
 from bftkit.execution.requests import MAX_REQUESTS
@@ -50,6 +52,7 @@ from bftkit.node.components import NodeComponents
 from bftkit.node.process import die_with_parent, log_refusal, run_node
 from bftkit.observability.log_lines import JsonLines, log_to_stderr
 from bftkit.replica.inputs import Submission, Submitted
+from bftkit.replica.message_cost import DEAREST_BATCH_US
 from bftkit.replica.replica import Replica
 from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
@@ -76,11 +79,16 @@ MOST_UNDECIDED = 2 * MAX_REQUESTS
 GIVEN_UP_S = 2.0
 """Time after which it gives up those batches, to make new ones whose signatures the others have not verified yet."""
 
+REPEATED_BATCHES = 4
+"""Full batches that a leader repeats."""
+REPEATED_BATCH_S = 1.0
+"""Interval at which it makes them: so long that it can pay for them."""
+
 SENDER_ATTACKS = ("silent-leader", "slow-leader", "withholding-leader")
 """Attacks of a leader that withholds or delays its messages."""
 GREEDY_ATTACKS = ("greedy-leader", "hoarding-leader")
 """Attacks of a leader that has many valid batches of its own ordered."""
-LEADER_ATTACKS = (*SENDER_ATTACKS, "invalid-leader", *GREEDY_ATTACKS)
+LEADER_ATTACKS = (*SENDER_ATTACKS, "invalid-leader", "repeating-leader", *GREEDY_ATTACKS)
 """Attacks of a member that leads."""
 READER_ATTACKS = ("slow-reader", "deaf")
 """Attacks of a member that does not read."""
@@ -107,7 +115,7 @@ class HostileTransport:
         self._attack = attack
         self._rate = rate
         self._flood: Flood | None = FLOODS[attack](self._known) if attack in FLOODS else None
-        self._reads = valid_reads(self._known) if attack == "invalid-leader" else []
+        self._reads = valid_reads(self._known) if attack in ("invalid-leader", "repeating-leader") else []
         self._is_attacking = False
         self._turns = count()
         self._unproposed = defaultdict[str, list[bytes]](list)
@@ -179,7 +187,7 @@ class HostileTransport:
                     tasks.start_soon(self._reconnect if self._attack == RECONNECTS else self._fail_handshakes, name)
             tasks.start_soon(self._send_late)
             tasks.start_soon(self._supply_batches, handler)
-            tasks.start_soon(self._submit_invalid, handler)
+            tasks.start_soon(self._repeat if self._attack == "repeating-leader" else self._submit_invalid, handler)
             if self._attack in GREEDY_ATTACKS:
                 tasks.start_soon(self._submit_long, handler)
             await self._inner.run(_Reader(handler, self), task_status=task_status)
@@ -301,6 +309,29 @@ class HostileTransport:
             submissions = tuple(Submission(-1, os.urandom(16), request, 1) for request in requests)
             runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), submissions))
             self._messages += 1
+
+    async def _repeat(self, runtime: Any) -> None:
+        """Have some full batches ordered, and then name them in each proposal."""
+        bodies, full = runtime.replica.bodies, list[BatchRef]()
+
+        def with_repetitions(choose: Callable[..., list[BatchRef]]) -> Callable[..., list[BatchRef]]:
+            def chosen(pending: PendingBatches, most: int, *more: Any) -> list[BatchRef]:
+                old = [ref for ref in full if self._is_attacking and bodies.is_committed(ref.digest)][: most // 2]
+                self._messages += len(old)
+                return [*choose(pending, most - len(old), *more), *old]
+
+            return chosen
+
+        for name in ("take", "choose"):
+            setattr(PendingBatches, name, with_repetitions(getattr(PendingBatches, name)))
+        for reads in cycle(self._reads):
+            while not self._is_attacking or len(full) >= REPEATED_BATCHES:
+                await anyio.sleep(TURN_S)
+                full[:] = filter(bodies.holds, full)
+            submissions = tuple(Submission(-1, os.urandom(16), request, 1) for request in reads)
+            runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), submissions))
+            await anyio.sleep(REPEATED_BATCH_S)
+            full[:] = (ref for ref in bodies._held.values() if bodies.price_us(ref.digest) > DEAREST_BATCH_US // 4)
 
     async def _submit_long(self, runtime: Any) -> None:
         """Give the replica the longest requests, as fast as it makes batches of them."""

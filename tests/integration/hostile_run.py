@@ -42,6 +42,7 @@ Or it does its own part badly:
 ``invalid-leader``      it proposes full batches with one wrong signature each
 ``greedy-leader``       it proposes valid batches of the greatest length, and does not pause as a correct one would
 ``hoarding-leader``     the same, but it sends them only on request
+``repeating-leader``    it adds decided batches, full of valid reads, to each of its proposals
 
 ``client-flood`` is a client that submits ``--times`` the commands that the cluster executed before. ``none``
 attacks nothing: it shows how much the machine alone changes the figures.

@@ -88,13 +88,16 @@ class ReadIndexReady(msgspec.Struct, frozen=True, gc=False):
 class FetchBatches(msgspec.Struct, frozen=True, gc=False):
     """Fetch the bodies of these batches from one of the sources.
 
-    `BatchesAvailable` follows, immediately for bodies that are here already.
+    `BatchesAvailable` follows, immediately for bodies that are here already; but see `proposer`.
     """
 
     refs: tuple[BatchRef, ...]
     sources: tuple[ReplicaIndex, ...]
-    """Members that may have them. The first one is the member whose proposal names them: it pays for their signatures
-    if only it has them."""
+    """Members that may have them, in the order in which they are asked."""
+    proposer: ReplicaIndex | None = None
+    """The member whose new proposal names them. It pays for missing ones; without a proposer the first source does. It
+    also pays for decided ones, which would be executed again: beyond its allowance, they must be requested again later.
+    No member pays if this is the replica itself."""
 
 
 # PBFT §4.1: a replica that is not the primary relays requests to it. If the primary does not order them, the replica

@@ -368,7 +368,7 @@ class Replica:
     def _request_handlers(self) -> dict[type, Callable[[Any], None]]:
         return {
             Commit: self._on_commit,
-            FetchBatches: lambda output: self.dissemination.want(output.refs, output.sources),
+            FetchBatches: lambda output: self.dissemination.want(output),  # noqa: PLW0108  # made after this table
             StartCatchUp: self._on_start_catch_up,
         }
 

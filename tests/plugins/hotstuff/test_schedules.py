@@ -2,6 +2,7 @@
 
 import pytest
 
+from bftkit.testing import Profile, World
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.scenario import all_decided
 from bftkit.testing.simulation import run_schedule
@@ -100,3 +101,11 @@ def test_a_group_with_nothing_to_do_is_quiet():
     group.run(60_000)
     assert group.sent == before
     assert all(not instance.timers for instance in group.instances)
+
+
+def test_with_a_cut_link_no_block_waits_for_a_second_request_for_its_batches():
+    world = World(1, Profile(clients=4, envelopes=40, think_ms=1), engine="hotstuff", replicas=4)
+    world.start()
+    world.network.cut(0, 1)
+    world.network.cut(1, 0)
+    assert world.events.run(450_000, lambda: all(client.done for client in world.clients))

@@ -102,9 +102,9 @@ def test_a_vote_waits_for_the_bodies():
     assert sent(replica.have(B), Vote) == [Vote(1, block.header().id)]
 
 
-def test_the_author_of_a_relayed_proposal_is_asked_first_and_so_pays_for_its_batches():
+def test_the_batches_of_a_relayed_proposal_come_from_its_sender_and_its_author_pays():
     out = Lone().hear(2, RelayedProposal(proposal(block_on(None, 1, [A]))))
-    assert [one.sources[:2] for one in out if isinstance(one, FetchBatches)] == [(1, 2)]
+    assert [(one.sources[0], one.proposer) for one in out if isinstance(one, FetchBatches)] == [(2, 1)]
 
 
 def test_a_body_that_was_decided_before_completes_a_block():

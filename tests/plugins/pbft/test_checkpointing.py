@@ -77,10 +77,12 @@ def test_missing_bodies_are_forgotten_with_their_positions():
     """A primary may propose them to one member, and something else to all others."""
     replica = Lone(interval=4)
     nowhere = batch("nowhere")
-    for position in range(1, 5):
-        replica.hear(0, PrePrepare(0, position, (batch(f"invented{position}"), nowhere)))
+    for position in range(1, 4):
+        replica.hear(0, PrePrepare(0, position, (batch(f"invented{position}"),)))
     replica.hear(0, PrePrepare(0, 5, (nowhere,)))
     replica.step(CaughtUp(replica.now, 4, (), None))
+    replica.hear(0, PrePrepare(0, 4, (nowhere,)))
+    assert (len(replica.state.waiting), replica.state.waiting[nowhere.digest]) == (4, [5, 4])
     stable(replica, 4)
     assert replica.state.waiting == {nowhere.digest: [5]}
 

@@ -130,7 +130,8 @@ def test_the_new_primary_begins_with_a_quorum_of_view_changes():
     assert [name.signer for name in message.votes] == [1, 2, 3]
     assert message.proposals == (Reproposal(1, (B,)),)
     assert index_of(out, Persist, ViewEntered) < index_of(out, Broadcast, NewView)
-    assert any(isinstance(one, FetchBatches) and one.refs == (B,) for one in out), "it fetches what it lacks"
+    fetched = [(one.refs, one.proposer) for one in out if isinstance(one, FetchBatches)]
+    assert fetched == [((B,), 1)], "it fetches what it lacks, and no other member pays"
     assert not sent(out, Prepare)
     assert sent(primary.have(B), Prepare)
 

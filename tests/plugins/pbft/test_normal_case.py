@@ -87,8 +87,17 @@ def test_a_backup_does_not_vote_for_what_it_does_not_hold():
     backup.have(A)
     out = backup.hear(0, PrePrepare(0, 1, (A, B)))
     assert not sent(out, Prepare)
-    assert [(one.refs, one.sources[0]) for one in out if isinstance(one, FetchBatches)] == [((B,), 0)]
+    assert [one for one in out if isinstance(one, FetchBatches)] == [FetchBatches((B,), (0, 2, 3), proposer=0)]
     assert sent(backup.have(B), Prepare)
+
+
+def test_a_backup_does_not_vote_for_a_batch_at_a_second_position():
+    backup = Lone()
+    backup.have(A, B)
+    assert sent(backup.hear(0, PrePrepare(0, 1, (A,))), Prepare)
+    out = backup.hear(0, PrePrepare(0, 2, (B, A)))
+    assert (sent(out, Prepare), sent(out, Suspect)) == ([], [Suspect(0)])
+    assert sent(backup.hear(0, PrePrepare(0, 3, (B,))), Prepare)
 
 
 def test_a_reference_that_lies_about_its_body_is_never_voted_for():

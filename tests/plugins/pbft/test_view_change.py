@@ -16,7 +16,7 @@ from bftkit_pbft.messages import (
     proposal_digest,
 )
 from tests.plugins.pbft.lone import Lone, batch, commits, index_of, new_view, prepared_at, sent, view_change
-from tests.plugins.pbft.parts import checkpoint_at
+from tests.plugins.pbft.parts import checkpoint_at, group_of
 
 A, B = batch("a"), batch("b")
 
@@ -296,3 +296,11 @@ def test_a_backup_that_sends_decisions_before_the_votes_arrive_does_not_depose_t
             primary.hear(voter, CommitVote(0, position, proposal_digest((ref,))))
         primary.now += primary.state.options.view_timeout_ms
     assert primary.engine.status().view == view
+
+
+def test_a_group_replaces_a_primary_that_its_nodes_find_too_costly():
+    group = group_of(4)
+    for instance in group.instances[1:]:
+        group.step(instance, SuspectLeader(group.now, 0))
+    group.run(100)
+    assert [instance.engine.view for instance in group.instances] == [1] * 4

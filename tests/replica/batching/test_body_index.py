@@ -241,3 +241,24 @@ def test_old_bodies_are_rewritten_a_few_at_a_time_and_none_while_everything_is_k
     assert payloads.stale_bodies(300) == ()
     payloads.discard_through(50)
     assert payloads.stale_bodies(300) == tuple(large[2:])
+
+
+def test_a_proposer_is_asked_at_once_for_a_body_that_another_member_withholds():
+    offered, proposed = BodyIndex(0, 4), BodyIndex(0, 4)
+    offered.want_offered((BODY.ref,), 3)
+    proposed.want((BODY.ref,), (3, 1, 2), 3)
+    for bodies in (offered, proposed):
+        assert asked(bodies.want((BODY.ref,), (2, 3, 1), 2)) == [(2, (BODY.ref.digest,))]
+        assert (bodies.want((BODY.ref,), (2, 3, 1), 2), bodies.named_by(BODY.ref.digest)) == ([], 2)
+
+
+def test_the_answer_of_a_member_that_has_relayed_a_proposal_is_not_taken_for_its_own_broadcast():
+    bodies = BodyIndex(0, 4)
+    assert asked(bodies.want((BODY.ref,), (1, 2, 3), 3)) == [(1, (BODY.ref.digest,))]
+    assert (bodies.named_by(BODY.ref.digest), bodies.is_requested_again(BODY.ref.digest)) == (3, True)
+
+
+def test_no_member_pays_for_the_bodies_of_this_replicas_own_proposal():
+    bodies = BodyIndex(0, 4)
+    assert bodies.want((BODY.ref,), (1, 2, 3), 0)
+    assert bodies.named_by(BODY.ref.digest) is None

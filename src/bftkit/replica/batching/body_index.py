@@ -11,6 +11,7 @@ from bftkit.core.batch import BatchBody, BatchRef, Flaw
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Send
 from bftkit.reconfig.commands import AnyControl, decode_control
+from bftkit.replica.message_cost import DEAREST_BATCH_US, batch_us
 from bftkit.replica.messages import MAX_LISTED, FetchBodies
 from bftkit.replica.outputs import SendBody
 
@@ -51,7 +52,7 @@ class _Fetch:
         self.offered_by = offered_by
         """The member that offered it; None once a proposal or a commit names it."""
         self.named_by: ReplicaIndex | None = None
-        """The member whose proposal names it first; None for an offer."""
+        """The member whose proposal has named it last; None for an offer."""
 
 
 class BodyIndex:
@@ -68,6 +69,7 @@ class BodyIndex:
         "_offered",
         "_own",
         "_peers",
+        "_prices",
         "_requested_again",
         "_wanted",
         "arrived",
@@ -83,6 +85,8 @@ class BodyIndex:
         """Bodies that are here, by digest."""
         self.flaws: dict[bytes, Flaw] = {}
         """The flaws that were found in some of them."""
+        self._prices: dict[bytes, int] = {}
+        """Microseconds to execute each of those that have arrived since the start."""
         self._wanted: dict[bytes, _Fetch] = {}
         """Bodies that are being fetched, by digest."""
         self._requested_again: set[bytes] = set()
@@ -124,9 +128,9 @@ class BodyIndex:
             wanted.sources, wanted.next, wanted.named_by = [], 0, None
 
     def named_by(self, digest: bytes) -> ReplicaIndex | None:
-        """Return the member whose proposal names a body that is being fetched; None if it is committed or an offer."""
+        """Return the peer whose proposal names a body that is being fetched; None if it is committed or an offer."""
         wanted = self._wanted.get(digest)
-        return None if wanted is None or digest in self._decided_at else wanted.named_by
+        return None if wanted is None or wanted.named_by == self._own or digest in self._decided_at else wanted.named_by
 
     def holds(self, ref: BatchRef) -> bool:
         """Return whether a body is here, and matches all fields of the reference."""
@@ -136,6 +140,10 @@ class BodyIndex:
     def is_known(self, digest: bytes) -> bool:
         """Return whether a body with this digest is here."""
         return digest in self._held
+
+    def price_us(self, digest: bytes) -> int:
+        """Return the microseconds to execute a body that is here; the highest price if it is from before the start."""
+        return self._prices.get(digest, DEAREST_BATCH_US)
 
     def is_wanted(self, digest: bytes) -> bool:
         """Return whether a body is being fetched."""
@@ -164,6 +172,7 @@ class BodyIndex:
         """Add a body that was appended to the log at an index."""
         digest = body.ref.digest
         self._held[digest] = body.ref
+        self._prices[digest] = batch_us(body)
         if body.flaw:
             self.flaws[digest] = body.flaw
         if body.ref.control:
@@ -191,26 +200,35 @@ class BodyIndex:
         self._index.pop(ref.digest, None)
         self._index[ref.digest] = index
 
-    def want(self, refs: tuple[BatchRef, ...], sources: tuple[ReplicaIndex, ...]) -> list[Send]:
-        """Fetch bodies from these sources, unless they are here or being fetched already."""
+    def want(
+        self, refs: tuple[BatchRef, ...], sources: tuple[ReplicaIndex, ...], proposer: ReplicaIndex | None = None
+    ) -> list[Send]:
+        """Fetch bodies from these sources, unless they are here or being fetched for the same reason already."""
+        # Without a named source, all peers are asked in turn.
+        candidates = [source for source in sources if source != self._own] or self._peers
+        first = candidates[0] if candidates else None
         missing: list[BatchRef] = []
         for ref in refs:
             if self.is_known(ref.digest):
                 continue
-            # Without a named source, all peers are asked in turn.
-            candidates = [source for source in sources if source != self._own] or self._peers
             wanted = self._wanted.get(ref.digest)
+            # A faulty member may have offered or proposed it before, and withhold it: that must delay no other leader.
+            is_due = wanted is None or wanted.offered_by is not None or proposer not in (None, wanted.named_by)
             if wanted is None:
                 wanted = self._wanted[ref.digest] = _Fetch(ref, None)
-                missing.append(ref)
             # A proposal or a commit now names a body that was only offered. It leaves the quota of the member that
             # offered it, and is requested up to `MAX_BODY_REQUESTS` times.
             elif wanted.offered_by is not None:
                 self._offered[wanted.offered_by] -= 1
                 wanted.offered_by = None
-            if wanted.named_by is None:
-                wanted.named_by = candidates[0] if candidates else None
+            if is_due or wanted.named_by is None:
+                wanted.named_by = first if proposer is None else proposer
             wanted.sources.extend(source for source in candidates if source not in wanted.sources)
+            if is_due:
+                wanted.next = 0 if first is None else wanted.sources.index(first)
+                if wanted.named_by != first:
+                    wanted.asked = max(1, wanted.asked)  # another one than the proposer answers: `is_requested_again`
+                missing.append(ref)
         return self._request(missing)
 
     def want_offered(self, refs: tuple[BatchRef, ...], offered_by: ReplicaIndex) -> list[Send]:
@@ -350,6 +368,7 @@ class BodyIndex:
         self._requested_again.discard(digest)
         for known in (self._decided_at, self._keep_through, self._held, self._index, self.commands, self.flaws):
             known.pop(digest, None)
+        self._prices.pop(digest, None)
 
     def discard(self, refs: Iterable[BatchRef]) -> tuple[bytes, ...]:
         """Discard bodies that no epoch will order; return the digests of those that were here."""

@@ -18,13 +18,14 @@ from typing import Any
 
 from bftkit.core.batch import BatchBody, BatchRef, Flaw, make_batch
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import BatchesAvailable
+from bftkit.core.inputs import BatchesAvailable, SuspectLeader
 from bftkit.core.log import CommitEntry
-from bftkit.core.outputs import Broadcast
+from bftkit.core.outputs import Broadcast, FetchBatches
 from bftkit.execution.requests import OVERLOADED
 from bftkit.reconfig.commands import AnyControl, encode_control
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.mempool import Mempool
+from bftkit.replica.batching.repetitions import RepetitionAllowances
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.inputs import PauseBatches, Submitted
@@ -63,6 +64,7 @@ class Dissemination:
         """Bodies that the engine has requested and not received. It learns of their arrival even if they are decided by
         then."""
         self._is_paused = False
+        self._repetitions = RepetitionAllowances()
 
     def handlers(self) -> dict[type[Any], Callable[[ReplicaIndex, Any], None]]:
         """Return the handler of each message about bodies, by message type."""
@@ -242,20 +244,37 @@ class Dissemination:
 
     # -- Fetch and serve bodies ---------------------------------------------------------------------
 
-    def want(self, refs: tuple[BatchRef, ...], sources: tuple[ReplicaIndex, ...]) -> None:
+    def want(self, request: FetchBatches) -> None:
         """Fetch bodies for the engine; those that are here are made available to it at once."""
-        here = tuple(ref for ref in refs if self._bodies.holds(ref))
-        for ref in refs:
+        here = tuple(ref for ref in request.refs if self._bodies.holds(ref))
+        for ref in request.refs:
             # Even if it was committed long ago, keep it while the engine's window may contain a proposal that names it.
             self._bodies.retain_through(ref, self._commits.position + self._context.settings.window)
             if not self._bodies.holds(ref):
                 self.requested[ref.digest] = ref
-        self._make_available(here)
-        self.fetch(refs, sources)
+        self._make_available(here if request.proposer is None else self._paid_by(request.proposer, here))
+        self.fetch(request.refs, request.sources, request.proposer)
 
-    def fetch(self, refs: tuple[BatchRef, ...], sources: tuple[ReplicaIndex, ...]) -> None:
+    def _paid_by(self, proposer: ReplicaIndex, refs: tuple[BatchRef, ...]) -> tuple[BatchRef, ...]:
+        """Return the batches but for decided ones that their proposer cannot pay for; the engine suspects it then."""
+        settings, now = self._context.settings, self._context.now
+        if proposer == settings.own:
+            return refs
+        paid = tuple(
+            ref
+            for ref in refs
+            if not self._bodies.is_committed(ref.digest)
+            or self._repetitions.take(proposer, self._bodies.price_us(ref.digest), now)
+        )
+        if len(paid) < len(refs) and settings.spec.suspects_leaders:
+            self._host.queue(SuspectLeader(now, proposer))
+        return paid
+
+    def fetch(
+        self, refs: tuple[BatchRef, ...], sources: tuple[ReplicaIndex, ...], proposer: ReplicaIndex | None = None
+    ) -> None:
         """Request missing bodies from these sources, or from any peer if there are none."""
-        self._context.emit(*self._bodies.want(refs, sources))
+        self._context.emit(*self._bodies.want(refs, sources, proposer))
         self._arm_fetch()
 
     def _arm_fetch(self) -> None:
