@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import msgspec
+import pytest
 
 from bftkit.core.outputs import SetTimer
 from bftkit.errors import EngineError
@@ -232,6 +233,25 @@ class DirectCheck(msgspec.Struct, frozen=True):
     def run(self, until: float) -> str | None:
         """Return what is wrong, or None."""
         return self.look()
+
+
+class GroupTest(msgspec.Struct, frozen=True):
+    """A hunt by one test that runs a simulated group: for rules whose breach costs work, or needs an exact story."""
+
+    test: Callable[..., None]
+    arguments: tuple[Any, ...] = ()
+
+    def describe(self) -> str:
+        """Say what the test shows."""
+        return self.test.__name__.removeprefix("test_").replace("_", " ").capitalize()
+
+    def run(self, until: float) -> str | None:
+        """Return that the test fails, or None."""
+        try:
+            self.test(*self.arguments)
+        except (AssertionError, pytest.fail.Exception):
+            return f"{self.test.__name__} fails"
+        return None
 
 
 class Mutant(msgspec.Struct, frozen=True):

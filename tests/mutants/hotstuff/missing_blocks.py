@@ -4,7 +4,8 @@ from bftkit.core.log import CommitEntry
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.validation import window_length
 from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
-from tests.mutants.runner import Mutant, doing_nothing
+from tests.mutants.runner import GroupTest, Mutant, doing_nothing
+from tests.plugins.hotstuff import test_schedules
 
 
 def with_a_cut_link(group: EngineGroup) -> str | None:
@@ -42,6 +43,13 @@ MUTANTS = (
         "bftkit_hotstuff.block_tree:BlockTree.discard_through",
         doing_nothing,
         (UnderLoad(with_a_member_that_waits_for_a_state),),
+    ),
+    Mutant(
+        "hotstuff: batches are requested over the cut link first",
+        "The batches of a relayed proposal come from the member that has relayed it.",
+        "bftkit_hotstuff.proposing:accept",
+        lambda original: lambda state, message, out, sender: original(state, message, out, message.block.author),
+        (GroupTest(test_schedules.test_with_a_cut_link_no_block_waits_for_a_second_request_for_its_batches),),
     ),
 )
 """All of them."""

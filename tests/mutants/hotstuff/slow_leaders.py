@@ -1,5 +1,6 @@
 """How long replicas wait for a skipped leader, broken on purpose (decision 0044)."""
 
+from bftkit.core.inputs import SuspectLeader
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal, Timeout, Vote
 from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
@@ -58,6 +59,16 @@ def with_late_messages(group: EngineGroup) -> str | None:
     return f"{len(timed_out)} rounds of correct leaders have timed out" if timed_out else None
 
 
+def beside_a_costly_leader(group: EngineGroup) -> str | None:
+    """Let the nodes of the others find the proposals of one member too costly. They must not wait for them."""
+    committed_under_load(group, 100)
+    for instance in group.instances:
+        group.step(instance, SuspectLeader(group.now, 2))
+    group.deliverable = lambda sender, receiver, what: sender != 2 or not isinstance(what, Proposal)
+    committed = committed_under_load(group, 300)
+    return None if committed > 20 else f"only {committed} blocks are committed"
+
+
 MUTANTS = (
     Mutant(
         "hotstuff: a leader that never proposes is always waited for",
@@ -79,6 +90,13 @@ MUTANTS = (
         "bftkit_hotstuff.slow_leaders:SlowLeaderTracker._charge",
         doing_nothing,
         (UnderLoad(beside_a_leader_that_blames_its_successor),),
+    ),
+    Mutant(
+        "hotstuff: a costly leader is waited for",
+        "A leader that cannot pay for its proposals is skipped (decision 0064).",
+        "bftkit_hotstuff.engine:on_suspect_leader",
+        lambda original: lambda state, event: [],
+        (UnderLoad(beside_a_costly_leader),),
     ),
 )
 """All of them."""

@@ -1,7 +1,9 @@
 """Clients' signatures, verified wrongly on purpose."""
 
 from hashlib import sha256
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 
@@ -12,14 +14,19 @@ from bftkit.errors import MalformedMessage
 from bftkit.execution import executor
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import OpenSession, SignedCommands, open_session_statement
+from bftkit.node import apply_loop
 from bftkit.replica import message_validation
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.outputs import Execute
 from bftkit.testing import Profile, World
 from bftkit.wire.auth import verify
+from tests.execution import test_executor
+from tests.mutants.library.batches import fails
 from tests.mutants.library.schedules import CHANGING, REPEATING
-from tests.mutants.runner import DirectCheck, Mutant, Schedules
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules
+from tests.node import test_apply_loop
 from tests.replica.parts import CLIENT, Journal, batch_of, genesis_of, settings_of
+from tests.testing.byzantine import test_wasted_work
 
 
 def _execute(here: Executor, *requests: Any) -> list[Any]:
@@ -104,6 +111,34 @@ def _trusting(original: Any) -> Any:
     return lambda self, schedule, epoch, trusted: original(self, schedule, epoch, True)
 
 
+def _to_the_end(original: Any) -> Any:
+    def are_valid(blob: Any, verify: Any, claims_in: Any) -> bool:
+        verdicts: list[bool] = []
+        return bool(original(blob, lambda *claim: verdicts.append(verify(*claim)) or True, claims_in)) and all(verdicts)
+
+    return are_valid
+
+
+def _of_any_epoch(original: Any) -> Any:
+    def execute(self: Any, job: Execute, *more: Any) -> Any:
+        with patch.object(apply_loop, "decode_header", return_value=SimpleNamespace(epoch=job.epoch)):
+            return original(self, job, *more)
+
+    return execute
+
+
+def _always_verifying(original: Any) -> Any:
+    return lambda self, ref, blob, height, is_verified=False: original(self, ref, blob, height)
+
+
+def _any_key(original: Any) -> Any:
+    def open_session(self: Executor, *arguments: Any) -> Any:
+        with patch.object(executor, "public_key_problem", return_value=None):
+            return original(self, *arguments)
+
+    return open_session
+
+
 MUTANTS = (
     Mutant(
         "executor: signatures are not verified",
@@ -153,6 +188,34 @@ MUTANTS = (
         "bftkit.replica.sync.commit_log:CommitLog.execute_next",
         _trusting,
         (Schedules(profile=REPEATING, behaviour="proposing invented batches"), DirectCheck(_look_at_trust)),
+    ),
+    Mutant(
+        "replica: signatures behind an invalid one are verified",
+        "The first invalid signature ends the check of a batch (decision 0054).",
+        "bftkit.replica.message_validation:_are_valid",
+        _to_the_end,
+        (GroupTest(test_wasted_work.test_wrongly_signed_batches_do_not_delay_clients, ("pbft",)),),
+    ),
+    Mutant(
+        "node: batches of an earlier epoch are trusted",
+        "A batch that was made in a Byzantine fault-tolerant epoch is verified in any other (decision 0054).",
+        "bftkit.node.apply_loop:ApplyLoop._execute",
+        _of_any_epoch,
+        fails(test_apply_loop.test_only_batches_that_were_made_in_a_crash_tolerant_epoch_are_trusted),
+    ),
+    Mutant(
+        "executor: a crash-tolerant group verifies again",
+        "The members of a crash-tolerant epoch trust each other (decision 0054).",
+        "bftkit.execution.executor:Executor.execute",
+        _always_verifying,
+        fails(test_executor.test_a_verified_batch_is_not_verified_again),
+    ),
+    Mutant(
+        "executor: any key opens a session",
+        "A key of small order is refused where it is registered (decision 0054).",
+        "bftkit.execution.executor:Executor._open_session",
+        _any_key,
+        fails(test_executor.test_a_key_of_small_order_opens_no_session),
     ),
 )
 """All of them."""

@@ -19,8 +19,11 @@ from bftkit.replica.sync.state_transfer import MAX_SNAPSHOT_BYTES
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
+from tests.mutants.library.batches import fails
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing
+from tests.replica import test_recovery
+from tests.replica.epochs import test_unproven_log
 
 FETCHING = msgspec.structs.replace(AWAY, duration_ms=500, crashes=1, down_ms=(1_500, 100), clients=6, envelopes=30)
 """One member that is away until everything heals, and needs a state then."""
@@ -249,6 +252,27 @@ MUTANTS = (
         "bftkit.replica.recovery_check:start_problem",
         doing_nothing,
         (DirectCheck(_look_at_a_foreign_snapshot),),
+    ),
+    Mutant(
+        "handoff: commits are taken while the next engine is loaded",
+        "No single member adds to a crash-tolerant log once a Byzantine fault-tolerant epoch is known (decision 0053).",
+        "bftkit.replica.epochs.epoch_end:EpochEnd.refuse_commits",
+        doing_nothing,
+        (GroupTest(test_unproven_log.test_no_member_adds_to_the_log_once_the_next_epoch_is_known),),
+    ),
+    Mutant(
+        "handoff: the state at the end of trust is not kept",
+        "Members keep the state from which a Byzantine fault-tolerant epoch follows on Raft (decision 0053).",
+        "bftkit.replica.sync.commit_log:CommitLog.keep_state_at_end",
+        doing_nothing,
+        (GroupTest(test_unproven_log.test_the_certified_state_replaces_the_commits_that_a_replica_missed),),
+    ),
+    Mutant(
+        "states: batches without effect come back at a restart",
+        "A replica does not have a batch ordered that can no longer change its state.",
+        "bftkit.replica.recovery:_History._find_executed",
+        doing_nothing,
+        fails(test_recovery.test_a_restart_does_not_shorten_how_long_an_invalid_batch_is_kept, True),
     ),
 )
 """All of them."""

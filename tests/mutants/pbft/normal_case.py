@@ -15,7 +15,8 @@ from bftkit_pbft.messages import (
 from bftkit_pbft.window import window_length
 from tests.mutants.library.schedules import BUSY
 from tests.mutants.pbft.schedules import CALM, VIEWS
-from tests.mutants.runner import ConformanceHunt, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import ConformanceHunt, GroupTest, Mutant, Schedules, doing_nothing
+from tests.replica.batching import test_repetitions as repetitions
 
 
 def _without(kind: type) -> Any:
@@ -229,6 +230,13 @@ MUTANTS = (
         "bftkit_pbft.checkpointing:advance_window",
         _keeping_slots,
         (Schedules(profile=BUSY),),
+    ),
+    Mutant(
+        "pbft: a batch may have many positions",
+        "A primary cannot have a batch executed again and again for free (decision 0064).",
+        "bftkit_pbft.normal_case:repeats_a_batch",
+        lambda original: lambda state, message: False,
+        (GroupTest(repetitions.test_a_leader_has_a_batch_executed_only_a_few_times, ("pbft",)),),
     ),
 )
 """All of them."""

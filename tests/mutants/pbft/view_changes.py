@@ -13,7 +13,8 @@ from bftkit_pbft.messages import (
     ViewChange,
 )
 from tests.mutants.pbft.schedules import CALM, VIEWS
-from tests.mutants.runner import Mutant, Schedules, doing_nothing
+from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing
+from tests.plugins.pbft import test_view_change
 
 _BRIEF = msgspec.structs.replace(CALM, duration_ms=1_500, clients=1, envelopes=8, loss=0.1)
 """Short, since where views never end every moment of it is dear."""
@@ -179,6 +180,13 @@ MUTANTS = (
         "bftkit_pbft.view_change:on_view_change_timeout",
         lambda original: lambda state, event: [],
         (Schedules(profile=VIEWS, behaviour="never changing views"), Schedules(profile=VIEWS)),
+    ),
+    Mutant(
+        "pbft: a costly primary stays",
+        "A primary that cannot pay for its proposals is replaced (decision 0064).",
+        "bftkit_pbft.view_change:on_suspect_leader",
+        lambda original: lambda state, event: [],
+        (GroupTest(test_view_change.test_a_group_replaces_a_primary_that_its_nodes_find_too_costly),),
     ),
 )
 """All of them."""

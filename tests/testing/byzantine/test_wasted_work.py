@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
+from bftkit.core.batch import make_batch
+from bftkit.core.ids import canonical
+from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
+from bftkit.replica.batching import mempool
 from bftkit.testing.byzantine import unsolicited
-from bftkit.testing.checks import invalid_batches
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import make_world
+from tests.replica.parts import CLIENT
 
 BUSY = Profile(clients=3, envelopes=10, think_ms=1)
 
@@ -21,22 +27,33 @@ def served_after_ms(engine: str, behaviour: str) -> int:
     return world.events.now_us // 1_000
 
 
-def verify_all(settings, verify, sender, body, *, bodies, claims_in):
-    """Verify every signature in a batch, and accept it: what replicas must not do."""
-    for claim in claims_in(body.blob):
-        verify(*claim)
-    return body
-
-
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
-def test_wrongly_signed_batches_delay_clients_unless_the_first_invalid_signature_ends_the_check(monkeypatch, engine):
-    monkeypatch.setattr(unsolicited, "FLOOD_OF_BODIES", 60)
-    assert served_after_ms(engine, "flooding wrong signatures") < 200
-    monkeypatch.setattr(invalid_batches, "validate_requests", verify_all)
-    assert served_after_ms(engine, "flooding wrong signatures") > 300
+def test_wrongly_signed_batches_do_not_delay_clients(engine):
+    with patch.object(unsolicited, "FLOOD_OF_BODIES", 60):
+        assert served_after_ms(engine, "flooding wrong signatures") < 200
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 @pytest.mark.parametrize("behaviour", ["flooding certificates", "withholding states", "flooding offers"])
 def test_other_waste_does_not_delay_clients(engine, behaviour):
     assert served_after_ms(engine, behaviour) < 200
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_clients_whose_requests_a_member_puts_into_invalid_batches_are_served_by_others(monkeypatch, engine):
+    forged, spoiled = canonical(OpenSession(CLIENT.public_key, bytes(16), bytes(64))), list[bytes]()
+
+    def spoil(epoch, origin, requests, count, **more):
+        body = make_batch(epoch, origin, requests, count, **more)
+        if origin != 2 or not any(isinstance(request, SignedCommands) for request in decode_batch(body.blob)):
+            return body
+        spoiled.extend(requests)
+        return make_batch(epoch, origin, [*requests, forged], count + 1, **more)
+
+    monkeypatch.setattr(mempool, "make_batch", spoil)
+    world = make_world(
+        1, load_engine(engine), 4, Profile(clients=12, envelopes=4), byzantine={2: lambda to, message: [(to, message)]}
+    )
+    world.start()
+    assert world.events.run(60_000_000, lambda: all(client.done for client in world.clients))
+    assert spoiled
