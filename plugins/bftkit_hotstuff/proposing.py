@@ -110,7 +110,7 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
     if not is_in_reach(state, block, out):
         want_block(state, block.justify, out)  # if no member has committed more, only fetching leads there
         return
-    if block.height <= state.committed or state.tree.is_orphan(block.header()):
+    if block.height <= state.committed or state.tree.is_orphan(block.header()) or repeats_a_batch(state, block):
         return
     node = state.tree.add(block)
     node.proposal = message
@@ -118,12 +118,18 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
     node.missing = {ref.digest: ref for ref in block.refs if not state.pending.holds(ref)}
     if node.missing:
         # The sender first: if it has only relayed the proposal, the author probably does not reach this replica.
-        sources = (sender, *(peer for peer in state.others if peer != sender))
+        sources = tuple(dict.fromkeys((sender, block.author, *state.others)))
         out.append(FetchBatches(tuple(node.missing.values()), sources, block.author))
     else:
         _note_complete(state, node)
     want_block(state, block.justify, out)
     state.tree.shrink(block_of(state.high_qc), node.id)
+
+
+def repeats_a_batch(state: State, block: Block) -> bool:
+    """Return whether a block names a batch of its uncommitted ancestors, which would be executed again for free."""
+    taken = {ref.digest for node in state.tree.branch(block_of(block.justify)) for ref in node.block.refs}
+    return any(ref.digest in taken for ref in block.refs)
 
 
 def _note_complete(state: State, node: BlockNode) -> None:

@@ -161,7 +161,7 @@ def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, 
 
 def request_bodies(state: State, slot: Slot) -> FetchBatches:
     """Return the request for a slot's missing bodies. Decided ones are free if they keep their position."""
-    is_new = slot.pre_prepare is not None and slot.position > state.committed
+    is_new = slot.pre_prepare is not None and slot.decision is None and slot.position > state.committed
     # A primary lacks only bodies of earlier views, for which no other member must pay.
     proposer = state.primary if is_new or state.primary == state.own else None
     return FetchBatches(tuple(slot.missing.values()), state.others, proposer)

@@ -6,7 +6,7 @@ medians of one core of an AMD EPYC with Python 3.11.
 
 from typing import Any
 
-from bftkit.core.batch import BatchBody, most_commands, request_count
+from bftkit.core.batch import BatchBody, BatchRef, most_commands, request_count
 from bftkit.execution.requests import MAX_REQUESTS
 from bftkit.replica.messages import FetchBodies, OfferBodies, SnapshotChunk
 
@@ -62,9 +62,18 @@ SHORT_BYTES = 65_536
 
 def batch_us(body: BatchBody, discount: int = 1) -> int:
     """Return the microseconds to verify, store and execute a received batch; `discount` divides its length."""
+    return _batch_us(body.ref, request_count(body.blob), discount)
+
+
+def most_batch_us(ref: BatchRef) -> int:
+    """Return the highest price of a batch with this reference: each of its commands may be a request."""
+    return _batch_us(ref, most_commands(ref), 1)
+
+
+def _batch_us(ref: BatchRef, requests: int, discount: int) -> int:
     # A batch that claims more requests is malformed, and has no effect.
-    requests = min(request_count(body.blob), MAX_REQUESTS)
-    stored = max(len(body.blob), most_commands(body.ref) * COMMAND_BYTES) // discount
+    requests = min(requests, MAX_REQUESTS)
+    stored = max(ref.size, most_commands(ref) * COMMAND_BYTES) // discount
     return min(BATCH_US + requests * (SIGNATURE_US + REQUEST_US) + stored // STORED_BYTES_PER_US, DEAREST_BATCH_US)
 
 

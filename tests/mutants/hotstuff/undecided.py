@@ -17,7 +17,8 @@ from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Block, Proposal
 from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING, MAX_LINKS, State, initial_state
 from bftkit_hotstuff.voting import may_vote
 from tests.mutants.hotstuff.schedules import UnderLoad, rough
-from tests.mutants.runner import DirectCheck, Mutant
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant
+from tests.replica.batching import test_repetitions
 
 
 def _certify(block: Block) -> QuorumCertificate:
@@ -137,6 +138,13 @@ MUTANTS = (
         "bftkit_hotstuff.block_tree:BlockTree.undecided",
         _evenly,
         (UnderLoad(without_successive_rounds, count=1), DirectCheck(_patience_grows_with_the_branch)),
+    ),
+    Mutant(
+        "hotstuff: a block may repeat the batches of its branch",
+        "A leader cannot have batches executed again for free (decision 0064).",
+        "bftkit_hotstuff.proposing:repeats_a_batch",
+        lambda original: lambda state, block: False,
+        (GroupTest(test_repetitions.test_a_hotstuff_leader_cannot_repeat_the_batches_of_the_block_before),),
     ),
 )
 """All of them."""

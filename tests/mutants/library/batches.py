@@ -382,6 +382,13 @@ MUTANTS = (
         (GroupTest(repetitions.test_a_leader_has_a_batch_executed_only_a_few_times, ("hotstuff",)),),
     ),
     Mutant(
+        "offers: decided batches are repeated at the leader's cost",
+        "A Byzantine member cannot have a correct leader suspected by offering decided batches (decision 0064).",
+        "bftkit.replica.batching.dissemination:Dissemination._pays_again",
+        _answering(True),
+        fails(repetitions.test_offers_have_a_leader_repeat_only_half_of_what_it_can_pay_for),
+    ),
+    Mutant(
         "offers: a withheld batch delays the proposal that names it",
         "A Byzantine member that offers a batch and withholds it delays no leader.",
         "bftkit.replica.batching.body_index:BodyIndex.want",

@@ -208,7 +208,7 @@ MUTANTS = (
         "The members of a crash-tolerant epoch trust each other (decision 0054).",
         "bftkit.execution.executor:Executor.execute",
         _always_verifying,
-        fails(test_executor.test_a_verified_batch_is_not_verified_again),
+        (GroupTest(test_wasted_work.test_only_distrusting_members_verify_again, ("raft", False)),),
     ),
     Mutant(
         "executor: any key opens a session",

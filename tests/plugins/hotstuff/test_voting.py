@@ -104,7 +104,16 @@ def test_a_vote_waits_for_the_bodies():
 
 def test_the_batches_of_a_relayed_proposal_come_from_its_sender_and_its_author_pays():
     out = Lone().hear(2, RelayedProposal(proposal(block_on(None, 1, [A]))))
-    assert [(one.sources[0], one.proposer) for one in out if isinstance(one, FetchBatches)] == [(2, 1)]
+    assert [(one.sources[:2], one.proposer) for one in out if isinstance(one, FetchBatches)] == [((2, 1), 1)]
+
+
+def test_a_block_that_repeats_a_batch_of_its_uncommitted_parent_gets_no_vote():
+    parent = block_on(None, 1, [A])
+    for refs, votes in (([B], True), ([B, A], False)):
+        replica = Lone(own=0)
+        replica.have(A, B)
+        replica.see(parent)
+        assert bool(sent(replica.see(block_on(parent, 2, refs)), Vote)) is votes
 
 
 def test_a_body_that_was_decided_before_completes_a_block():

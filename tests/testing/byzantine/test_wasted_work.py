@@ -8,6 +8,7 @@ import pytest
 
 from bftkit.core.batch import make_batch
 from bftkit.core.ids import canonical
+from bftkit.execution.executor import Executor
 from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
 from bftkit.replica.batching import mempool
@@ -57,3 +58,13 @@ def test_clients_whose_requests_a_member_puts_into_invalid_batches_are_served_by
     world.start()
     assert world.events.run(60_000_000, lambda: all(client.done for client in world.clients))
     assert spoiled
+
+
+@pytest.mark.parametrize(("engine", "verifies"), [("raft", False), ("pbft", True)])
+def test_only_distrusting_members_verify_again(engine, verifies):
+    world = make_world(1, load_engine(engine), 4, BUSY)
+    with patch.object(Executor, "_are_signed", autospec=True, side_effect=Executor._are_signed) as are_signed:
+        world.start()
+        assert world.events.run(20_000_000, lambda: all(client.done for client in world.clients))
+    executors = [node.executor for node in world.nodes]
+    assert any(call.args[0] in executors for call in are_signed.call_args_list) is verifies

@@ -11,7 +11,7 @@ from bftkit.core.batch import BatchBody, BatchRef, Flaw
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Send
 from bftkit.reconfig.commands import AnyControl, decode_control
-from bftkit.replica.message_cost import DEAREST_BATCH_US, batch_us
+from bftkit.replica.message_cost import batch_us, most_batch_us
 from bftkit.replica.messages import MAX_LISTED, FetchBodies
 from bftkit.replica.outputs import SendBody
 
@@ -142,8 +142,8 @@ class BodyIndex:
         return digest in self._held
 
     def price_us(self, digest: bytes) -> int:
-        """Return the microseconds to execute a body that is here; the highest price if it is from before the start."""
-        return self._prices.get(digest, DEAREST_BATCH_US)
+        """Return the microseconds to execute a body that is here; at most so many if it is from before the start."""
+        return self._prices.get(digest) or most_batch_us(self._held[digest])
 
     def is_wanted(self, digest: bytes) -> bool:
         """Return whether a body is being fetched."""

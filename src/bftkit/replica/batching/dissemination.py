@@ -334,12 +334,23 @@ class Dissemination:
         for ref in refs:
             if self._bodies.flaws.get(ref.digest) is Flaw.EVIDENT:
                 continue  # the member that offers it could have seen that too
-            if self._bodies.holds(ref) and self._mempool.has_room(sender, ref.size):
+            if self._bodies.holds(ref) and self._mempool.has_room(sender, ref.size) and self._pays_again(sender, ref):
                 self._bodies.forget_commit(ref)
                 self._mempool.add(ref, sender)
                 held.append(ref)
         if held:
             self._host.queue(BatchesAvailable(self._context.now, tuple(held)))
+
+    def _pays_again(self, offerer: ReplicaIndex, ref: BatchRef) -> bool:
+        """Charge a member for a decided batch that it offers; return whether it could pay.
+
+        The others charge the leader that proposes it. So f offerers together get less than a leader's allowance.
+        """
+        settings = self._context.settings
+        if self._context.trusts_members(settings.epoch):
+            return True
+        us = settings.membership.quorum.weak * self._bodies.price_us(ref.digest)
+        return self._repetitions.take(offerer, us, self._context.now)
 
     # -- Follow the decisions -----------------------------------------------------------------------
 
