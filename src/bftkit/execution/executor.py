@@ -31,6 +31,7 @@ from bftkit.execution.requests import (
     SignedCommands,
     client_domain,
     decode_batch,
+    has_longer_command,
     open_batch,
     request_claims,
 )
@@ -265,7 +266,7 @@ class Executor:
         earlier_reply = self.sessions.admit(session, first, count, envelope.acknowledged)
         if earlier_reply is not None:
             return Answer(session.public_key, earlier_reply)
-        problem = self._commands_problem(commands, count)
+        problem = self._commands_problem(envelope, commands)
         if problem is not None:
             # The sequences stay unused, so the client may send other commands with them.
             return Answer(session.public_key, Refusal(session.id, first, count, problem))
@@ -275,11 +276,11 @@ class Executor:
         batch.commands.extend(commands)
         return _Accepted(session, envelope, start)
 
-    def _commands_problem(self, commands: list[bytes], count: int) -> str | None:
-        if len(commands) != count:
+    def _commands_problem(self, envelope: SignedCommands, commands: list[bytes]) -> str | None:
+        if len(commands) != envelope.count:
             return "the envelope does not hold as many commands as it says"
         longest = self._limits.max_command_bytes
-        if max(map(len, commands), default=0) > longest:
+        if has_longer_command(envelope, commands, longest):
             return f"a command is longer than {longest} bytes"
         return None
 

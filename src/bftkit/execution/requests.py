@@ -276,6 +276,12 @@ def open_batch(blob: bytes | memoryview, count: int) -> list[tuple[AnyRequest, l
     return list(zip(requests, commands, strict=True)) if held == count else []
 
 
+def has_longer_command(envelope: SignedCommands, commands: list[bytes], longest: int) -> bool:
+    """Return whether one of an envelope's decoded commands has more than `longest` bytes."""
+    # Most envelopes are so short as a whole that their commands need not be looked at.
+    return len(envelope.commands) > longest and max(map(len, commands), default=0) > longest
+
+
 def decode_commands(commands: msgspec.Raw | bytes) -> list[bytes]:
     """Decode the commands of an envelope; raise msgspec.DecodeError if they are malformed."""
     return _commands.decode(commands)

@@ -29,6 +29,8 @@ TOO_LARGE = "executed, but the results are larger than a reply may be"
 _RESULT_OVERHEAD_BYTES = 5
 """Maximum length of the msgpack header of one result."""
 
+_KEPT_OVERHEAD_BYTES = 8
+"""What a kept result counts beyond its length. Otherwise any number of empty results would fit into the budget."""
 _KEPT_AFTER_SHEDDING = 3, 4
 """Deleting results beyond the budget goes on down to 3/4 of it, so that not every envelope causes a deletion."""
 
@@ -243,11 +245,11 @@ class SessionTable:
 
         If no reply can hold the results, return a refusal, now and for each repetition.
         """
-        count = len(results)
-        too_large = sum(map(len, results)) + _RESULT_OVERHEAD_BYTES * count > MAX_RESULTS_BYTES
+        count, length = len(results), sum(map(len, results))
+        too_large = length + _RESULT_OVERHEAD_BYTES * count > MAX_RESULTS_BYTES
         if first + count - 1 > session.low:  # else its client has acknowledged it already
-            kept = session.kept[first] = _Kept(count, height, None if too_large else results, too_large)
-            session.kept_bytes += _size(kept)
+            session.kept[first] = _Kept(count, height, None if too_large else results, too_large)
+            session.kept_bytes += 0 if too_large else length + _KEPT_OVERHEAD_BYTES * count
             # This deletes results only. Without the marks in `executed`, a repeated envelope would execute again.
             self._shed(session)
         self._touch(session.id)
@@ -355,8 +357,7 @@ def _are_distinct(stored: list[_StoredSession]) -> bool:
 
 
 def _size(kept: _Kept) -> int:
-    # Each result counts 8 bytes more than its length. Otherwise any number of empty results would fit into the budget.
-    return 0 if kept.results is None else sum(map(len, kept.results)) + 8 * kept.count
+    return 0 if kept.results is None else sum(map(len, kept.results)) + _KEPT_OVERHEAD_BYTES * kept.count
 
 
 def _store(session: Session) -> _StoredSession:

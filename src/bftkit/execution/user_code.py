@@ -119,12 +119,13 @@ class CommandRunner:
         return results
 
     def _run_each(self, commands: Sequence[bytes], height: int, results: list[Result]) -> None:
+        apply, skip = self._apply, self._skip
         for command in commands:
-            if self._skip and (height, len(results)) in self._skip:
+            if skip and (height, len(results)) in skip:
                 results.append(SKIPPED)
                 continue
             try:
-                result = self._apply(command)
+                result = apply(command)
                 if type(result) is not bytes:
                     raise TypeError(f"apply() must return bytes, not {type(result).__name__}")
             except BaseException as error:

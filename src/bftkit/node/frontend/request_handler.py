@@ -36,6 +36,7 @@ from bftkit.execution.requests import (
     client_domain,
     decode_commands,
     decode_request,
+    has_longer_command,
     missing_session_problem,
     request_claims,
     request_key,
@@ -272,7 +273,7 @@ class RequestHandler:
         if len(commands) != envelope.count:
             return "the envelope does not hold as many commands as it says"
         longest = self._limits.max_command_bytes
-        if max(map(len, commands)) > longest:
+        if has_longer_command(envelope, commands, longest):
             return f"a command is longer than {longest} bytes"
         problem = check_problem(self._check, commands)
         if problem:
