@@ -91,6 +91,25 @@ async def test_other_tasks_have_their_turn_between_the_pieces_of_a_long_job_in_p
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize(("command_s", "pieces"), [(0, 1), (application.BATCH_S, 8)], ids=["quick", "suddenly slow"])
+async def test_commands_that_were_quick_are_answered_together_while_they_stay_so(monkeypatch, command_s, pieces):
+    rig = Rig()
+    executor, rig.stage.answered_at_once = rig.executor, 2
+    monkeypatch.setattr(application, "perf_counter", lambda: executor.height * command_s)
+    rig.stage._worker = BlockingWorker(progress=lambda: executor.height, timer=lambda: executor.height * 1e-6)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(rig.stage.run)
+        rig.put(rig.job(1))
+        await wait_for(lambda: len(rig.outcomes) == 1)
+        for position in range(2, 18):
+            rig.stage.enqueue(rig.job(position))
+        rig.stage.resume()
+        await wait_for(lambda: sum(len(outcome.answers) for outcome in rig.outcomes) == 17)
+        tasks.cancel_scope.cancel()
+    assert len(rig.outcomes) == 1 + pieces
+
+
+@pytest.mark.anyio
 async def test_the_replica_learns_how_many_commands_are_executed_in_the_time_for_a_batch():
     rig = Rig()
     executor, command_s = rig.executor, application.BATCH_S / 100.5

@@ -42,7 +42,7 @@ MAX_TAKEN = 64
 
 ANSWERED_AT_ONCE = 256
 """Commands after which the thread returns the replies, even in the middle of a position: after a pause, the first
-clients should not wait until all commands are executed."""
+clients should not wait until all commands are executed. Quick ones continue for `BATCH_S`, which saves writes."""
 
 BATCH_S = 0.005
 """How long the execution of one of this member's batches should take: no reply leaves before all of it is executed."""
@@ -103,6 +103,8 @@ class ApplyLoop:
         self.commands: int = 0
         """Commands executed since the start."""
         self.answered_at_once = ANSWERED_AT_ONCE
+        self._quick_commands, self._quick_until = 0, 0.0
+        """Up to how many commands, and until when, the present call of `work` may exceed that."""
         self.times: StageTimes = StageTimes()
         """Time that jobs wait, and time spent on them."""
         self._roots: tuple[int, bytes, bytes] | None = None
@@ -180,6 +182,7 @@ class ApplyLoop:
         self.times.take(count)
         while taken and not self._stopped:
             began = perf_counter()
+            self._quick_commands, self._quick_until = self._worker.size_within(BATCH_S) or 0, began + BATCH_S
             if commands := self._next_commands(taken):
                 result = await self._worker.do(self.work, taken, size=commands, is_little=has_stack_room())
             else:
@@ -202,7 +205,7 @@ class ApplyLoop:
             if type(job) is not Execute:
                 return 0
             for ref in job.refs[max(0, executed + 1 - job.first_height) :]:
-                if commands >= self.answered_at_once:
+                if commands >= max(self.answered_at_once, self._quick_commands):
                     return commands
                 commands += most_commands(ref)
             if job.roots or job.snapshot:
@@ -299,6 +302,11 @@ class ApplyLoop:
                     self.executor.is_unverified = False
         return True
 
+    def _must_answer(self, commands: int) -> bool:
+        """Return whether a call of `work` ends after so many commands."""
+        is_quick = commands < self._quick_commands and perf_counter() < self._quick_until
+        return commands >= self.answered_at_once and not is_quick
+
     def _execute(self, job: Execute, result: ApplyResult) -> bool:
         """Execute the batches of one position; return False if some are left."""
         for offset, ref in enumerate(job.refs):
@@ -308,7 +316,7 @@ class ApplyLoop:
                 continue
             if self._stopped:
                 return False
-            if result.commands >= self.answered_at_once:
+            if self._must_answer(result.commands):
                 if offset:
                     result.begun.append(job)
                 return False
