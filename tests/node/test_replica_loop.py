@@ -331,6 +331,10 @@ async def test_records_without_waiting_outputs_are_synced_soon():
         assert rig.log.durable_index < index
         rig.clock.now += shard_module.IDLE_SYNC_MS
         await wait_for(lambda: rig.log.durable_index == index)
+        rig.replica.context.append(3, 2, barrier=False)
+        rig.let()
+        rig.shard._sync.ask()
+        await wait_for(lambda: shard_module._SYNC_TIMER not in rig.shard._timers)  # an earlier sync makes it needless
         tasks.cancel_scope.cancel()
 
 

@@ -275,6 +275,8 @@ class ReplicaLoop:
             self._application.resume()
 
     def _on_durable(self, index: int) -> None:
+        # Records that this sync has missed get a new timer. So under load, syncs for votes are the only ones.
+        self._timers.cancel(_SYNC_TIMER)
         self._turn([], self._gate.durable(index))
 
     def _on_disk_filled(self, is_full: bool) -> None:
