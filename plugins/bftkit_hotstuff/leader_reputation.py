@@ -17,7 +17,12 @@ from bftkit_hotstuff.state import State
 
 def leader(state: State) -> ReplicaIndex | None:
     """Return the leader of the current round; None if too much of the history is missing here."""
-    return _leader_after(state, block_of(state.high_qc), round_of(state.high_qc), state.round)
+    # Nearly every input needs it, and only the next certificate or commit changes it.
+    block = block_of(state.high_qc)
+    if state.elected is None or state.elected_for != (block, state.round, state.committed):
+        state.elected = _leader_after(state, block, round_of(state.high_qc), state.round)
+        state.elected_for = block, state.round, state.committed
+    return state.elected
 
 
 def next_leader(state: State, node: BlockNode) -> ReplicaIndex | None:

@@ -137,6 +137,10 @@ class State:
     """Rounds since the last commit that timed out after their full time."""
     grace_ms: int | None = None
     """If this round has a slow leader: the time that it gets instead of the timeout."""
+    elected: ReplicaIndex | None = None
+    """The leader that was computed last, if it was known."""
+    elected_for: tuple[bytes, int, int] = (b"", 0, 0)
+    """The certified block, the round and the committed height for which it was computed."""
     skipped_rounds: int = 0
     """Rounds since the last commit that timed out early, because their leaders were slow before."""
     waiting_since: int | None = None
