@@ -142,6 +142,9 @@ class Outbox:
 
     def take(self) -> bytes:
         """Remove and return the bytes of one write, the most urgent messages first; empty if none is queued."""
+        if not self._messages:
+            self.has_overflowed = False
+            return b""  # after most turns of the replica, most peers get nothing
         taken: list[bytes | memoryview] = []
         count, room = self._messages, self._write_bytes
         if self._bytes <= room:

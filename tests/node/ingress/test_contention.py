@@ -7,7 +7,7 @@ import pytest
 
 from bftkit.core.epoch import Genesis
 from bftkit.core.membership import Member
-from bftkit.node.ingress.contention import ALONE_BATCHES, AVERAGED_MS, BUSY_BYTES
+from bftkit.node.ingress.contention import ALONE_BATCHES, AVERAGED_MS, BUSY_BYTES, SHORTEST_SAMPLE_MS
 from bftkit.replica.settings import ReplicaSettings
 from tests.node.ingress.limits import Limited
 
@@ -62,7 +62,7 @@ def test_one_batch_after_a_long_silence_does_not_stand_for_all_that_time():
 def test_no_member_is_alone_while_batches_pile_up(unowned, execution_lags):
     node = beside(0, 0, 0, 1)
     node.unowned, node.execution_lags = unowned, execution_lags
-    node.clock.now += 1
+    node.clock.now += SHORTEST_SAMPLE_MS
     assert not node.contention.is_alone("n3")
 
 

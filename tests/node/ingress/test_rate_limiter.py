@@ -11,6 +11,7 @@ import pytest
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.ingress.allowance import OWED_US, SAVED_US, SHARE_US_PER_MS, Allowance, trusts_members
 from bftkit.node.ingress.batch_limiter import MOST_WAITING
+from bftkit.node.ingress.contention import SHORTEST_SAMPLE_MS
 from bftkit.node.ingress.rate_limiter import PLENTY_PORTION_BYTES, PORTION_BYTES, PORTION_FRAMES, SHORT_WEIGHT
 from bftkit.replica.message_cost import processing_us
 from bftkit.wire.framing import Frame, FrameType
@@ -239,7 +240,7 @@ async def test_a_member_in_debt_need_not_wait_while_it_is_alone(clock):
     heard.settle()
     assert await heard.hear(*[BODY] * 50) == 0
     heard.execution_lags = True
-    clock.now += 1
+    clock.now += SHORTEST_SAMPLE_MS
     assert await heard.hear(BODY) >= OWED_US / SHARE_US_PER_MS
 
 

@@ -4,7 +4,7 @@ While the others are busy, each member gets about as much as a correct one uses.
 """
 
 from collections.abc import Callable
-from enum import Enum, auto
+from enum import IntEnum, auto
 from typing import NamedTuple
 
 from bftkit.clock import Clock
@@ -33,7 +33,7 @@ PENALTY_US = 4 * OWED_US
 earns the price of the next one."""
 
 
-class PayerRole(Enum):
+class PayerRole(IntEnum):
     """Why a member pays for a batch. It has an allowance for each role."""
 
     ORIGIN = auto()
@@ -126,7 +126,8 @@ class BatchAllowances:
         return allowance.grow(self._clock.now_ms(), part * relative_speed(self._verifier))
 
     def _of(self, payer: Payer) -> Allowance:
-        if payer not in self._allowances:
+        allowance = self._allowances.get(payer)
+        if allowance is None:
             saved_us = _SAVED_US[payer.role] * self._shares(payer)
-            self._allowances[payer] = Allowance(self._clock.now_ms(), saved_us)
-        return self._allowances[payer]
+            allowance = self._allowances[payer] = Allowance(self._clock.now_ms(), saved_us)
+        return allowance

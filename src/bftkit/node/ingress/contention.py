@@ -16,6 +16,8 @@ AVERAGED_MS = 1_000
 """Time over which that share is averaged."""
 SAMPLE_MS = 50
 """Longest time that one sample stands for. A node that has received no batch for longer was probably idle."""
+SHORTEST_SAMPLE_MS = 5
+"""Shortest such time: under load, a sample for each batch would cost a percent of the throughput."""
 ALONE_BATCHES = 16
 """Most waiting batches while a member counts as alone: a correct one has only a few undecided."""
 BUSY_BYTES = 65_536
@@ -36,7 +38,7 @@ class Backlog(NamedTuple):
 
 
 class Contention:
-    """Averages the backlog. It takes a sample whenever it is asked, which happens for each batch."""
+    """Averages the backlog. It takes a sample when it is asked, which happens for each batch."""
 
     def __init__(self, clock: Clock, settings: Callable[[], ReplicaSettings], backlog: Callable[[], Backlog]) -> None:
         """`settings` returns those of the current epoch."""
@@ -62,9 +64,9 @@ class Contention:
 
     def _sample(self) -> None:
         now = self._clock.now_ms()
-        elapsed, self._sampled_at = now - self._sampled_at, now
-        if not elapsed:
+        if (elapsed := now - self._sampled_at) < SHORTEST_SAMPLE_MS:
             return
+        self._sampled_at = now
         backlog, kept, weight = self._backlog(), exp(-elapsed / AVERAGED_MS), min(elapsed, SAMPLE_MS) / AVERAGED_MS
         batches, length = sum(backlog.batches), sum(backlog.lengths)
         # While execution lags, the others' commands wait in their mempools, where this node does not see them.
