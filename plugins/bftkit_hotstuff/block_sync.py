@@ -94,7 +94,7 @@ def relay_proposal(state: State, message: Proposal, out: list[EngineOutput]) -> 
     """Send a proposal to the members that its author did not reach lately."""
     for peer in state.others:
         if state.relays.get((message.block.author, peer), 0) > state.now:
-            out.append(Send(peer, RelayedProposal(message), early=True))  # it is no promise of this replica
+            out.append(Send(peer, RelayedProposal(message)))
 
 
 def on_blocks(state: State, event: Received) -> list[EngineOutput]:
