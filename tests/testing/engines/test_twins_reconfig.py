@@ -59,7 +59,7 @@ def test_one_side_ends_the_epoch_before_the_other_learns_of_it(monkeypatch):
 def test_a_broken_rule_of_the_change_is_caught(broken, says):
     plan = TwinsPlan("pbft", losses=("", VIEW_CHANGES), aimed=True, seed=5, change=True)
     with applied(load_mutants()[broken]):
-        cases = twins_cases(plan, range(12))
+        cases = twins_cases(plan, range(40))
         problem = next((case.problem for _, case in cases if case.problem is not None), "")
     assert says in problem
 
