@@ -368,9 +368,12 @@ class Replica:
     def _request_handlers(self) -> dict[type, Callable[[Any], None]]:
         return {
             Commit: self._on_commit,
-            FetchBatches: lambda output: self.dissemination.want(output),  # noqa: PLW0108  # made after this table
+            FetchBatches: self._on_fetch_batches,
             StartCatchUp: self._on_start_catch_up,
         }
+
+    def _on_fetch_batches(self, output: FetchBatches) -> None:
+        self.dissemination.want(output)
 
     def _on_commit(self, output: Commit) -> None:
         """Handle a decision of the engine. Decisions behind the end of the epoch have no effect."""

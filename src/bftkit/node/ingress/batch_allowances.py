@@ -34,7 +34,7 @@ earns the price of the next one."""
 
 
 class PayerRole(IntEnum):
-    """Why a member pays for a batch. It has an allowance for each role."""
+    """Why a member pays for a batch. It has an allowance for each role. Integers, because they hash faster."""
 
     ORIGIN = auto()
     """It has sent the batch unasked, in its own name."""
