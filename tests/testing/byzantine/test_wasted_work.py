@@ -13,6 +13,7 @@ from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
 from bftkit.replica.batching import mempool
 from bftkit.testing.byzantine import unsolicited
+from bftkit.testing.checks import invalid_batches
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import make_world
 from tests.replica.parts import CLIENT
@@ -32,6 +33,20 @@ def served_after_ms(engine: str, behaviour: str) -> int:
 def test_wrongly_signed_batches_do_not_delay_clients(engine):
     with patch.object(unsolicited, "FLOOD_OF_BODIES", 60):
         assert served_after_ms(engine, "flooding wrong signatures") < 200
+
+
+def verify_all(settings, verify, sender, body, *, bodies, claims_in):
+    """Verify every signature in a batch, and accept it: what replicas must not do."""
+    for claim in claims_in(body.blob):
+        verify(*claim)
+    return body
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_wrongly_signed_batches_delay_clients_unless_the_first_invalid_signature_ends_the_check(monkeypatch, engine):
+    monkeypatch.setattr(unsolicited, "FLOOD_OF_BODIES", 60)
+    monkeypatch.setattr(invalid_batches, "validate_requests", verify_all)
+    assert served_after_ms(engine, "flooding wrong signatures") > 300
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
