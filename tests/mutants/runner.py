@@ -15,9 +15,11 @@ from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
 from importlib.metadata import entry_points
+from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, Protocol
 
+import anyio
 import msgspec
 import pytest
 
@@ -238,7 +240,7 @@ class DirectCheck(msgspec.Struct, frozen=True):
 class GroupTest(msgspec.Struct, frozen=True):
     """A hunt by one test that runs a simulated group: for rules whose breach costs work, or needs an exact story."""
 
-    test: Callable[..., None]
+    test: Callable[..., Any]
     arguments: tuple[Any, ...] = ()
 
     def describe(self) -> str:
@@ -248,7 +250,7 @@ class GroupTest(msgspec.Struct, frozen=True):
     def run(self, until: float) -> str | None:
         """Return that the test fails, or None."""
         try:
-            self.test(*self.arguments)
+            anyio.run(self.test, *self.arguments) if iscoroutinefunction(self.test) else self.test(*self.arguments)
         except (AssertionError, pytest.fail.Exception):
             return f"{self.test.__name__} fails"
         return None

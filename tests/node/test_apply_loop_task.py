@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 import anyio
+import anyio.abc
 import anyio.lowlevel
 import anyio.to_thread
 import pytest
@@ -71,18 +72,23 @@ async def test_a_short_job_is_done_in_place():
         tasks.cancel_scope.cancel()
 
 
+async def start_with_16_jobs(rig: Rig, tasks: anyio.abc.TaskGroup) -> None:
+    """Let the loop measure a first job, and then give it 16 more at once."""
+    tasks.start_soon(rig.stage.run)
+    rig.put(rig.job(1))
+    await wait_for(lambda: len(rig.outcomes) == 1)
+    for position in range(2, 18):
+        rig.stage.enqueue(rig.job(position))
+    rig.stage.resume()
+
+
 @pytest.mark.anyio
 async def test_other_tasks_have_their_turn_between_the_pieces_of_a_long_job_in_place():
     rig, heights = Rig(), set()
     rig.stage._worker = BlockingWorker(may_block=True, timer=lambda: 0.0)
     rig.stage.answered_at_once = 2
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(rig.stage.run)
-        rig.put(rig.job(1))
-        await wait_for(lambda: len(rig.outcomes) == 1)
-        for position in range(2, 18):
-            rig.stage.enqueue(rig.job(position))
-        rig.stage.resume()
+        await start_with_16_jobs(rig, tasks)
         while rig.executor.height < 17:
             heights.add(rig.executor.height)
             await anyio.lowlevel.checkpoint()
@@ -98,12 +104,7 @@ async def test_commands_that_were_quick_are_answered_together_while_they_stay_so
     monkeypatch.setattr(application, "perf_counter", lambda: executor.height * command_s)
     rig.stage._worker = BlockingWorker(progress=lambda: executor.height, timer=lambda: executor.height * 1e-6)
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(rig.stage.run)
-        rig.put(rig.job(1))
-        await wait_for(lambda: len(rig.outcomes) == 1)
-        for position in range(2, 18):
-            rig.stage.enqueue(rig.job(position))
-        rig.stage.resume()
+        await start_with_16_jobs(rig, tasks)
         await wait_for(lambda: sum(len(outcome.answers) for outcome in rig.outcomes) == 17)
         tasks.cancel_scope.cancel()
     assert len(rig.outcomes) == 1 + pieces

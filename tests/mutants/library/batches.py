@@ -1,12 +1,9 @@
 """Which batches a member fetches and takes, and which member pays for them, broken on purpose."""
 
 from collections.abc import Callable
-from inspect import iscoroutinefunction
 from typing import Any
 
-import anyio
 import msgspec
-import pytest
 
 from bftkit.core.batch import BatchBody, make_batch
 from bftkit.errors import MalformedMessage
@@ -100,15 +97,12 @@ def _check_a_late_answer() -> str | None:
 
 def fails(test: Callable[..., Any], *arguments: Any) -> tuple[DirectCheck]:
     """Return a hunt by one test of a single part, such as the node's limits, which the simulator does not run."""
+    hunt = GroupTest(test, arguments)
 
     def look() -> str | None:
-        try:
-            anyio.run(test, *arguments) if iscoroutinefunction(test) else test(*arguments)
-        except (AssertionError, pytest.fail.Exception):
-            return f"{test.__name__} fails"
-        return None
+        return hunt.run(0)
 
-    look.__doc__ = test.__name__.removeprefix("test_").replace("_", " ").capitalize()
+    look.__doc__ = hunt.describe()
     return (DirectCheck(look),)
 
 
