@@ -26,6 +26,7 @@ import pytest
 from bftkit.core.outputs import SetTimer
 from bftkit.errors import EngineError
 from bftkit.plugins import ENTRY_POINT_GROUP as ENGINES
+from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance import conformance_cases
 from bftkit.testing.conformance.case import Trial
 from bftkit.testing.engine_specs import Settings, clear_engine_cache
@@ -251,7 +252,7 @@ class GroupTest(msgspec.Struct, frozen=True):
         """Return that the test fails, or None."""
         try:
             anyio.run(self.test, *self.arguments) if iscoroutinefunction(self.test) else self.test(*self.arguments)
-        except (AssertionError, pytest.fail.Exception):
+        except (AssertionError, Violation, pytest.fail.Exception):
             return f"{self.test.__name__} fails"
         return None
 

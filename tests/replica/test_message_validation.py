@@ -201,7 +201,7 @@ def test_a_member_verifies_the_requests_in_a_batch_that_its_maker_sends():
 
     def verdict(sender, body, settings=settings):
         try:
-            checked = validate_requests(settings, verify, sender, body, bodies=bodies, claims_in=executor.claims_in)
+            checked = validate_requests(settings, verify, sender, body, bodies=bodies, is_signed=executor.is_signed)
         except MalformedMessage as error:
             return str(error)
         return "dropped" if checked is None else checked.flaw or "taken"
@@ -227,7 +227,7 @@ def test_an_offered_batch_is_taken_if_its_offerer_may_not_have_seen_the_flaw():
     evident = batch_of(forged, replace(open_session(), nonce=b"x" * 16))
     bodies.want((named.ref,), ())
     bodies.want_offered((offered.ref, evident.ref), 1)
-    check = partial(validate_requests, settings, verify, 1, bodies=bodies, claims_in=executor.claims_in)
+    check = partial(validate_requests, settings, verify, 1, bodies=bodies, is_signed=executor.is_signed)
     assert check(offered).flaw is None
     assert check(named).flaw is Flaw.IN_SESSION
     for body in (sent, evident):

@@ -5,13 +5,14 @@ correct replicas return the same results and reach the same state roots.
 """
 
 from bisect import bisect_right, insort
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import Protocol
 
 import msgspec
 
-from bftkit.core.batch import BatchRef, CommittedBatch
+from bftkit.core.batch import BatchBody, BatchRef, CommittedBatch
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
@@ -45,6 +46,9 @@ from bftkit.execution.state_machine import (
 )
 from bftkit.execution.user_code import CommandRunner, ReportFailure, call
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, decode_control
+
+VERDICTS_KEPT = 256
+"""Newest batches with valid signatures that are not hashed again when they are executed."""
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
@@ -88,7 +92,8 @@ class _CurrentBatch(msgspec.Struct):
 class Executor:
     """The replicated state: the application, the client sessions, and pending reconfigurations.
 
-    The node calls one method at a time. Other threads may only read `height`, `is_unverified` and `sessions.owner_of`.
+    The node calls one method at a time. Other threads may only use `height`, `is_unverified`, `sessions.owner_of`,
+    `claims_in` and `is_signed`.
     """
 
     def __init__(
@@ -115,6 +120,8 @@ class Executor:
         self._observer = observer
         self._domain = client_domain(first or genesis)
         self._verify = verify
+        self._signed_by: OrderedDict[bytes, tuple[bytes | None, ...]] = OrderedDict()
+        """Batches with valid signatures, by digest: the owners of their sessions when they were verified."""
         self.sessions: SessionTable = SessionTable(self._limits)
         self.changes: ChangeStateMachine = ChangeStateMachine(ChangeState.at_start(genesis.config))
         """Pending reconfigurations, as the log defines them. The replica runs the same state machine over the same
@@ -175,28 +182,52 @@ class Executor:
         self.height = height  # last, so that a thread which reads this height also finds its sessions
         return answers
 
-    def claims_in(self, blob: bytes | memoryview, *, in_sessions: bool = True) -> Iterator[SignedBytes]:
-        """Return the signatures to verify in a batch; raise msgspec.DecodeError if it is malformed.
+    def claims_in(self, blob: bytes | memoryview) -> Iterator[SignedBytes]:
+        """Return the signatures to verify in a batch; raise msgspec.DecodeError if it is malformed."""
+        return request_claims(decode_batch(blob), self._domain, self.sessions.owner_of)
+
+    def is_signed(self, body: BatchBody, verify: VerifySignature, *, in_sessions: bool = True) -> bool:
+        """Return whether a received batch is well formed, and the signatures of its clients are valid.
 
         Without `in_sessions`, those of commands are left out: the rest does not depend on the state.
         """
-        requests = decode_batch(blob)
-        # Not a list: what a signature covers is only hashed if the signatures before it are valid.
-        return self._claims([one for one in requests if in_sessions or not isinstance(one, SignedCommands)])
+        try:
+            requests = decode_batch(body.blob)
+        except (msgspec.DecodeError, RecursionError):
+            return False
+        return self._verify_all(body.ref, requests, self._owners(requests) if in_sessions else {}, verify)
 
-    def _claims(self, requests: list[AnyRequest]) -> Iterator[SignedBytes]:
+    def _are_signed(self, ref: BatchRef, requests: list[AnyRequest]) -> bool:
+        return self._verify_all(ref, requests, self._owners(requests), self._verify)
+
+    def _owners(self, requests: list[AnyRequest]) -> dict[SessionId, bytes | None]:
+        """Return the owner of each session that the requests name, in their order; None if it is not open."""
+        return {one.session: self.sessions.owner_of(one.session) for one in requests if isinstance(one, SignedCommands)}
+
+    def _verify_all(
+        self, ref: BatchRef, requests: list[AnyRequest], owners: dict[SessionId, bytes | None], verify: VerifySignature
+    ) -> bool:
+        """Verify the signatures in a batch up to the first invalid one; return whether there is none."""
+        # The verdict depends on the batch and on these owners alone. So a replica that finds it here has the same one
+        # as a replica that verifies, whichever sessions were open when the batch arrived.
+        signers = tuple(owners.values())
+        if self._signed_by.get(ref.digest) == signers:
+            return True
         # Begin at a place that jumps with each height, so that a forger can hardly make its signature the last one.
         start = int.from_bytes(sha256(b"%d" % self.height).digest()[:4]) % max(1, len(requests))
-        return request_claims(requests[start:] + requests[:start], self._domain, self.sessions.owner_of)
-
-    def _are_signed(self, requests: list[AnyRequest]) -> bool:
-        return all(self._verify(*claim) for claim in self._claims(requests))
+        claims = request_claims(requests[start:] + requests[:start], self._domain, owners.get)
+        if not all(verify(*claim) for claim in claims):
+            return False
+        self._signed_by[ref.digest] = signers
+        if len(self._signed_by) > VERDICTS_KEPT:
+            self._signed_by.popitem(last=False)
+        return True
 
     def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
         requests = open_batch(blob, ref.count)
         # All signatures come before the first command, and the first invalid one ends this. So a faulty member cannot
         # make replicas verify more than they execute for long.
-        if not is_verified and not self._are_signed([request for request, _ in requests]):
+        if not is_verified and not self._are_signed(ref, [request for request, _ in requests]):
             return []
         # One place for each request, so that the replies have the order of the requests although they are known at
         # different times.
@@ -305,7 +336,7 @@ class Executor:
             requests = decode_batch(blob)
         except (msgspec.DecodeError, RecursionError):
             return True  # a malformed batch never has an effect
-        return all(map(self._is_obsolete, requests)) or not (is_verified or self._are_signed(requests))
+        return all(map(self._is_obsolete, requests)) or not (is_verified or self._are_signed(ref, requests))
 
     def _is_obsolete(self, request: AnyRequest) -> bool:
         """Return whether a request was executed, or can never be executed any more."""

@@ -222,7 +222,7 @@ class NodeRuntime:
                 on_fetch=self.limits.batches.on_fetch,
                 expects_chunks=lambda: replica.state_transfer.download is not None,
                 claims_in=executor.claims_in,
-                validate_requests=partial(validate_requests, bodies=replica.bodies, claims_in=executor.claims_in),
+                validate_requests=partial(validate_requests, bodies=replica.bodies, is_signed=executor.is_signed),
                 is_redundant=replica.is_redundant,
             ),
         )

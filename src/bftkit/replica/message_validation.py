@@ -15,7 +15,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel
-from bftkit.core.statement import MemberSignature, SignedBytes, VerifySignature, statement_bytes
+from bftkit.core.statement import MemberSignature, VerifySignature, statement_bytes
 from bftkit.errors import MalformedMessage
 from bftkit.reconfig.commands import control_claims, control_problem, decode_control
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
@@ -170,11 +170,11 @@ def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature,
     return message
 
 
-class ClaimsIn(Protocol):
-    """See `bftkit.execution.executor.Executor.claims_in`."""
+class IsSigned(Protocol):
+    """See `bftkit.execution.executor.Executor.is_signed`."""
 
-    def __call__(self, blob: bytes | memoryview, *, in_sessions: bool = True) -> Iterable[SignedBytes]:
-        """Return the clients' signatures in a batch; raise msgspec.DecodeError if it is malformed."""
+    def __call__(self, body: BatchBody, verify: VerifySignature, *, in_sessions: bool = True) -> bool:
+        """Return whether a batch is well formed, and the signatures of its clients are valid."""
         ...
 
 
@@ -185,7 +185,7 @@ def validate_requests(
     body: BatchBody,
     *,
     bodies: BodyIndex,
-    claims_in: ClaimsIn,
+    is_signed: IsSigned,
 ) -> BatchBody | None:
     """Verify the clients' signatures in a batch; return it, None if it is of no use, or raise MalformedMessage.
 
@@ -202,23 +202,15 @@ def validate_requests(
         return None
     if bodies.is_committed(digest):
         return body  # it is verified when it is executed
-    if _are_valid(body.blob, verify, claims_in):
+    if is_signed(body, verify):
         return body
     if is_wanted:
-        is_evident = not _are_valid(body.blob, verify, partial(claims_in, in_sessions=False))
+        is_evident = not is_signed(body, verify, in_sessions=False)
         if bodies.offered_by(digest) is None:
             return msgspec.structs.replace(body, flaw=Flaw.EVIDENT if is_evident else Flaw.IN_SESSION)
         if not is_evident:
             return body
     raise MalformedMessage("a batch with a malformed request or an invalid signature of a client")
-
-
-def _are_valid(blob: bytes | memoryview, verify: VerifySignature, claims_in: ClaimsIn) -> bool:
-    try:
-        claims = claims_in(blob)
-    except (msgspec.DecodeError, RecursionError):
-        return False
-    return all(verify(*claim) for claim in claims)
 
 
 def validate_body(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody, epoch: int) -> BatchBody:

@@ -34,7 +34,7 @@ def _reject(*arguments: Any) -> BatchBody:
 def _refusing_every_flaw(original: Any) -> Any:
     def validate_requests(settings: Any, verify: Any, sender: int, body: BatchBody, **parts: Any) -> Any:
         is_offered = not body.ref.control and parts["bodies"].offered_by(body.ref.digest) is not None
-        if is_offered and not message_validation._are_valid(body.blob, verify, parts["claims_in"]):
+        if is_offered and not parts["is_signed"](body, verify):
             _reject()
         return original(settings, verify, sender, body, **parts)
 
@@ -50,7 +50,7 @@ def _check_a_flaw_in_a_session() -> str | None:
     bodies.want_offered((body.ref,), 1)
     try:
         taken = message_validation.validate_requests(
-            settings, verify, 1, body, bodies=bodies, claims_in=executor.claims_in
+            settings, verify, 1, body, bodies=bodies, is_signed=executor.is_signed
         )
     except MalformedMessage as error:
         return f"it is refused: {error}"

@@ -1,5 +1,6 @@
 """Clients' signatures, verified wrongly on purpose."""
 
+from contextlib import suppress
 from hashlib import sha256
 from types import SimpleNamespace
 from typing import Any
@@ -52,10 +53,10 @@ def _batch_of_a_forger() -> BatchBody:
 def _look_at_received_batches() -> str | None:
     """A member does not take an invalid batch from its maker: it would relay and propose it."""
     settings = settings_of()
-    claims_in = Executor(Journal(), settings.genesis, verify).claims_in
+    is_signed = Executor(Journal(), settings.genesis, verify).is_signed
     try:
         message_validation.validate_requests(
-            settings, verify, 1, _batch_of_a_forger(), bodies=BodyIndex(0, 4), claims_in=claims_in
+            settings, verify, 1, _batch_of_a_forger(), bodies=BodyIndex(0, 4), is_signed=is_signed
         )
     except MalformedMessage:
         return None
@@ -112,11 +113,17 @@ def _trusting(original: Any) -> Any:
 
 
 def _to_the_end(original: Any) -> Any:
-    def are_valid(blob: Any, verify: Any, claims_in: Any) -> bool:
-        verdicts: list[bool] = []
-        return bool(original(blob, lambda *claim: verdicts.append(verify(*claim)) or True, claims_in)) and all(verdicts)
+    def is_signed(self: Executor, body: BatchBody, verify: Any, **more: Any) -> bool:
+        with suppress(msgspec.DecodeError):
+            for claim in self.claims_in(body.blob):
+                verify(*claim)
+        return bool(original(self, body, verify, **more))
 
-    return are_valid
+    return is_signed
+
+
+def _for_any_owners(original: Any) -> Any:
+    return lambda self, ref, *more: ref.digest in self._signed_by or original(self, ref, *more)
 
 
 def _of_any_epoch(original: Any) -> Any:
@@ -192,9 +199,16 @@ MUTANTS = (
     Mutant(
         "replica: signatures behind an invalid one are verified",
         "The first invalid signature ends the check of a batch (decision 0054).",
-        "bftkit.replica.message_validation:_are_valid",
+        "bftkit.execution.executor:Executor.is_signed",
         _to_the_end,
         (GroupTest(test_wasted_work.test_wrongly_signed_batches_do_not_delay_clients, ("pbft",)),),
+    ),
+    Mutant(
+        "executor: a verdict outlasts the opening of a session",
+        "A batch is verified again if its sessions have other owners when it is executed (decision 0054).",
+        "bftkit.execution.executor:Executor._verify_all",
+        _for_any_owners,
+        (GroupTest(test_wasted_work.test_commands_forged_for_future_sessions_are_not_executed, ("hotstuff",)),),
     ),
     Mutant(
         "node: batches of an earlier epoch are trusted",

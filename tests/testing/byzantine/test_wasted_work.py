@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import msgspec
 import pytest
 
 from bftkit.core.batch import make_batch
@@ -13,7 +14,6 @@ from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
 from bftkit.replica.batching import mempool
 from bftkit.testing.byzantine import unsolicited
-from bftkit.testing.checks import invalid_batches
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import make_world
 from tests.replica.parts import CLIENT
@@ -35,17 +35,22 @@ def test_wrongly_signed_batches_do_not_delay_clients(engine):
         assert served_after_ms(engine, "flooding wrong signatures") < 200
 
 
-def verify_all(settings, verify, sender, body, *, bodies, claims_in):
+def serve_clients(world):
+    world.start()
+    assert world.events.run(60_000_000, lambda: all(client.done for client in world.clients))
+
+
+def verify_all(executor, body, verify, **options):
     """Verify every signature in a batch, and accept it: what replicas must not do."""
-    for claim in claims_in(body.blob):
+    for claim in executor.claims_in(body.blob):
         verify(*claim)
-    return body
+    return True
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 def test_wrongly_signed_batches_delay_clients_unless_the_first_invalid_signature_ends_the_check(monkeypatch, engine):
     monkeypatch.setattr(unsolicited, "FLOOD_OF_BODIES", 60)
-    monkeypatch.setattr(invalid_batches, "validate_requests", verify_all)
+    monkeypatch.setattr(Executor, "is_signed", verify_all)
     assert served_after_ms(engine, "flooding wrong signatures") > 300
 
 
@@ -70,9 +75,23 @@ def test_clients_whose_requests_a_member_puts_into_invalid_batches_are_served_by
     world = make_world(
         1, load_engine(engine), 4, Profile(clients=12, envelopes=4), byzantine={2: lambda to, message: [(to, message)]}
     )
-    world.start()
-    assert world.events.run(60_000_000, lambda: all(client.done for client in world.clients))
+    serve_clients(world)
     assert spoiled
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_commands_forged_for_future_sessions_are_not_executed(engine):
+    commands = msgspec.Raw(canonical([b"forged"]))
+    forged = [canonical(SignedCommands((height, 0), 1, 1, 0, commands, bytes(64))) for height in range(1, 9)]
+
+    def spoil(epoch, origin, requests, count, **more):
+        added = forged if origin == 2 else []
+        return make_batch(epoch, origin, [*requests, *added], count + len(added), **more)
+
+    profile, byzantine = Profile(clients=12, envelopes=1), {2: lambda to, message: [(to, message)]}
+    with patch.object(mempool, "make_batch", spoil):
+        for seed in range(3):  # the simulator raises if a command is executed that no client has submitted
+            serve_clients(make_world(seed, load_engine(engine), 4, profile, byzantine=byzantine))
 
 
 @pytest.mark.parametrize(("engine", "verifies"), [("raft", False), ("pbft", True)])

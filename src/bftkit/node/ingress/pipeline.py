@@ -11,7 +11,7 @@ has free cores: see `bftkit.node.ingress.signature_workers`.
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -41,7 +41,6 @@ from bftkit.replica.message_cost import (
 )
 from bftkit.replica.message_validation import (
     REDUNDANT,
-    ClaimsIn,
     IsRedundant,
     nothing_is_redundant,
     validate_body,
@@ -98,7 +97,8 @@ class PipelineCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     on_fetch: Callable[[str, FetchBodies], None] = lambda peer, message: None
     expects_chunks: Callable[[], bool] = lambda: True
     """Returns whether a snapshot is being fetched."""
-    claims_in: ClaimsIn = lambda blob, in_sessions=True: ()
+    claims_in: Callable[[bytes | memoryview], Iterable[SignedBytes]] = lambda blob: ()
+    """Returns the signatures of the clients in a batch, to verify them ahead."""
     validate_requests: Callable[[ReplicaSettings, VerifySignature, ReplicaIndex, BatchBody], BatchBody | None] = (
         lambda settings, verify, sender, body: body
     )

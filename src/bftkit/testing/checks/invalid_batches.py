@@ -8,7 +8,7 @@ from bftkit.core.statement import VerifySignature
 from bftkit.errors import MalformedMessage
 from bftkit.node.ingress.pipeline import Opened
 from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.message_validation import ClaimsIn, validate_requests
+from bftkit.replica.message_validation import IsSigned, validate_requests
 from bftkit.replica.messages import OfferBodies
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.safety import Violation
@@ -17,10 +17,10 @@ from bftkit.testing.checks.safety import Violation
 class InvalidBatchAudit:
     """Verifies the batches that one incarnation of a member receives, and watches its offers."""
 
-    def __init__(self, verify: VerifySignature, bodies: BodyIndex, claims_in: ClaimsIn) -> None:
+    def __init__(self, verify: VerifySignature, bodies: BodyIndex, is_signed: IsSigned) -> None:
         self._verify = verify
         self._bodies = bodies
-        self._claims_in = claims_in
+        self._is_signed = is_signed
         self._flaws: dict[bytes, Flaw | None] = {}
 
     def receive(self, settings: ReplicaSettings, sender: ReplicaIndex, opened: Opened) -> Opened | None:
@@ -36,7 +36,7 @@ class InvalidBatchAudit:
             return opened
         try:
             body = validate_requests(
-                settings, self._verify, sender, opened.message, bodies=self._bodies, claims_in=self._claims_in
+                settings, self._verify, sender, opened.message, bodies=self._bodies, is_signed=self._is_signed
             )
         except MalformedMessage:
             return None

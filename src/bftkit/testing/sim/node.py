@@ -173,7 +173,7 @@ class SimulatedNode(MemberContext):
         self._output_handlers = self._handlers()
         self.gate = DurabilityGate(self._append, self.log.durable_index)
         self._audit = DurabilityAudit(self.index, self.log.durable_index)
-        self._batches = InvalidBatchAudit(self.processor.verify, self.replica.bodies, self.executor.claims_in)
+        self._batches = InvalidBatchAudit(self.processor.verify, self.replica.bodies, self.executor.is_signed)
         self.crash_plan.reached("node.after_recovery")
         self._outputs(self.replica.start(self.clock.now_ms(), recovered.uncommitted, self._incarnation_name()))
         self._end_turn()
