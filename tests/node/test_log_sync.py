@@ -28,3 +28,24 @@ async def test_the_waiting_time_of_a_sync_starts_with_the_first_request(monkeypa
             await synced.wait()
         tasks.cancel_scope.cancel()
     assert (counters.fsyncs, counters.sync_waited_us, counters.sync_us) == (1, 7, 0)
+
+
+@pytest.mark.anyio
+async def test_a_request_during_a_sync_causes_no_second_one():
+    counters, synced = ReplicaLoopCounters(), anyio.Event()
+
+    def hit(failpoint: str) -> None:
+        if failpoint == "shard.before_sync":
+            anyio.from_thread.run_sync(sync.ask)
+
+    log = Log.open(MemoryStorage(), "log", bytes(32))
+    sync = LogSync(log, counters, lambda index: synced.set(), lambda is_full: None, hit)
+    sync.ask()
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(sync.run)
+        with anyio.fail_after(60):
+            await synced.wait()
+            await anyio.wait_all_tasks_blocked()
+        assert not sync._is_syncing
+        tasks.cancel_scope.cancel()
+    assert counters.fsyncs == 1

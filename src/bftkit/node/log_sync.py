@@ -51,6 +51,8 @@ class LogSync:
         """Number of the sync that is in progress; any thread may read it."""
         self._worker = BlockingWorker(may_block=may_block, pauses=True)
         self._wanted = anyio.Event()
+        self._is_syncing = False
+        """Whether `run` has begun a sync, and not yet reported its end."""
         self._asked = 0
         """Time of the first request for the next sync."""
         self._trim_below = 0
@@ -65,7 +67,12 @@ class LogSync:
         return self._trim_below > 0
 
     def ask(self) -> None:
-        """Sync the log: in place if there is little to write and the disk is fast, else soon."""
+        """Sync the log: in place if there is little to write and the disk is fast, else soon.
+
+        During a sync this does nothing: that one may suffice. If it does not, `durable` must ask again.
+        """
+        if self._is_syncing:
+            return
         is_little = not self._trim_below and self._log.buffered_bytes <= LITTLE_BYTES
         # Leave long syncs to `run`. It also makes the pauses between attempts while the disk is full.
         if not is_little or self.disk_is_full or self._wanted.is_set() or not self._worker.runs_inline():
@@ -93,6 +100,7 @@ class LogSync:
             below, self._trim_below = self._trim_below, 0
             began = perf_counter_ns()
             self._counters.sync_waited_us += (began - self._asked) // 1_000
+            self._is_syncing = True
             try:
                 is_little = not below and self._log.buffered_bytes <= LITTLE_BYTES
                 durable = await self._worker.do(self.sync, below, is_little=is_little)
@@ -108,6 +116,8 @@ class LogSync:
                 self.ask_later()
                 await anyio.sleep(FULL_DISK_RETRY_S)
                 continue
+            finally:
+                self._is_syncing = False
             if self.disk_is_full:
                 self.disk_is_full = False
                 self._disk_filled(False)
