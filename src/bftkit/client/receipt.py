@@ -16,7 +16,7 @@ CommandId = tuple[SessionId, int]
 """The session of a command, and its sequence there."""
 
 
-class Receipt(msgspec.Struct, frozen=True):
+class Receipt(msgspec.Struct, frozen=True, gc=False):
     """The result of an executed command."""
 
     height: int

@@ -40,6 +40,11 @@ def command_context() -> CommandContext:
     return context
 
 
+def set_context(context: CommandContext) -> None:
+    """Replace the context inside of `executing`, which restores the earlier one at its end."""
+    _current.set(context)
+
+
 @contextmanager
 def executing(client: bytes, application_version: int = 1) -> Iterator[None]:
     """Set the context of the commands that are executed inside."""

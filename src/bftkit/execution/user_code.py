@@ -15,7 +15,7 @@ import msgspec
 
 from bftkit.core.batch import CommittedBatch
 from bftkit.errors import ApplicationError, Rejected
-from bftkit.execution.context import executing
+from bftkit.execution.context import CommandContext, executing, set_context
 from bftkit.execution.requests import CommandFailure, Result
 
 P = ParamSpec("P")
@@ -109,13 +109,16 @@ class CommandRunner:
     def _run(self, batch: CommittedBatch) -> list[Result]:
         results: list[Result] = []
         self._progress = batch.height, results
-        for client, count in batch.clients or ((b"", len(batch.commands)),):
-            commands = batch.commands[len(results) : len(results) + count]
-            with executing(client, batch.application_version), localcontext(_DECIMALS):
-                if self._apply_batch is None:
-                    self._run_each(commands, batch.height, results)
-                else:
-                    self._run_portions(self._apply_batch, commands, batch.height, results)
+        with executing(b"", batch.application_version):
+            for client, count in batch.clients or ((b"", len(batch.commands)),):
+                commands = batch.commands[len(results) : len(results) + count]
+                # No `executing` for each client: that would cost as much as ten quick commands.
+                set_context(CommandContext(client, batch.application_version))
+                with localcontext(_DECIMALS):
+                    if self._apply_batch is None:
+                        self._run_each(commands, batch.height, results)
+                    else:
+                        self._run_portions(self._apply_batch, commands, batch.height, results)
         return results
 
     def _run_each(self, commands: Sequence[bytes], height: int, results: list[Result]) -> None:
