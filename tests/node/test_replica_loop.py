@@ -33,7 +33,7 @@ from bftkit.storage.memory import MemoryStorage
 from bftkit.storage.snapshots.file import CHUNK_BYTES
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
-from bftkit.wire.auth import verify
+from bftkit.wire.auth import SignatureVerifier, verify
 from bftkit.wire.envelope import decode_envelope
 from tests.node.parts import Hands, frames_of
 from tests.replica.epochs.changes import SPECS, governed, link_from, place
@@ -89,7 +89,10 @@ class Rig:
         self.charged: dict[str, int] = defaultdict(int)
         self.short: dict[str, int] = defaultdict(int)
         """Short messages that each member has paid for."""
-        callbacks = LoopCallbacks(on_output=self.outputs.append, on_failure=self.fail, on_answer=self.charge)
+        self.verifier = SignatureVerifier()
+        callbacks = LoopCallbacks(
+            on_output=self.outputs.append, on_failure=self.fail, on_answer=self.charge, on_signed=self.verifier.add
+        )
         self.shard = ReplicaLoop(self.replica, KEYS[0], disk, self.wire, self.clock, callbacks=callbacks)
 
     def fail(self, error: Exception) -> None:
@@ -157,7 +160,9 @@ def test_a_vote_waits_for_the_disk_and_is_signed_once():
     rig.shard._turn([], rig.shard._gate.durable(rig.shard._sync.sync()))
     assert rig.shard.counters.signatures == 1
     (vote,) = {*rig.wire.to("n1", Vote), *rig.wire.to("n3", Vote)}
-    assert verify(KEYS[0].public_key, statement_bytes(SETTINGS.domain, vote.statement()), vote.signature)
+    claim = KEYS[0].public_key, statement_bytes(SETTINGS.domain, vote.statement()), vote.signature
+    assert verify(*claim)
+    assert rig.verifier.unknown([claim]) == [], "it is not verified when it comes back in a certificate"
     assert [event.message for event in rig.engine.told(Received)] == [vote]
 
 

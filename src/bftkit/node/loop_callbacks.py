@@ -32,6 +32,8 @@ class LoopCallbacks(msgspec.Struct, frozen=True, kw_only=True):
     """Called with a member and a message to it alone; returns the message to send, or None."""
     on_own_batch: Callable[[BatchBody], None] = lambda body: None
     """Called with each batch that this replica has made."""
+    on_signed: Callable[[bytes, bytes, bytes], None] = lambda public_key, statement, signature: None
+    """Called with each vote that this replica has signed: it comes back in certificates, and needs no verification."""
     on_failure: Callable[[Exception], None] = _raise
     """Called with the error of a turn that ran in another task than the loop's own."""
     hit: Hit = pass_by

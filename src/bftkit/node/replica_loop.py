@@ -352,7 +352,9 @@ class ReplicaLoop:
         if not isinstance(message, SignedMessage) or getattr(message, "signature", None):
             return message
         self.counters.signatures += 1
-        signature = self._key.sign(statement_bytes(self._epoch_settings.domain, message.statement()))
+        statement = statement_bytes(self._epoch_settings.domain, message.statement())
+        signature = self._key.sign(statement)
+        self._callbacks.on_signed(self._key.public_key, statement, signature)
         return msgspec.structs.replace(message, signature=signature)
 
     def _send(self, output: Send) -> None:

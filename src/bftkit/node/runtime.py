@@ -183,6 +183,7 @@ class NodeRuntime:
             on_answer=self.limits.charge,
             before_send=self.limits.batches.before_send,
             on_own_batch=self.limits.batches.on_own_batch,
+            on_signed=verifier.add,
             on_failure=self._fail,
             hit=parts.hit,
         )
