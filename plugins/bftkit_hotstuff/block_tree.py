@@ -91,6 +91,10 @@ class BlockTree:
             yield node
             node = nodes.get(node.header.parent)
 
+    def batches_in_branch(self, block: bytes) -> set[bytes]:
+        """Return the digests of the batches that a block and its uncommitted ancestors name."""
+        return {ref.digest for node in self.branch(block) for ref in node.block.refs}
+
     def is_joined(self, node: BlockNode) -> bool:
         """Return whether a block extends the committed branch directly.
 

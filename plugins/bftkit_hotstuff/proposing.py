@@ -9,7 +9,7 @@ from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.leader_reputation import leader, may_lead
 from bftkit_hotstuff.messages import Block, Certificates, Proposal, block_of
 from bftkit_hotstuff.pacemaker import may_resend, take_qc, take_tc
-from bftkit_hotstuff.request_timers import is_unfinished, newest_branch, next_height, track_request
+from bftkit_hotstuff.request_timers import is_unfinished, next_height, track_request
 from bftkit_hotstuff.state import State
 from bftkit_hotstuff.voting import cast_vote, repeat_vote
 
@@ -25,8 +25,7 @@ def propose(state: State, out: list[EngineOutput]) -> None:
     if not may_propose(state):
         return
     height = next_height(state)
-    branch = newest_branch(state)
-    taken = {ref.digest for node in branch for ref in node.block.refs}
+    taken = state.tree.batches_in_branch(block_of(state.high_qc))
     room = state.options.batches_per_block if height <= state.vote_limit else 0
     refs = tuple(state.pending.choose(room, taken))
     if not refs and not is_unfinished(state):
@@ -128,7 +127,7 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
 
 def repeats_a_batch(state: State, block: Block) -> bool:
     """Return whether a block names a batch of its uncommitted ancestors, which would be executed again for free."""
-    taken = {ref.digest for node in state.tree.branch(block_of(block.justify)) for ref in node.block.refs}
+    taken = state.tree.batches_in_branch(block_of(block.justify))
     return any(ref.digest in taken for ref in block.refs)
 
 
