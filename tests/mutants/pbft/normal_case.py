@@ -16,7 +16,16 @@ from bftkit_pbft.window import window_length
 from tests.mutants.library.schedules import BUSY
 from tests.mutants.pbft.schedules import CALM, VIEWS
 from tests.mutants.runner import ConformanceHunt, GroupTest, Mutant, Schedules, doing_nothing
+from tests.plugins.pbft import test_view_change as view_changes
 from tests.replica.batching import test_repetitions as repetitions
+
+
+def _without_own_name(original: Any) -> Any:
+    def request_bodies(state: Any, slot: Any) -> Any:
+        request = original(state, slot)
+        return msgspec.structs.replace(request, proposer=None) if request.proposer == state.own else request
+
+    return request_bodies
 
 
 def _without(kind: type) -> Any:
@@ -237,6 +246,13 @@ MUTANTS = (
         "bftkit_pbft.normal_case:repeats_a_batch",
         lambda original: lambda state, message: False,
         (GroupTest(repetitions.test_a_leader_has_a_batch_executed_only_a_few_times, ("pbft",)),),
+    ),
+    Mutant(
+        "pbft: a new primary charges the member that it asks",
+        "No other member pays for the batches that a new primary lacks (decision 0064).",
+        "bftkit_pbft.normal_case:request_bodies",
+        _without_own_name,
+        (GroupTest(view_changes.test_a_new_primary_charges_no_other_member_for_the_batches_that_it_has_missed),),
     ),
 )
 """All of them."""

@@ -3,7 +3,7 @@
 import pytest
 
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, SuspectLeader
-from bftkit.core.outputs import Broadcast, ForwardBatches, Persist, ReportEquivocation, Send, SetTimer
+from bftkit.core.outputs import Broadcast, FetchBatches, ForwardBatches, Persist, ReportEquivocation, Send, SetTimer
 from bftkit_pbft.messages import (
     CommitVote,
     FetchNewView,
@@ -304,3 +304,22 @@ def test_a_group_replaces_a_primary_that_its_nodes_find_too_costly():
         group.step(instance, SuspectLeader(group.now, 0))
     group.run(100)
     assert [instance.engine.view for instance in group.instances] == [1] * 4
+
+
+def test_a_new_primary_charges_no_other_member_for_the_batches_that_it_has_missed():
+    group, payers = group_of(4), []
+    new_primary = group.instances[1]
+
+    def note(instance, event, outputs):
+        payers.extend(one.proposer for one in outputs if isinstance(one, FetchBatches) and instance is new_primary)
+
+    group.on_step = note
+    group.deliverable = lambda sender, receiver, what: receiver != 1 and not isinstance(what, CommitVote)
+    group.submit("prepared", to=(0, 2, 3))
+    group.run(10)
+    group.crash(0)
+    group.deliverable = None
+    for instance in group.instances[1:]:
+        group.step(instance, SuspectLeader(group.now, 0))
+    group.run_until(lambda: bool(new_primary.log), 1_000)
+    assert set(payers) == {1}
