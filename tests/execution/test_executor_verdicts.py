@@ -53,6 +53,12 @@ def test_a_verdict_without_the_commands_does_not_count_for_them():
     assert here.execute(FORGED) == (0, 1)
 
 
+def test_executing_a_miscounted_batch_gives_no_verdict_on_its_signatures():
+    here, body = Counting(), batch_of(msgspec.structs.replace(open_session(), signature=bytes(64)), count=2)
+    assert here.execute(body) == (0, 0)
+    assert not here.executor.is_signed(body, verify)
+
+
 def test_only_the_newest_verdicts_are_kept():
     here = Counting()
     bodies = [batch_of(open_session(nonce=number.to_bytes(16))) for number in range(VERDICTS_KEPT + 1)]

@@ -225,6 +225,8 @@ class Executor:
 
     def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
         requests = open_batch(blob, ref.count)
+        if not requests:
+            return []  # it is malformed, and must not get the verdict of a batch without signatures
         # All signatures come before the first command, and the first invalid one ends this. So a faulty member cannot
         # make replicas verify more than they execute for long.
         if not is_verified and not self._are_signed(ref, [request for request, _ in requests]):
