@@ -151,12 +151,15 @@ def is_valid_here(state: State, block: Block, out: list[EngineOutput]) -> bool:
 
 
 def recheck_proposal(state: State, out: list[EngineOutput]) -> None:
-    """Replace this round's block if its parent has arrived and shows that another member leads the round.
+    """Replace this round's block if its parent has arrived and shows that the block is invalid.
 
-    Until the parent is here, the leader is unknown, and a Byzantine member may have sent its block first.
+    Until the parent is here, the leader is unknown, and a Byzantine member may have sent its block first. The block may
+    also repeat a batch of that parent.
     """
     node = state.proposal
-    if node is None or state.voted_round >= node.round or is_valid_here(state, node.block, out):
+    if node is None or state.voted_round >= node.round:
+        return
+    if is_valid_here(state, node.block, out) and not repeats_a_batch(state, node.block):
         return
     state.proposal = None
     for message in state.rivals.values():

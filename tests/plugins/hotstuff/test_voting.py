@@ -116,6 +116,15 @@ def test_a_block_that_repeats_a_batch_of_its_uncommitted_parent_gets_no_vote():
         assert bool(sent(replica.see(block_on(parent, 2, refs)), Vote)) is votes
 
 
+def test_a_block_that_repeats_a_batch_gets_no_vote_when_its_parent_comes_late():
+    parent = block_on(None, 1, [A])
+    for refs, votes in (([B], True), ([B, A], False)):
+        replica = Lone(own=0)
+        replica.have(A, B)
+        assert not sent(replica.see(block_on(parent, 2, refs)), Vote)
+        assert bool(sent(replica.see(parent), Vote)) is votes
+
+
 def test_a_body_that_was_decided_before_completes_a_block():
     replica = Lone()
     replica.see(block_on(None, 1, [A]))
