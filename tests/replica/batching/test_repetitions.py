@@ -52,6 +52,13 @@ def test_a_leader_beyond_its_allowance_is_suspected_and_delays_no_other_one():
     assert available(host, 3) == AFFORDED
 
 
+def test_no_member_inherits_a_debt_with_its_index_in_the_next_epoch():
+    host = with_decided(LONG)
+    assert (available(host, 3), available(host, 3)) == (AFFORDED, 0)
+    host.replica.dissemination.enter_epoch()
+    assert available(host, 3) == AFFORDED
+
+
 @pytest.mark.parametrize("proposer", [None, 0], ids=["of an earlier view", "its own"])
 def test_other_proposals_have_no_limit(proposer):
     host = with_decided(LONG)

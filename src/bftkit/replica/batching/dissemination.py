@@ -77,6 +77,7 @@ class Dissemination:
             self._context.emit(*(Refuse(token, NO_VOTE, retry_ms) for token in self._mempool.drain()))
         self._bodies.want_only_decided()
         self.requested.clear()
+        self._repetitions = RepetitionAllowances()  # the indices may mean other members now
 
     # -- Make batches from requests -----------------------------------------------------------------
 
