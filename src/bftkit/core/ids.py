@@ -23,7 +23,7 @@ OLDEST_PROTOCOL_VERSION = 1
 STATEMENT_VERSION = 1
 """Version of signed statements, and of the rules for valid signatures (ZIP-215, see `bftkit.wire.auth`).
 
-It is part of every signed statement. Signatures outlive connections and releases, so it is not negotiated."""
+It is part of every statement of a member. Signatures outlive connections and releases, so it is not negotiated."""
 
 ZERO_DIGEST = bytes(DIGEST_BYTES)
 """First value of a hash chain."""
