@@ -13,7 +13,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import EngineOutput, Send, StartCatchUp
-from bftkit_hotstuff.messages import Block, Blocks, FetchBlocks, Proposal, RelayedProposal, block_of
+from bftkit_hotstuff.messages import Block, Blocks, Certificates, FetchBlocks, RelayedProposal, block_of
 from bftkit_hotstuff.state import State, Wanted
 from bftkit_hotstuff.validation import MAX_BLOCKS, window_length
 
@@ -90,11 +90,9 @@ def on_fetch_blocks(state: State, event: Received) -> list[EngineOutput]:
     return [Send(event.sender, Blocks(message.block, state.committed, tuple(found)))]
 
 
-def relay_proposal(state: State, message: Proposal, out: list[EngineOutput]) -> None:
-    """Send a proposal to the members that its author did not reach lately."""
-    for peer in state.others:
-        if state.relays.get((message.block.author, peer), 0) > state.now:
-            out.append(Send(peer, RelayedProposal(message)))
+def relay(state: State, author: ReplicaIndex, message: RelayedProposal | Certificates, out: list[EngineOutput]) -> None:
+    """Send a leader's proposal, or its last QC, to the members that this leader did not reach lately."""
+    out.extend(Send(peer, message) for peer in state.others if state.relays_to(peer, author))
 
 
 def on_blocks(state: State, event: Received) -> list[EngineOutput]:

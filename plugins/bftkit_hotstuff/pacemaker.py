@@ -9,7 +9,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, FetchBatches, Persist, Send
 from bftkit.core.votes import Evidence
-from bftkit_hotstuff.block_sync import retry_fetches, want_block
+from bftkit_hotstuff.block_sync import relay, retry_fetches, want_block
 from bftkit_hotstuff.leader_reputation import leader
 from bftkit_hotstuff.messages import (
     Certificates,
@@ -86,6 +86,9 @@ def on_certificates(state: State, event: Received) -> list[EngineOutput]:
     out: list[EngineOutput] = []
     message: Certificates = event.message
     if state.sealed is None:
+        if message.round > state.round and message.tc is None:
+            # No proposal follows this QC. A member that misses it would wait for one, and find the leader slow.
+            relay(state, event.sender, message, out)
         take_qc(state, message.high_qc, out)
         take_tc(state, message.tc, out)
         if message.round < state.round:

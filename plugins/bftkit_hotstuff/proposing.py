@@ -4,10 +4,10 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Broadcast, EngineOutput, FetchBatches, Reject
 from bftkit.core.votes import Evidence
-from bftkit_hotstuff.block_sync import add_if_wanted, is_in_reach, relay_proposal, want_block
+from bftkit_hotstuff.block_sync import add_if_wanted, is_in_reach, relay, want_block
 from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.leader_reputation import leader, may_lead
-from bftkit_hotstuff.messages import Block, Certificates, Proposal, block_of
+from bftkit_hotstuff.messages import Block, Certificates, Proposal, RelayedProposal, block_of
 from bftkit_hotstuff.pacemaker import may_resend, take_qc, take_tc
 from bftkit_hotstuff.request_timers import is_unfinished, next_height, track_request
 from bftkit_hotstuff.state import State
@@ -87,7 +87,7 @@ def on_proposal(state: State, event: Received) -> list[EngineOutput]:
         add_if_wanted(state, message.block)
     elif state.proposal is None:
         if event.sender == message.block.author:
-            relay_proposal(state, message, out)
+            relay(state, event.sender, RelayedProposal(message), out)
         accept(state, message, out, event.sender)
     elif state.proposal.block.author == message.block.author:
         _on_second_proposal(state, state.proposal, message, out)

@@ -98,6 +98,14 @@ def forward_to_leader(state: State, leader: ReplicaIndex | None, out: list[Engin
     return waiting
 
 
+def _forward_around_link(state: State, leader: ReplicaIndex, out: list[EngineOutput]) -> None:
+    """Forward the oldest batch at once if its origin does not reach the leader, which would be idle and seem slow."""
+    oldest = next(iter(state.tracked.values()))
+    if state.relays_to(leader, oldest.ref.origin) and not _is_known_to(state, leader):
+        oldest.offered |= 1 << leader
+        out.append(ForwardBatches((oldest.ref,), leader))
+
+
 def forward_to_all(state: State, out: list[EngineOutput]) -> None:
     """Forward pending batches to all members, so that they track them and time out as well."""
     all_members = (1 << state.quorum.members) - 1
@@ -159,6 +167,8 @@ def arm_timers(state: State, out: list[EngineOutput], leader: ReplicaIndex | Non
         return
     unfinished = is_unfinished(state)
     work = bool(state.tracked) or unfinished
+    if work and not unfinished and leader is not None:
+        _forward_around_link(state, leader, out)
     if not work or (not unfinished and window_is_full(state)):
         state.slow_leaders.rest()
     if not work:

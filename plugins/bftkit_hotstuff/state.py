@@ -191,6 +191,10 @@ class State:
         """Return how far a certified block may stand above the committed height of its voters; see `may_vote`."""
         return max(window_length(self.context), MAX_LINKS)
 
+    def relays_to(self, peer: ReplicaIndex, author: ReplicaIndex) -> bool:
+        """Return whether a member has lately lacked a proposal of this author, as if their link were cut."""
+        return self.relays.get((author, peer), 0) > self.now
+
     def vote_for(self, node: BlockNode) -> Vote:
         """Return the vote for a block, signed later by the replica that hosts the engine."""
         vote = Vote(node.round, node.id)

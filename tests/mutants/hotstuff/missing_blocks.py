@@ -1,7 +1,10 @@
 """What a replica does about blocks that do not reach it, broken on purpose."""
 
+from typing import Any
+
 from bftkit.core.log import CommitEntry
 from bftkit.testing.engines.group import EngineGroup
+from bftkit_hotstuff.messages import Certificates
 from bftkit_hotstuff.validation import window_length
 from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing
@@ -29,11 +32,21 @@ def with_a_member_that_waits_for_a_state(group: EngineGroup) -> str | None:
     return None if kept <= window + 1 else f"it keeps {kept} blocks, and a window has {window}"
 
 
+def _only_proposals(original: Any) -> Any:
+    def relay(state: Any, author: int, message: Any, out: Any) -> None:
+        if not isinstance(message, Certificates):
+            original(state, author, message, out)
+
+    return relay
+
+
+OFTEN_IDLE = GroupTest(test_schedules.test_a_cut_link_costs_few_rounds_if_the_group_is_often_idle, ((2, 3),))
+
 MUTANTS = (
     Mutant(
         "hotstuff: proposals are not relayed",
         "A member that a leader does not reach has to fetch each of its blocks.",
-        "bftkit_hotstuff.block_sync:relay_proposal",
+        "bftkit_hotstuff.block_sync:relay",
         doing_nothing,
         (UnderLoad(with_a_cut_link),),
     ),
@@ -50,6 +63,20 @@ MUTANTS = (
         "bftkit_hotstuff.proposing:accept",
         lambda original: lambda state, message, out, sender: original(state, message, out, message.block.author),
         (GroupTest(test_schedules.test_with_a_cut_link_no_block_waits_for_a_second_request_for_its_batches),),
+    ),
+    Mutant(
+        "hotstuff: the last QC is not relayed",
+        "A member that a leader does not reach learns that no proposal follows (decision 0052).",
+        "bftkit_hotstuff.block_sync:relay",
+        _only_proposals,
+        (OFTEN_IDLE,),
+    ),
+    Mutant(
+        "hotstuff: batches wait at a cut link",
+        "An idle leader is offered a batch at once if its origin does not reach it (decision 0052).",
+        "bftkit_hotstuff.request_timers:_forward_around_link",
+        doing_nothing,
+        (OFTEN_IDLE,),
     ),
 )
 """All of them."""

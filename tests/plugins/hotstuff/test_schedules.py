@@ -6,6 +6,7 @@ from bftkit.testing import Profile, World
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.scenario import all_decided
 from bftkit.testing.simulation import run_schedule
+from bftkit_hotstuff.request_timers import next_height
 from tests.plugins.hotstuff.parts import group_of
 from tests.portions import one_in
 
@@ -109,3 +110,15 @@ def test_with_a_cut_link_no_block_waits_for_a_second_request_for_its_batches():
     world.network.cut(0, 1)
     world.network.cut(1, 0)
     assert world.events.run(450_000, lambda: all(client.done for client in world.clients))
+
+
+@pytest.mark.parametrize("link", [(0, 1), (2, 3)])
+def test_a_cut_link_costs_few_rounds_if_the_group_is_often_idle(link):
+    world = World(1, Profile(clients=1, envelopes=1_000, think_ms=10), engine="hotstuff", replicas=4)
+    world.start()
+    world.network.cut(*link)
+    world.network.cut(*reversed(link))
+    world.events.run(5_000_000, lambda: False)
+    state = world.nodes[1].replica.engine.state
+    assert state.committed > 1_000
+    assert state.round - next_height(state) <= 5
