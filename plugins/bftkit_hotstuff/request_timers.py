@@ -52,6 +52,9 @@ def is_unfinished(state: State) -> bool:
     branch = newest_branch(state)
     if any(node.block.refs for node in branch):
         return True
+    # A newer QC may have arrived after this round's proposal, which then does not extend it.
+    if state.proposal is not None and state.tree.batches_in_branch(block_of(state.high_qc)):
+        return True
     # Undecided empty blocks may fill the window. More of them commit those, and then the window moves for the batches.
     if state.tracked and len(branch) >= state.chain_length and branch[0].height >= state.vote_limit:
         return True

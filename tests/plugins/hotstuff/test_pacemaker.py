@@ -82,6 +82,15 @@ def test_the_newest_certificate_in_a_timeout_is_kept():
     assert replica.state.round == 4
 
 
+def test_the_timer_runs_for_a_certified_block_that_the_proposal_does_not_extend():
+    replica, passed_over = Lone(), block_on(None, 1, [A])
+    replica.see(passed_over)  # without its batch, which is therefore not tracked
+    replica.see(block_on(None, 2, []), tc_for(1))
+    assert replica.state.proposal.round == 2
+    replica.certify(passed_over)
+    assert sent(replica.fire("round", after=2_000), Timeout)
+
+
 def test_an_older_certificate_never_replaces_a_newer_one():
     replica, chain = Lone(), chain_of(3)
     replica.certify(chain[2])
