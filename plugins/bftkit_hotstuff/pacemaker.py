@@ -134,8 +134,8 @@ def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
         return out
     if state.waiting_since is None:
         state.waiting_since = state.now
-        if state.proposal is None and first is not None:
-            send_certificates(state, first, out)
+    if state.proposal is None and first is not None:
+        send_certificates(state, first, out)
     return out
 
 

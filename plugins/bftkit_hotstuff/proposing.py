@@ -86,9 +86,10 @@ def on_proposal(state: State, event: Received) -> list[EngineOutput]:
     if message.round != state.round:
         add_if_wanted(state, message.block)
     elif state.proposal is None:
-        if event.sender == message.block.author:
-            relay(state, event.sender, RelayedProposal(message), out)
         accept(state, message, out, event.sender)
+        # Only an accepted one: its author could send a refused one again and again.
+        if state.proposal is not None and event.sender == message.block.author:
+            relay(state, event.sender, RelayedProposal(message), out)
     elif state.proposal.block.author == message.block.author:
         _on_second_proposal(state, state.proposal, message, out)
     elif may_lead(state, message.block):

@@ -132,7 +132,7 @@ class State:
     wanted: dict[bytes, Wanted] = field(default_factory=dict)
     """Certified blocks that are being fetched, by id."""
     relays: dict[tuple[ReplicaIndex, ReplicaIndex], int] = field(default_factory=dict)
-    """For an author and a member that lacked its newest block: until when its proposals are relayed to that member."""
+    """For an author and a member that lacked its newest block: until when that member gets the author's messages."""
     failures: int = 0
     """Rounds since the last commit that timed out after their full time."""
     grace_ms: int | None = None

@@ -131,3 +131,12 @@ def test_proposals_are_relayed_for_a_while_to_a_member_that_lacked_one():
     assert reached == [[], [], [2], []], "only those of the same author"
     voter.now += RELAYED_TIMEOUTS * 1_000
     assert not receivers(voter.see(chain[8]), RelayedProposal)
+
+
+def test_a_refused_proposal_is_not_relayed():
+    parent = block_on(None, 1, [batch("a")])
+    for refs, relayed in (([], 1), (parent.refs, 0)):
+        voter, block = Lone(own=0), block_on(parent, 2, refs)
+        voter.see(parent)
+        voter.state.relays[block.author, 3] = voter.now + 1_000
+        assert len(sent([*voter.see(block), *voter.see(block)], RelayedProposal)) == relayed

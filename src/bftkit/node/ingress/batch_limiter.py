@@ -153,7 +153,7 @@ class BatchLimiter:
         """Charge for a request after this node has offered the batch, or once f + 1 members have requested it.
 
         Other requests must cost the payer nothing, or faulty members could slow any correct one down. A node offers a
-        batch only if a leader is late with it.
+        batch only if a leader is late with it, or is idle and seems not to be reached by the origin.
         """
         weak = self._settings().membership.quorum.weak
         if peer in paid.offered_to and paid.payer.role is not PayerRole.PROPOSER:
