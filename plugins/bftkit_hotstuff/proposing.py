@@ -86,9 +86,8 @@ def on_proposal(state: State, event: Received) -> list[EngineOutput]:
     if message.round != state.round:
         add_if_wanted(state, message.block)
     elif state.proposal is None:
-        accept(state, message, out, event.sender)
-        # Only an accepted one: its author could send a refused one again and again.
-        if state.proposal is not None and event.sender == message.block.author:
+        # Relay only an accepted one: its author could send a refused one again and again.
+        if accept(state, message, out, event.sender) and event.sender == message.block.author:
             relay(state, event.sender, RelayedProposal(message), out)
     elif state.proposal.block.author == message.block.author:
         _on_second_proposal(state, state.proposal, message, out)
@@ -102,16 +101,16 @@ def on_relayed_proposal(state: State, event: Received) -> list[EngineOutput]:
     return on_proposal(state, Received(event.now, event.sender, event.message.proposal))
 
 
-def accept(state: State, message: Proposal, out: list[EngineOutput], sender: ReplicaIndex) -> None:
-    """Accept the first block that the round's leader proposes, and fetch its missing batches and parent."""
+def accept(state: State, message: Proposal, out: list[EngineOutput], sender: ReplicaIndex) -> bool:
+    """Accept the first block that the round's leader proposes, and fetch what it lacks; return False if refused."""
     block = message.block
     if not is_valid_here(state, block, out):
-        return
+        return False
     if not is_in_reach(state, block, out):
         want_block(state, block.justify, out)  # if no member has committed more, only fetching leads there
-        return
+        return False
     if block.height <= state.committed or state.tree.is_orphan(block.header()) or repeats_a_batch(state, block):
-        return
+        return False
     node = state.tree.add(block)
     node.proposal = message
     state.proposal = node
@@ -124,6 +123,7 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
         _note_complete(state, node)
     want_block(state, block.justify, out)
     state.tree.shrink(block_of(state.high_qc), node.id)
+    return True
 
 
 def repeats_a_batch(state: State, block: Block) -> bool:
