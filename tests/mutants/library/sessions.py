@@ -32,7 +32,7 @@ def _executes_again(original: Any) -> Any:
 
 def _unverified(kind: type) -> Callable[[Any], Any]:
     def make(original: Any) -> Any:
-        return lambda self, requests: original(self, [each for each in requests if not isinstance(each, kind)])
+        return lambda requests, *more: original([each for each in requests if not isinstance(each, kind)], *more)
 
     return make
 
@@ -206,14 +206,14 @@ MUTANTS = (
     Mutant(
         "sessions: requests are not verified",
         "The origin of a batch may invent requests of any client.",
-        "bftkit.execution.executor:Executor._claims",
+        "bftkit.execution.executor:request_claims",
         _unverified(SignedCommands),
         (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
     Mutant(
         "sessions: opening needs no signature",
         "The origin of a batch may open sessions in the name of any client.",
-        "bftkit.execution.executor:Executor._claims",
+        "bftkit.execution.executor:request_claims",
         _unverified(OpenSession),
         (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
