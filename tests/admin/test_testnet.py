@@ -5,6 +5,7 @@ import stat
 
 import pytest
 
+from bftkit.admin import testnet
 from bftkit.admin.testnet import NewCluster, choose_ports, member_names, write_testnet
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
@@ -92,6 +93,25 @@ def test_chosen_ports_are_not_chosen_again():
         other.bind(("127.0.0.1", rows[0].start))
     with socket.socket() as node:
         node.bind(("127.0.0.1", rows[0].start))
+
+
+def test_many_small_reservations_leave_room_for_a_long_row(monkeypatch):
+    reserved = set()
+
+    def reserve(ports):
+        is_free = reserved.isdisjoint(ports)
+        reserved.update(ports if is_free else ())
+        return is_free
+
+    monkeypatch.setattr(testnet, "_reserve", reserve)
+    for _ in range(512):  # half of all blocks
+        choose_ports(0, 8)
+    assert len(choose_ports(0, 1_000)) == 1_000
+
+
+def test_more_ports_than_exist_are_refused():
+    with pytest.raises(ConfigurationError, match="no 20000 ports in a row"):
+        choose_ports(0, 20_000)
 
 
 def test_a_folder_without_a_client_is_refused(tmp_path):

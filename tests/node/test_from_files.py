@@ -32,7 +32,7 @@ def test_the_setting_outbox_bytes_is_for_peers_only(tmp_path):
 
 
 def test_a_hello_has_room_for_many_members_with_long_names(tmp_path):
-    write_testnet(tmp_path / "net", NewCluster(base_port=0, replicas=60, insecure=True))
+    write_testnet(tmp_path / "net", NewCluster(replicas=60, insecure=True))
     file = tmp_path / "net" / "n00" / "bftkit.toml"
     genesis = file.with_name("genesis.toml")
     genesis.write_text(genesis.read_text().replace('name = "n59"', f'name = "{"n" * 63}"'))
