@@ -42,6 +42,7 @@ class SlowLeaderTracker:
         self._is_shorter = False  # whether the next proposal needs no votes before it
         self._took: dict[ReplicaIndex, int] = {}
         self._until = [0] * quorum.members
+        self._failed_until = [0] * quorum.members  # the part of `_until` that a leader has for more than being late
         self._forgotten_at = [0] * quorum.members  # when all delays of each leader so far are forgotten
         self._failed = [0] * quorum.members  # how many of its rounds have timed out since its last proposal
 
@@ -77,21 +78,28 @@ class SlowLeaderTracker:
             self._charge(leader, now, now - since)
             if not was_skipped:
                 self._judge(leader, now, now - since)
+            self._failed_until[leader] = self._until[leader]
         self.since, self._is_shorter = now, True
 
     def on_missed_votes(self, member: ReplicaIndex, now: int) -> None:
         """Judge a member that voted for no recent block; its old measurements no longer count."""
         self._took.pop(member, None)
         self._judge(member, now, self._timeout_ms)
+        self._failed_until[member] = self._until[member]
 
     def on_costly(self, member: ReplicaIndex, now: int) -> None:
         """Judge a member whose proposals cost too much, as if its last rounds had timed out."""
         self._failed[member] = max(self._failed[member], FAILURES_IN_A_ROW)
         self._judge(member, now, self._timeout_ms)
+        self._failed_until[member] = self._until[member]
 
     def is_skipped(self, leader: ReplicaIndex, now: int) -> bool:
         """Return whether replicas should not wait for this leader now."""
         return now < self._until[leader]
+
+    def has_failed(self, leader: ReplicaIndex, now: int) -> bool:
+        """Return whether a leader is skipped and was not just late, as correct ones often are under load."""
+        return now < self._failed_until[leader]
 
     def slowest(self) -> list[ReplicaIndex]:
         """Return the f members that are skipped for longest."""

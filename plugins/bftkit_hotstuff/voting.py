@@ -94,11 +94,11 @@ def cast_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
 
 
 def send_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
-    """Send a vote to the leader of the next round; to all members if that leader is unknown or slow."""
+    """Send a vote to the leader of the next round; to all members if it is unknown, or it or the author has failed."""
     collector = next_leader(state, node)
     vote = state.vote_for(node)
     patience, now = state.slow_leaders, state.now
-    if collector is None or patience.is_skipped(collector, now) or patience.is_skipped(node.block.author, now):
+    if collector is None or patience.has_failed(collector, now) or patience.has_failed(node.block.author, now):
         out.append(Broadcast(vote))
     else:
         out.append(Send(collector, vote))

@@ -92,6 +92,13 @@ MUTANTS = (
         (UnderLoad(beside_a_leader_that_blames_its_successor),),
     ),
     Mutant(
+        "hotstuff: votes are not broadcast around a failed leader",
+        "Around a leader whose round has timed out, votes go to the next leader alone.",
+        "bftkit_hotstuff.slow_leaders:SlowLeaderTracker.has_failed",
+        doing_nothing,
+        (UnderLoad(beside_a_leader_that_blames_its_successor),),
+    ),
+    Mutant(
         "hotstuff: a costly leader is waited for",
         "A leader that cannot pay for its proposals is skipped (decision 0064).",
         "bftkit_hotstuff.engine:on_suspect_leader",

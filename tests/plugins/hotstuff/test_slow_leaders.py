@@ -4,10 +4,12 @@ from itertools import pairwise
 
 import pytest
 
+from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal
 from bftkit_hotstuff.slow_leaders import TIMES_AS_LONG, SlowLeaderTracker
+from bftkit_hotstuff.voting import send_vote
 from tests.mutants.hotstuff.slow_leaders import (
     beside_a_leader_that_blames_its_successor,
     beside_a_silent_leader,
@@ -207,6 +209,16 @@ def test_a_proposal_is_there_once_what_it_names_is():
     assert judged(led()) == []
     assert judged(led(late_ms=300)) == [8, 9], "the leader before may have caused the delay"
     assert judged(led(body_late_ms=300)) == [8, 9]
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_vote_is_broadcast_around_a_leader_that_has_failed_but_not_around_a_late_one(has_failed):
+    replica = led(late_ms=300)
+    if has_failed:
+        replica.state.slow_leaders.on_timeout(9, replica.now, None, was_skipped=True)
+    out = []
+    send_vote(replica.state, replica.state.proposal, out)
+    assert [type(output) for output in out] == [Broadcast if has_failed else Send]
 
 
 def loaded(group: EngineGroup, duration: int) -> list[int]:
