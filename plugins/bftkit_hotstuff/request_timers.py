@@ -41,10 +41,14 @@ def note_ordered(state: State, ref: BatchRef) -> None:
     state.tracked.pop(ref.digest, None)
 
 
+def _newest_block(state: State) -> bytes:
+    """Return the id of this round's proposal, or else of the newest certified block."""
+    return state.proposal.id if state.proposal is not None else block_of(state.high_qc)
+
+
 def newest_branch(state: State) -> list[BlockNode]:
-    """List the uncommitted blocks from this round's proposal down, or else from the newest certified block down."""
-    block = state.proposal.id if state.proposal is not None else block_of(state.high_qc)
-    return list(state.tree.branch(block))
+    """List the uncommitted blocks from the newest one down."""
+    return list(state.tree.branch(_newest_block(state)))
 
 
 def is_unfinished(state: State) -> bool:
@@ -84,7 +88,7 @@ def has_work(state: State) -> bool:
 def forward_to_leader(state: State, leader: ReplicaIndex | None, out: list[EngineOutput]) -> bool:
     """Forward batches that have waited long enough to the leader, if it is known; return whether there are any."""
     due = state.now - state.options.relay_after_ms
-    in_blocks = {ref.digest for node in newest_branch(state) for ref in node.block.refs}
+    in_blocks = state.tree.batches_in_branch(_newest_block(state))
     offered: list[BatchRef] = []
     waiting = False
     for digest, watched in state.tracked.items():
@@ -93,8 +97,7 @@ def forward_to_leader(state: State, leader: ReplicaIndex | None, out: list[Engin
         if digest in in_blocks:
             continue
         waiting = True
-        if leader is not None and not watched.offered >> leader & 1:
-            watched.offered |= 1 << leader
+        if leader is not None and watched.offer_to(leader):
             offered.append(watched.ref)
     if leader is not None and offered:
         out.append(ForwardBatches(tuple(offered), leader))
@@ -104,8 +107,7 @@ def forward_to_leader(state: State, leader: ReplicaIndex | None, out: list[Engin
 def _forward_around_link(state: State, leader: ReplicaIndex, out: list[EngineOutput]) -> None:
     """Forward the oldest batch at once if its origin does not reach the leader, which would be idle and seem slow."""
     oldest = next(iter(state.tracked.values()))
-    if state.relays_to(leader, oldest.ref.origin) and not _is_known_to(state, leader):
-        oldest.offered |= 1 << leader
+    if state.relays_to(leader, oldest.ref.origin) and oldest.offer_to(leader):
         out.append(ForwardBatches((oldest.ref,), leader))
 
 

@@ -60,6 +60,11 @@ class TrackedBatch:
     offered: int = 0
     """Bit mask of the members that this replica has forwarded it to."""
 
+    def offer_to(self, member: ReplicaIndex) -> bool:
+        """Record that the batch is forwarded to a member; return False if it was before."""
+        before, self.offered = self.offered, self.offered | 1 << member
+        return self.offered != before
+
 
 @dataclass(slots=True)
 class Wanted:
