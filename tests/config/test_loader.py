@@ -218,6 +218,7 @@ def test_all_mistakes_are_reported_together(tmp_path_factory, chosen):
         (["AB" * 32, "ab" * 32], 1, "operators.keys", "is used twice"),
         (["ab" * 31], 1, "operators.keys", "operator 0: a public key has 64 hexadecimal digits, this one has 62"),
         (["00" * 32], 1, "operators.keys", "operator 0: the public key is a point of small order"),
+        (["00" * 32], 1, "operators.keys", "use the public key of a new key pair"),
         (["ab" * 32], 2, "operators.threshold", "2 operators must sign, and there are 1"),
         (["ab" * 32], 0, "operators.threshold", "at least 1"),
     ],

@@ -26,7 +26,8 @@ def _public_key_rule(value: str) -> str | None:
         return "a public key is written in hexadecimal digits only"
     if len(value) != 2 * PUBLIC_KEY_BYTES:
         return f"a public key has {2 * PUBLIC_KEY_BYTES} hexadecimal digits, this one has {len(value)}"
-    return public_key_problem(bytes.fromhex(value))
+    problem = public_key_problem(bytes.fromhex(value))
+    return problem and f"{problem}, so its signatures prove nothing; use the public key of a new key pair"
 
 
 def _digest_rule(value: str) -> str | None:
