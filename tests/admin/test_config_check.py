@@ -3,6 +3,7 @@
 import json
 import shutil
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 
@@ -62,6 +63,12 @@ def test_a_setting_that_differs(net, file, old, new, message):
     edit(net / file, old, new)
     problem = only_problem(net)
     assert (problem.file, message in problem.message) == (str(net / file), True)
+
+
+def test_an_error_in_the_genesis_of_a_relative_folder_is_reported_once(net, monkeypatch):
+    edit(net / "n0" / "genesis.toml", "weight = 1", 'weight = "one"')
+    monkeypatch.chdir(net)
+    assert only_problem(Path("n0")).file == str(Path("n0", "genesis.toml"))
 
 
 def test_folders_that_are_named_one_by_one_are_compared(net):

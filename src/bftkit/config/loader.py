@@ -164,8 +164,11 @@ def check_files(
             problems.append(Problem(file=str(path), message=message))
     if named:
         problems += compare(list(named.values()))
-    # Every node's file leads to the same genesis file, and so to the same problems.
-    return list(dict.fromkeys(problems))
+    # Every node's file leads to the same genesis file, by its absolute path, and so to the same problems.
+    distinct: dict[Problem, Problem] = {}
+    for problem in problems:
+        distinct.setdefault(msgspec.structs.replace(problem, file=str(Path(problem.file).absolute())), problem)
+    return list(distinct.values())
 
 
 def refuse_retired(folder: Path) -> None:
