@@ -94,11 +94,13 @@ def cast_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
 
 
 def send_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
-    """Send a vote to the leader of the next round; to all members if it is unknown, or it or the author has failed."""
+    """Send a vote to the leader of the next round; to all members if that leader is unknown or may not make the QC."""
     collector = next_leader(state, node)
     vote = state.vote_for(node)
     patience, now = state.slow_leaders, state.now
-    if collector is None or patience.has_failed(collector, now) or patience.has_failed(node.block.author, now):
+    # A late collector makes the author's round fail. The others then blame the author, and need its vote too.
+    suspects = patience.is_skipped if node.block.author == state.own else patience.has_failed
+    if collector is None or suspects(collector, now) or suspects(node.block.author, now):
         out.append(Broadcast(vote))
     else:
         out.append(Send(collector, vote))

@@ -38,6 +38,23 @@ def beside_a_leader_that_blames_its_successor(group: EngineGroup) -> str | None:
     return None if beside >= 0.7 * usual else f"{beside} blocks are committed in the time of {usual}"
 
 
+def beside_a_late_collector(group: EngineGroup) -> str | None:
+    """Let one member count the votes for its predecessor's block late, so that this correct leader's rounds fail."""
+    group.delay_ms = (3, 3)
+    usual = committed_under_load(group, 500)
+
+    def delay(sender: int, receiver: int, what: object) -> bool:
+        is_late = receiver == 2 and sender != 2 and isinstance(what, Vote)
+        if is_late:
+            group.after_any_life(105, group._receive, group.instances[receiver], (group.instances[sender], what))
+        return not is_late
+
+    group.deliverable = delay
+    committed_under_load(group, 1_500, pause_ms=10)
+    beside = committed_under_load(group, 2_000) // 4
+    return None if beside >= 0.7 * usual else f"{beside} blocks are committed in the time of {usual}"
+
+
 def with_late_messages(group: EngineGroup) -> str | None:
     """Crash one member, and now and then delay messages by far less than a timeout. No round may time out for that."""
     committed_under_load(group, 100)

@@ -11,6 +11,7 @@ from bftkit_hotstuff.messages import Proposal
 from bftkit_hotstuff.slow_leaders import TIMES_AS_LONG, SlowLeaderTracker
 from bftkit_hotstuff.voting import send_vote
 from tests.mutants.hotstuff.slow_leaders import (
+    beside_a_late_collector,
     beside_a_leader_that_blames_its_successor,
     beside_a_silent_leader,
     committed_under_load,
@@ -275,3 +276,7 @@ def test_correct_leaders_keep_their_rounds_when_messages_are_late_and_a_member_i
 
 def test_a_leader_gains_no_time_by_making_its_successor_look_slow():
     assert beside_a_leader_that_blames_its_successor(group_of(4, 1, interval=64)) is None
+
+
+def test_a_leader_that_collects_votes_late_costs_little_more_than_its_own_rounds():
+    assert beside_a_late_collector(group_of(4, 1, interval=64)) is None
