@@ -108,6 +108,22 @@ class Knowledge:
                 message = self.codec.replica.decode(memoryview(decode_envelope(frame.payload).body))
                 self.commits = message if isinstance(message, Commits) and len(message.entries) > 1 else None
 
+    def offered(self, frames: list[Frame]) -> Iterator[tuple[bytes, ...]]:
+        """Yield the digests of each offer of batches in frames."""
+        for frame in frames:
+            envelope = decode_envelope(frame.payload) if frame.type is FrameType.CONTROL else None
+            if envelope is not None and envelope.kind != ENGINE_KIND:
+                message = self.codec.replica.decode(memoryview(envelope.body))
+                if isinstance(message, OfferBodies):
+                    yield tuple(ref.digest for ref in message.refs)
+
+    def engine_request(self) -> FetchProposal | FetchBlocks:
+        """Return a request for the last proposal (PBFT), or for the last blocks (HotStuff)."""
+        state = self.engine.state
+        if self.settings.spec.name == "pbft":
+            return FetchProposal(state.view, state.committed)
+        return FetchBlocks(block_of(state.high_qc), 0)
+
     def signed_messages(self, frames: list[Frame]) -> Iterator[SignedMessage]:
         """Yield the signed messages of the engine in frames."""
         for frame in frames:
@@ -265,11 +281,7 @@ def chunk_requests(known: Knowledge) -> Flood:
 def engine_requests(known: Knowledge) -> Flood:
     """Yield requests for the last proposal (PBFT), or for the last blocks (HotStuff)."""
     while True:
-        state = known.engine.state
-        if known.settings.spec.name == "pbft":
-            yield known.frame(FetchProposal(state.view, state.committed)) * COPIES
-        else:
-            yield known.frame(FetchBlocks(block_of(state.high_qc), 0)) * COPIES
+        yield known.frame(known.engine_request()) * COPIES
 
 
 # --- States and views -------------------------------------------------------------------------------------------------

@@ -10,6 +10,8 @@ member (at the end it opens new connections, so that no more of the flood arrive
 ``handshakes``         keeps its connections, and opens more as fast as it can, whose handshakes it fails at the end
 ``silent-leader``      does not send its proposals; it votes as it should
 ``slow-leader``        sends its proposals shortly before the others give up
+``fetching-leader``    like ``silent-leader``, and fetches each batch that is offered to it, for which the origin pays
+``cut-off-leader``     proposes, but asks for proposals or blocks as if its links were cut, and fetches what is offered
 ``withholding-leader`` proposes its own batches, and sends their bodies to no other member
 ``invalid-leader``     proposes full batches of its own, in which only the last request has a wrong signature
 ``greedy-leader``      makes and proposes valid batches of the greatest length, six at a time
@@ -53,6 +55,7 @@ from bftkit.node.process import die_with_parent, log_refusal, run_node
 from bftkit.observability.log_lines import JsonLines, log_to_stderr
 from bftkit.replica.inputs import Submission, Submitted
 from bftkit.replica.message_cost import DEAREST_BATCH_US
+from bftkit.replica.messages import FetchBodies
 from bftkit.replica.replica import Replica
 from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
@@ -84,11 +87,13 @@ REPEATED_BATCHES = 4
 REPEATED_BATCH_S = 1.0
 """Interval at which it makes them: so long that it can pay for them."""
 
-SENDER_ATTACKS = ("silent-leader", "slow-leader", "withholding-leader")
+SENDER_ATTACKS = ("silent-leader", "slow-leader", "fetching-leader", "withholding-leader")
 """Attacks of a leader that withholds or delays its messages."""
 GREEDY_ATTACKS = ("greedy-leader", "hoarding-leader")
 """Attacks of a leader that has many valid batches of its own ordered."""
-LEADER_ATTACKS = (*SENDER_ATTACKS, "invalid-leader", "repeating-leader", *GREEDY_ATTACKS)
+FETCHING_ATTACKS = ("fetching-leader", "cut-off-leader")
+"""Attacks of a leader that pretends to lack batches."""
+LEADER_ATTACKS = (*SENDER_ATTACKS, "cut-off-leader", "invalid-leader", "repeating-leader", *GREEDY_ATTACKS)
 """Attacks of a member that leads."""
 READER_ATTACKS = ("slow-reader", "deaf")
 """Attacks of a member that does not read."""
@@ -194,12 +199,14 @@ class HostileTransport:
 
     # --- The attack ---------------------------------------------------------------------------------------------------
 
-    async def receive(self, frames: list[Frame]) -> list[Frame]:
+    async def receive(self, peer: str, frames: list[Frame]) -> list[Frame]:
         """Return the frames for the node; the connection is read again when this returns."""
         if not self._is_attacking:
             return frames
         if self._flood is not None:
             self._known.hear(frames)
+        if self._attack in FETCHING_ATTACKS:
+            self._pretend_to_lack(peer, frames)
         if self._attack in REQUESTS:
             return [frame for frame in frames if not self._is_answer(frame)]
         if self._attack in READER_ATTACKS:
@@ -208,6 +215,15 @@ class HostileTransport:
             while self._is_attacking and self._attack == "deaf":
                 await anyio.sleep(TURN_S)
         return frames
+
+    def _pretend_to_lack(self, peer: str, frames: list[Frame]) -> None:
+        """Request the batches that a member offers; as if cut off, also the last block after each of its proposals."""
+        requests = [self._known.frame(FetchBodies(digests)) for digests in self._known.offered(frames)]
+        if self._attack == "cut-off-leader" and any(frame.type is FrameType.PROPOSAL for frame in frames):
+            requests.append(self._known.frame(self._known.engine_request()))
+        for request in requests:
+            self._messages += self._inner.send(peer, CONTROL, (request,))
+        self._inner.flush()
 
     def _is_answer(self, frame: Frame) -> bool:
         """Return whether a frame answers the flood. The first copy of a batch does not: the node needs it."""
@@ -407,7 +423,7 @@ class _Reader:
 
     async def on_frames(self, peer: str, frames: list[Frame]) -> None:
         """Pass frames on."""
-        await self._handler.on_frames(peer, await self._attack.receive(frames))
+        await self._handler.on_frames(peer, await self._attack.receive(peer, frames))
 
 
 def main(arguments: list[str]) -> int:

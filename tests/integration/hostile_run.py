@@ -38,6 +38,8 @@ Or it does its own part badly:
 ``handshakes``          it keeps them, and opens more as fast as it can, whose handshakes it fails at the end
 ``silent-leader``       it votes, and never proposes
 ``slow-leader``         it proposes so late that the others have almost given up
+``fetching-leader``     it never proposes, and fetches the batches that are offered to it, for which their origins pay
+``cut-off-leader``      it proposes, but pretends that its links are cut, and fetches what is offered then
 ``withholding-leader``  it proposes batches that only it has
 ``invalid-leader``      it proposes full batches with one wrong signature each
 ``greedy-leader``       it proposes valid batches of the greatest length, and does not pause as a correct one would
