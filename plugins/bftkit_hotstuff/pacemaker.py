@@ -150,7 +150,8 @@ def time_out(state: State, out: list[EngineOutput]) -> None:
     state.armed.pop(RETRANSMIT, None)
     out.append(Persist(state.timed_out))
     send_timeout(state, state.timed_out, out)
-    forward_to_all(state, out)
+    # A skipped leader could fetch them in each of its turns, at their origins' cost. A retransmission includes it.
+    forward_to_all(state, out, but=leader(state) if state.is_skipping_leader else None)
 
 
 def send_timeout(state: State, timed_out: TimedOutRound, out: list[EngineOutput]) -> None:

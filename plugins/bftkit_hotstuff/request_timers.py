@@ -111,15 +111,15 @@ def _forward_around_link(state: State, leader: ReplicaIndex, out: list[EngineOut
         out.append(ForwardBatches((oldest.ref,), leader))
 
 
-def forward_to_all(state: State, out: list[EngineOutput]) -> None:
-    """Forward pending batches to all members, so that they track them and time out as well."""
-    all_members = (1 << state.quorum.members) - 1
+def forward_to_all(state: State, out: list[EngineOutput], but: ReplicaIndex | None = None) -> None:
+    """Forward pending batches to all members, or all `but` one, so that they track them and time out as well."""
+    receivers = sum(1 << member for member in range(state.quorum.members) if member != but)
     offered = [watched for _, watched in zip(range(OFFERED_AT_ONCE), state.tracked.values(), strict=False)]
     for watched in offered:
-        watched.offered = all_members
+        watched.offered |= receivers
     if offered:
         refs = tuple(watched.ref for watched in offered)
-        out.extend(ForwardBatches(refs, peer) for peer in state.others)
+        out.extend(ForwardBatches(refs, peer) for peer in state.others if peer != but)
 
 
 # --- Timers -----------------------------------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
 """How long replicas wait for a skipped leader, broken on purpose (decision 0044)."""
 
 from bftkit.core.inputs import SuspectLeader
+from bftkit.core.outputs import ForwardBatches
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal, Timeout, Vote
 from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
@@ -53,6 +54,22 @@ def beside_a_late_collector(group: EngineGroup) -> str | None:
     committed_under_load(group, 1_500, pause_ms=10)
     beside = committed_under_load(group, 2_000) // 4
     return None if beside >= 0.7 * usual else f"{beside} blocks are committed in the time of {usual}"
+
+
+def with_offers_to_a_silent_leader(group: EngineGroup) -> str | None:
+    """Let one member vote and never propose. Once it is skipped, it must not be offered the batches in each turn."""
+    offers = []
+
+    def note(sender: int, receiver: int, what: object) -> bool:
+        if receiver == 2 and isinstance(what, ForwardBatches):
+            offers.append(what)
+        return sender != 2 or not isinstance(what, Proposal)
+
+    group.deliverable = note
+    committed_under_load(group, 2_000, pause_ms=25)
+    offers.clear()
+    committed = committed_under_load(group, 300)
+    return f"{len(offers)} offers for {committed} blocks" if len(offers) > committed // 10 else None
 
 
 def with_late_messages(group: EngineGroup) -> str | None:
@@ -114,6 +131,13 @@ MUTANTS = (
         "bftkit_hotstuff.slow_leaders:SlowLeaderTracker.has_failed",
         doing_nothing,
         (UnderLoad(beside_a_leader_that_blames_its_successor),),
+    ),
+    Mutant(
+        "hotstuff: a skipped leader is offered all batches",
+        "It can fetch them in each of its turns, and correct origins pay for that (decision 0064).",
+        "bftkit_hotstuff.pacemaker:forward_to_all",
+        lambda original: lambda state, out, but=None: original(state, out),
+        (UnderLoad(with_offers_to_a_silent_leader),),
     ),
     Mutant(
         "hotstuff: a costly leader is waited for",

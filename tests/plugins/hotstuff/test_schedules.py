@@ -121,4 +121,4 @@ def test_a_cut_link_costs_few_rounds_if_the_group_is_often_idle(link):
     world.events.run(5_000_000, lambda: False)
     state = world.nodes[1].replica.engine.state
     assert state.committed > 1_000
-    assert state.round - next_height(state) <= 5
+    assert state.round - next_height(state) <= 1

@@ -16,6 +16,7 @@ from tests.mutants.hotstuff.slow_leaders import (
     beside_a_silent_leader,
     committed_under_load,
     with_late_messages,
+    with_offers_to_a_silent_leader,
 )
 from tests.plugins.hotstuff.lone import Lone
 from tests.plugins.hotstuff.parts import batch, block_on, group_of
@@ -280,3 +281,7 @@ def test_a_leader_gains_no_time_by_making_its_successor_look_slow():
 
 def test_a_leader_that_collects_votes_late_costs_little_more_than_its_own_rounds():
     assert beside_a_late_collector(group_of(4, 1, interval=64)) is None
+
+
+def test_a_skipped_leader_is_not_offered_the_batches_in_each_turn():
+    assert with_offers_to_a_silent_leader(group_of(4, 1, interval=64)) is None
