@@ -11,7 +11,7 @@ member (at the end it opens new connections, so that no more of the flood arrive
 ``silent-leader``      does not send its proposals; it votes as it should
 ``slow-leader``        sends its proposals shortly before the others give up
 ``fetching-leader``    like ``silent-leader``, and fetches each batch that is offered to it, for which the origin pays
-``cut-off-leader``     proposes, but asks for proposals or blocks as if its links were cut, and fetches what is offered
+``cut-off-leader``     proposes, but asks for blocks as if its links were cut, and fetches what is offered
 ``withholding-leader`` proposes its own batches, and sends their bodies to no other member
 ``invalid-leader``     proposes full batches of its own, in which only the last request has a wrong signature
 ``greedy-leader``      makes and proposes valid batches of the greatest length, six at a time
@@ -136,7 +136,7 @@ class HostileTransport:
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
         """Send a message of the node, unless the attack withholds or delays it."""
         if self._is_attacking and self._attack in SENDER_ATTACKS and self._is_target(priority, buffers):
-            self._messages += 1
+            self._messages += self._attack not in FETCHING_ATTACKS  # these have taken place only if it has fetched
             if self._attack == "slow-leader":
                 self._late.append((anyio.current_time() + LATE_S, peer, priority, buffers))
             return True

@@ -39,7 +39,7 @@ Or it does its own part badly:
 ``silent-leader``       it votes, and never proposes
 ``slow-leader``         it proposes so late that the others have almost given up
 ``fetching-leader``     it never proposes, and fetches the batches that are offered to it, for which their origins pay
-``cut-off-leader``      it proposes, but pretends that its links are cut, and fetches what is offered then
+``cut-off-leader``      it proposes, but pretends that its links are cut, and fetches what is offered then (HotStuff)
 ``withholding-leader``  it proposes batches that only it has
 ``invalid-leader``      it proposes full batches with one wrong signature each
 ``greedy-leader``       it proposes valid batches of the greatest length, and does not pause as a correct one would
@@ -424,6 +424,8 @@ def mean_of(runs: Sequence[dict[str, Any]], wanted: int) -> dict[str, Any]:
 
 def is_possible(attack: str, engine: str) -> bool:
     """Return whether members can attack an engine so: members that trust each other could do anything by lies."""
+    if attack == "cut-off-leader":
+        return engine == "hotstuff"  # only there do members offer batches around a link that seems cut
     is_honest = attack in (CLIENT_ATTACK, NO_ATTACK, *hostile_member.READER_ATTACKS)
     return is_honest or load_engine(engine).fault_model is FaultModel.BYZANTINE
 

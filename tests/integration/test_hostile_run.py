@@ -20,6 +20,7 @@ from tests.integration.hostile_run import (
     CLIENT_ATTACK,
     HostilePlan,
     is_harmless,
+    is_possible,
     main,
     mean_of,
     measure,
@@ -34,7 +35,8 @@ from tests.integration.hostile_run import (
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_the_others_continue_and_nothing_is_lost(attack: str, tmp_path: Path) -> None:
     plan = HostilePlan(seconds=4.0, calm_s=2.0, warm_up_s=1.5, rate=1_000.0, outstanding=400, mib_per_s=1.0)
-    report = measure(tmp_path, attack, plan)
+    engine = "pbft" if is_possible(attack, "pbft") else "hotstuff"
+    report = measure(tmp_path, attack, msgspec.structs.replace(plan, engine=engine))
     sys.stdout.write(json.dumps(report, indent=1))
     assert report["throughput_tx_s"]["during"]
     assert report["attacker_messages"] > 0
