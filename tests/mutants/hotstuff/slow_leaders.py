@@ -1,9 +1,13 @@
 """How long replicas wait for a skipped leader, broken on purpose (decision 0044)."""
 
+from typing import Any
+from unittest.mock import patch
+
 from bftkit.core.inputs import SuspectLeader
 from bftkit.core.outputs import ForwardBatches
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal, Timeout, Vote
+from bftkit_hotstuff.slow_leaders import SlowLeaderTracker
 from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
 from tests.mutants.runner import Mutant, doing_nothing
 
@@ -103,6 +107,16 @@ def beside_a_costly_leader(group: EngineGroup) -> str | None:
     return None if committed > 20 else f"only {committed} blocks are committed"
 
 
+def _only_around_failed_leaders(original: Any) -> Any:
+    """Let the author of a block judge its successor as the other voters do."""
+
+    def send_vote(*arguments: Any) -> None:
+        with patch.object(SlowLeaderTracker, "is_skipped", SlowLeaderTracker.has_failed):
+            original(*arguments)
+
+    return send_vote
+
+
 MUTANTS = (
     Mutant(
         "hotstuff: a leader that never proposes is always waited for",
@@ -131,6 +145,13 @@ MUTANTS = (
         "bftkit_hotstuff.slow_leaders:SlowLeaderTracker.has_failed",
         doing_nothing,
         (UnderLoad(beside_a_leader_that_blames_its_successor),),
+    ),
+    Mutant(
+        "hotstuff: an author's vote goes to a late successor alone",
+        "The other voters blame the author and broadcast their votes, which make no quorum without its own.",
+        "bftkit_hotstuff.voting:send_vote",
+        _only_around_failed_leaders,
+        (UnderLoad(beside_a_late_collector),),
     ),
     Mutant(
         "hotstuff: a skipped leader is offered all batches",

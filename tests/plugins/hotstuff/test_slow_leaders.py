@@ -4,10 +4,12 @@ from itertools import pairwise
 
 import pytest
 
-from bftkit.core.outputs import Broadcast, Send
+from bftkit.core.outputs import Broadcast, ForwardBatches, Send
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Proposal
+from bftkit_hotstuff.request_timers import RETRANSMIT
+from bftkit_hotstuff.request_timers import ROUND as ROUND_TIMER
 from bftkit_hotstuff.slow_leaders import TIMES_AS_LONG, SlowLeaderTracker
 from bftkit_hotstuff.voting import send_vote
 from tests.mutants.hotstuff.slow_leaders import (
@@ -285,3 +287,14 @@ def test_a_leader_that_collects_votes_late_costs_little_more_than_its_own_rounds
 
 def test_a_skipped_leader_is_not_offered_the_batches_in_each_turn():
     assert with_offers_to_a_silent_leader(group_of(4, 1, interval=64)) is None
+
+
+def test_a_skipped_leader_is_offered_the_batches_if_the_timeout_does_not_end_its_round():
+    def offered_to(outputs):
+        return [output.to for output in outputs if isinstance(output, ForwardBatches)]
+
+    replica = Lone(0, leaders="round_robin")
+    replica.state.slow_leaders.on_costly(1, replica.now)
+    replica.have(batch("a"))
+    assert offered_to(replica.fire(ROUND_TIMER, after=replica.state.grace_ms)) == [2, 3]
+    assert offered_to(replica.fire(RETRANSMIT, after=replica.state.options.retransmit_delay_ms)) == [1, 2, 3]
