@@ -12,8 +12,10 @@ from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from bftkit.wire.framing import Frame
+from tests.mutants.library.batches import fails
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.node.ingress import test_allowance as allowances
 from tests.node.ingress.limits import Clock
 from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Heard
 
@@ -148,6 +150,13 @@ MUTANTS = (
         "bftkit.node.ingress.allowance:Allowance.midpoint_us",
         lambda original: Allowance.recent_us,
         (DirectCheck(_check_a_large_piece_of_work),),
+    ),
+    Mutant(
+        "work: an old peak counts after a stall",
+        "After a change of the leader, correct members look like a flood and hold back their batches for seconds.",
+        "bftkit.node.ingress.allowance:Allowance.midpoint_us",
+        lambda original: lambda self, now_ms: (self._peak_us + self.recent_us(now_ms)) / 2,
+        fails(allowances.test_after_a_stall_under_an_even_load_no_batch_waits, 1_000),
     ),
     Mutant(
         "work: waiting votes are never dropped",

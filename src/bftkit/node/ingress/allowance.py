@@ -42,7 +42,7 @@ def correct_work_us(work_us: Iterable[float], quorum: Quorum) -> float:
 class Allowance:
     """What one member may still cause, in microseconds; negative while it is in debt."""
 
-    __slots__ = ("_now_ms", "_peak_us", "_recent_us", "left_us", "saved_us")
+    __slots__ = ("_largest_us", "_now_ms", "_peak_us", "_recent_us", "left_us", "saved_us")
 
     def __init__(self, now_ms: int, saved_us: float = SAVED_US) -> None:
         self.saved_us: float = saved_us
@@ -52,6 +52,8 @@ class Allowance:
         """The recent work at the time of the last `grow`, and all work since."""
         self._peak_us = 0.0
         """The recent work just after the last piece."""
+        self._largest_us = 0.0
+        """What the largest piece has added to that peak."""
         self._now_ms = now_ms
 
     def grow(self, now_ms: int, part: float = 1.0) -> float:
@@ -63,7 +65,10 @@ class Allowance:
     def spend(self, us: int) -> None:
         """Charge a piece of work, even if it is more than what is left."""
         self.owe(us, OWED_US)
-        self._peak_us = self._recent_us = self._recent_us + _weighed(us)
+        faded = self._recent_us / self._peak_us if self._peak_us else 0.0
+        weight = _weighed(us)
+        self._largest_us = max(weight, faded * self._largest_us)
+        self._peak_us = self._recent_us = self._recent_us + weight
 
     def owe(self, us: int, most_owed_us: int) -> None:
         """Take from what is left, up to a debt of `most_owed_us`; this does not count as recent work."""
@@ -79,8 +84,13 @@ class Allowance:
         return float(self._recent_us * 0.5 ** ((now_ms - self._now_ms) / HALVED_MS))
 
     def midpoint_us(self, now_ms: int) -> float:
-        """Return the recent work halfway between its last peak and now. Its value now would favour large pieces."""
-        return (self._peak_us + self.recent_us(now_ms)) / 2
+        """Return the recent work halfway between its last peak and now. Its value now would favour large pieces.
+
+        That adds half of the largest piece at most: while the group stalls, the work of the others fades too, and an
+        old peak would make each member look like a flood.
+        """
+        recent_us = self.recent_us(now_ms)
+        return recent_us + min(self._peak_us - recent_us, self._largest_us) / 2
 
 
 def _weighed(us: int) -> float:

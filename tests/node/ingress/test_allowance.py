@@ -1,0 +1,37 @@
+"""How the recent work of members is compared: large pieces gain nothing, and a stall of the group costs nothing."""
+
+import pytest
+
+from bftkit.node.ingress.allowance import HALVED_MS, OWED_US, Allowance
+from tests.node.ingress.limits import Limited
+from tests.node.ingress.test_batch_limiter import BASE, left
+
+
+@pytest.mark.parametrize("stall_ms", [500, 1_000, 1_500])
+def test_after_a_stall_under_an_even_load_no_batch_waits(stall_ms):
+    node = Limited()
+    for _ in range(500):
+        node.clock.now += 20
+        node.batches.on_own_batch(node.batch(0, 3_000))
+        assert all(node.receive(member, node.batch(member, 3_000)) for member in (1, 2, 3))
+    node.clock.now += stall_ms
+    assert left(node, "n1") + stall_ms * BASE < 0, "it is in debt"
+    assert node.batches._may_make_batches()
+    assert all(node.receive(member, node.batch(member, 3_000)) for member in (1, 2, 3))
+
+
+def test_a_small_piece_does_not_hide_the_large_one_before_it():
+    allowance = Allowance(0)
+    allowance.spend(OWED_US)
+    allowance.spend(1)
+    assert allowance.midpoint_us(HALVED_MS) == pytest.approx(1.5 * allowance.recent_us(HALVED_MS))
+
+
+def test_a_large_piece_fades_like_all_work():
+    allowance = Allowance(0)
+    allowance.spend(OWED_US)
+    for now_ms in range(10, 10 * HALVED_MS + 1, 10):
+        allowance.grow(now_ms)
+        allowance.spend(1_000)
+    later = 11 * HALVED_MS
+    assert allowance.midpoint_us(later) == pytest.approx(allowance.recent_us(later), rel=0.01)
