@@ -136,7 +136,7 @@ class HostileTransport:
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
         """Send a message of the node, unless the attack withholds or delays it."""
         if self._is_attacking and self._attack in SENDER_ATTACKS and self._is_target(priority, buffers):
-            self._messages += self._attack not in FETCHING_ATTACKS  # these have taken place only if it has fetched
+            self._messages += self._attack not in FETCHING_ATTACKS  # of these, only the requests count
             if self._attack == "slow-leader":
                 self._late.append((anyio.current_time() + LATE_S, peer, priority, buffers))
             return True

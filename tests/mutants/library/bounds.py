@@ -156,7 +156,7 @@ MUTANTS = (
         "After a change of the leader, correct members look like a flood and hold back their batches for seconds.",
         "bftkit.node.ingress.allowance:Allowance.midpoint_us",
         lambda original: lambda self, now_ms: (self._peak_us + self.recent_us(now_ms)) / 2,
-        fails(allowances.test_after_a_stall_under_an_even_load_no_batch_waits, 1_000),
+        fails(allowances.test_after_a_stall_under_an_even_load_of_small_batches_none_waits, 1_000),
     ),
     Mutant(
         "work: waiting votes are never dropped",

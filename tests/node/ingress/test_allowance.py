@@ -1,4 +1,4 @@
-"""How the recent work of members is compared: large pieces gain nothing, and a stall of the group costs nothing."""
+"""How the recent work of members is compared, with large pieces and after a stall of the group."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.node.ingress.test_batch_limiter import BASE, left
 
 
 @pytest.mark.parametrize("stall_ms", [500, 1_000, 1_500])
-def test_after_a_stall_under_an_even_load_no_batch_waits(stall_ms):
+def test_after_a_stall_under_an_even_load_of_small_batches_none_waits(stall_ms):
     node = Limited()
     for _ in range(500):
         node.clock.now += 20
@@ -20,7 +20,7 @@ def test_after_a_stall_under_an_even_load_no_batch_waits(stall_ms):
     assert all(node.receive(member, node.batch(member, 3_000)) for member in (1, 2, 3))
 
 
-def test_a_small_piece_does_not_hide_the_large_one_before_it():
+def test_a_small_piece_does_not_hide_a_large_one_that_arrives_with_it():
     allowance = Allowance(0)
     allowance.spend(OWED_US)
     allowance.spend(1)

@@ -53,7 +53,7 @@ class Allowance:
         self._peak_us = 0.0
         """The recent work just after the last piece."""
         self._largest_us = 0.0
-        """What the largest piece has added to that peak."""
+        """What the largest piece has added to that peak, even if it was refunded."""
         self._now_ms = now_ms
 
     def grow(self, now_ms: int, part: float = 1.0) -> float:
@@ -84,9 +84,9 @@ class Allowance:
         return float(self._recent_us * 0.5 ** ((now_ms - self._now_ms) / HALVED_MS))
 
     def midpoint_us(self, now_ms: int) -> float:
-        """Return the recent work halfway between its last peak and now. Its value now would favour large pieces.
+        """Return the recent work, and half of what has faded since the last piece: its low point favours large pieces.
 
-        That adds half of the largest piece at most: while the group stalls, the work of the others fades too, and an
+        That adds half of the largest piece at most. While the group stalls, the work of the others fades too, and an
         old peak would make each member look like a flood.
         """
         recent_us = self.recent_us(now_ms)
