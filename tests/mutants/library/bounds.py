@@ -159,6 +159,13 @@ MUTANTS = (
         fails(allowances.test_after_a_stall_under_an_even_load_of_small_batches_none_waits, 1_000),
     ),
     Mutant(
+        "work: each answer is a piece of its own",
+        "A flood of requests with many answers gets more than twice the work of correct members.",
+        "bftkit.node.ingress.allowance:Allowance.spend",
+        lambda original: lambda self, us: (self.grow(self._now_ms), original(self, us))[1],
+        fails(allowances.test_all_charges_between_two_checks_are_one_piece),
+    ),
+    Mutant(
         "work: waiting votes are never dropped",
         "Old votes of a member in debt delay the proposals and answers behind them in its connection.",
         "bftkit.node.ingress.rate_limiter:PATIENCE",

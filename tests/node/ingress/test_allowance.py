@@ -35,3 +35,10 @@ def test_a_large_piece_fades_like_all_work():
         allowance.spend(1_000)
     later = 11 * HALVED_MS
     assert allowance.midpoint_us(later) == pytest.approx(allowance.recent_us(later), rel=0.01)
+
+
+def test_all_charges_between_two_checks_are_one_piece():
+    allowance = Allowance(0)
+    for _ in range(64):  # the batches that answer one request
+        allowance.spend(1_000)
+    assert allowance.midpoint_us(HALVED_MS) == pytest.approx(1.5 * allowance.recent_us(HALVED_MS))

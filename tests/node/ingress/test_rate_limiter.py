@@ -124,9 +124,9 @@ async def test_members_that_cause_equal_work_share_a_slow_machine(clock):
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("piece_us", "least"), [(1_000, 1.8), (80_000, 1)])
-async def test_beside_busy_members_a_flood_gets_at_most_twice_their_work(clock, monkeypatch, piece_us, least):
-    heard, began, busy_us_per_ms = Heard(clock, costs={BODY: piece_us}), clock.now, 3 * SHARE_US_PER_MS // 4
+@pytest.mark.parametrize(("piece_us", "answers", "least"), [(1_000, 1, 1.8), (80_000, 1, 1), (80_000, 80, 1)])
+async def test_beside_busy_members_a_flood_gets_at_most_twice_their_work(clock, monkeypatch, piece_us, answers, least):
+    heard, began, busy_us_per_ms = Heard(clock), clock.now, 3 * SHARE_US_PER_MS // 4
 
     async def work_meanwhile(seconds: float) -> None:
         await clock.sleep(seconds)
@@ -136,6 +136,8 @@ async def test_beside_busy_members_a_flood_gets_at_most_twice_their_work(clock, 
     monkeypatch.setattr(anyio, "sleep", work_meanwhile)
     while clock.now < began + 100_000:
         await heard.hear(BODY)
+        for _ in range(answers):
+            heard.limits.charge("n3", piece_us // answers)
     assert least < heard.frames.count(BODY) * piece_us / (clock.now - began) / busy_us_per_ms < 2.05
 
 

@@ -42,7 +42,7 @@ def correct_work_us(work_us: Iterable[float], quorum: Quorum) -> float:
 class Allowance:
     """What one member may still cause, in microseconds; negative while it is in debt."""
 
-    __slots__ = ("_largest_us", "_now_ms", "_peak_us", "_recent_us", "left_us", "saved_us")
+    __slots__ = ("_largest_us", "_now_ms", "_peak_us", "_piece_us", "_recent_us", "left_us", "saved_us")
 
     def __init__(self, now_ms: int, saved_us: float = SAVED_US) -> None:
         self.saved_us: float = saved_us
@@ -52,6 +52,8 @@ class Allowance:
         """The recent work at the time of the last `grow`, and all work since."""
         self._peak_us = 0.0
         """The recent work just after the last piece."""
+        self._piece_us = 0.0
+        """The work since the last `grow`. It counts as one piece, such as all answers to a request."""
         self._largest_us = 0.0
         """What the largest piece has added to that peak, even if it was refunded."""
         self._now_ms = now_ms
@@ -60,14 +62,16 @@ class Allowance:
         """Add this part of the share for the time since the last call; return what is left."""
         self.left_us = min(self.saved_us, self.left_us + (now_ms - self._now_ms) * SHARE_US_PER_MS * part)
         self._recent_us, self._now_ms = self.recent_us(now_ms), now_ms
+        self._piece_us = 0.0
         return self.left_us
 
     def spend(self, us: int) -> None:
-        """Charge a piece of work, even if it is more than what is left."""
+        """Charge work, even if it is more than what is left."""
         self.owe(us, OWED_US)
         faded = self._recent_us / self._peak_us if self._peak_us else 0.0
         weight = _weighed(us)
-        self._largest_us = max(weight, faded * self._largest_us)
+        self._piece_us += weight
+        self._largest_us = max(self._piece_us, faded * self._largest_us)
         self._peak_us = self._recent_us = self._recent_us + weight
 
     def owe(self, us: int, most_owed_us: int) -> None:

@@ -128,8 +128,9 @@ class RateLimiter:
             pauses += 1
             if pauses == PATIENCE:
                 others = [frame for frame in frames if not _may_be_lost(frame)]
-                self.dropped += len(frames) - len(others)
-                self.charge(peer, (len(frames) - len(others)) * SIGNATURE_US, is_short=True)
+                if dropped := len(frames) - len(others):
+                    self.dropped += dropped
+                    self.charge(peer, dropped * SIGNATURE_US, is_short=True)
                 frames = others
                 self.batches.report_costly(peer)  # as leader, it would keep the group waiting as long
 
