@@ -103,7 +103,7 @@ async def test_only_an_address_that_has_failed_often_and_lately_waits(host):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("host", "places"), [("192.0.2.1", 8), ("127.0.0.1", 64)])
-async def test_a_flood_in_all_places_fails_seven_times_a_second_and_its_debt_is_bounded(host, places):
+async def test_a_flood_in_all_places_fails_four_times_a_second_and_its_debt_is_bounded(host, places):
     clock = Hands()
     connections = UnauthenticatedConnections(NetworkTuning(), clock)
     turns, failures, end = [clock.now] * places, 0, clock.now + 60_000
@@ -114,7 +114,7 @@ async def test_a_flood_in_all_places_fails_seven_times_a_second_and_its_debt_is_
         wait = wait_ms(connections, host)
         assert wait <= places * FAILURE_PAUSE_MS
         heapq.heapreplace(turns, clock.now + wait)
-    assert 60 * 6 <= failures <= 60 * 7 + FREE_FAILURES + places
+    assert 60 * 4 <= failures <= 60 * 4 + FREE_FAILURES + places
 
 
 @pytest.mark.anyio

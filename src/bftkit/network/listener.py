@@ -27,9 +27,9 @@ ADDRESS_POLL_S: Final = 0.5
 """Pause before a port is opened again whose address this machine does not have yet."""
 REFUSALS_KEPT: Final = 64
 """Number of different refusals that are kept."""
-FAILURE_PAUSE_MS: Final = 150
-"""Debt of an address for a failed handshake. A slow machine needs a twentieth of this time for one."""
-FREE_FAILURES: Final = 50
+FAILURE_PAUSE_MS: Final = 250
+"""Debt of an address for a failed handshake. The eight that may wait must fit into half of their timeout."""
+FREE_FAILURES: Final = 20
 """Number of handshakes from one address that may fail at once before its connections wait."""
 ADDRESSES_KEPT: Final = 1_024
 """Number of addresses whose failed handshakes are counted."""
