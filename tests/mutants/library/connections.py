@@ -145,9 +145,9 @@ async def _seconds_for_failures(count: int) -> float:
 
 
 def _look_at_an_address_that_keeps_failing() -> str | None:
-    """A thousand failed handshakes from one address need two minutes at least."""
+    """A thousand failed handshakes from one address need four minutes at least."""
     took_s = _in_virtual_time(_seconds_for_failures, 1_000)
-    return f"a thousand failed handshakes take {took_s} s" if took_s < 120 else None
+    return f"a thousand failed handshakes take {took_s} s" if took_s < 240 else None
 
 
 MUTANTS = (

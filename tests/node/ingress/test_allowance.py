@@ -23,6 +23,7 @@ def test_after_a_stall_under_an_even_load_of_small_batches_none_waits(stall_ms):
 def test_a_small_piece_does_not_hide_a_large_one_that_arrives_with_it():
     allowance = Allowance(0)
     allowance.spend(OWED_US)
+    allowance.grow(0)
     allowance.spend(1)
     assert allowance.midpoint_us(HALVED_MS) == pytest.approx(1.5 * allowance.recent_us(HALVED_MS))
 
