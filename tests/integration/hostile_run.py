@@ -265,8 +265,8 @@ class HostilePlan(Plan, frozen=True, kw_only=True):
     """How long the attack lasts."""
     calm_s: float = 6.0
     """How long the load is measured before and after it."""
-    warm_up_s: float = 20.0
-    """Long, because a cluster is up to a fifth faster until its caches are full and `Tally` counts beyond 256."""
+    warm_up_s: float = 35.0
+    """Long: a cluster is faster until its caches are full and `Tally` counts beyond 256, at 1.6 million commands."""
     rate: float | None = None
     mib_per_s: float = 64.0
     """What a flooding member sends to each of the others, if they read it: more than any allowance pays for."""
