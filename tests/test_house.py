@@ -44,7 +44,6 @@ ABOVE = {"plugin"}
 """Modules of an engine that the rest of it never imports."""
 EXTRAS = {
     "click",
-    "lmdb",
     "rich",
     "rich_click",
     "time_machine",

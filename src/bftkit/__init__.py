@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from bftkit.observability.node_status import NodeStatus
     from bftkit.plugins import hookimpl, installed_engines, load_engine, load_engines
     from bftkit.storage.interface import Storage
-    from bftkit.storage.key_value import OrderedMap
     from bftkit.typed.procedures import command, encode_call, query
     from bftkit.typed.replicated import Replicated
     from bftkit.wire.auth import SigningKey
@@ -89,7 +88,6 @@ _MODULES = {
     "Rejected": "bftkit.errors",
     "StateMachine": "bftkit.execution.state_machine",
     "Storage": "bftkit.storage.interface",
-    "OrderedMap": "bftkit.storage.key_value",
     "StorageError": "bftkit.errors",
     "SystemClock": "bftkit.clock",
     "Transport": "bftkit.network.transport",
@@ -121,7 +119,6 @@ __all__ = [
     "NodeSetup",
     "NodeStatus",
     "NotReady",
-    "OrderedMap",
     "OutcomeUnknown",
     "Overloaded",
     "PeerDown",

@@ -5,7 +5,6 @@ from importlib.util import find_spec
 EXTRAS = {
     "click": "cli",
     "distributed": "dask",
-    "lmdb": "lmdb",
     "py-spy": "profile",
     "py_arkworks_bls12381": "bls",
     "rich": "cli",

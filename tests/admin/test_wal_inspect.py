@@ -8,8 +8,8 @@ from bftkit.admin.wal_inspect import FATAL, FETCHED, TORN, inspect_folder, inspe
 from bftkit.errors import ConfigurationError, CorruptLog, StorageError, UnsupportedFormat
 from bftkit.node.safety.first_start import open_log
 from bftkit.replica.records import RecordKind
-from bftkit.storage.backends import KINDS, open_storage
 from bftkit.storage.file_header import encode_preamble
+from bftkit.storage.files import FileStorage
 from bftkit.storage.wal.log import Log
 from bftkit.storage.wal.segment import MAGIC, VERSION, segment_name
 from bftkit.testing.faults.disk import SimulatedDisk
@@ -123,15 +123,13 @@ def test_a_folder_without_a_log_is_refused(tmp_path):
         log_place(tmp_path)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_the_log_of_a_node_is_found_in_every_storage(tmp_path, kind):
-    storage = open_storage(kind, tmp_path)
+def test_the_log_of_a_node_is_read_while_it_is_written(tmp_path):
+    storage = FileStorage(tmp_path)
     storage.make_directory("log")
     with Log.open(storage, "log", IDENTITY) as log:
         for number in range(3):
             log.append(BODY, 0, b"%d" % number)
             log.flush_and_sync()
-            if kind != "lmdb":  # which one process cannot open twice
-                assert sum(count.records for count in inspect_folder(tmp_path).records) == number + 1
+            assert sum(count.records for count in inspect_folder(tmp_path).records) == number + 1
     report = inspect_folder(tmp_path)
     assert (report.ok, report.durable_index, str(tmp_path) in report.folder) == (True, 3, True)

@@ -281,7 +281,6 @@ def test_unknown_tables_are_refused(folder):
         ),
         ('[node]\nname = "n0"\n[metrics]\naddress = "here"', 'an address is "host:port"'),
         ('[node]\nname = "n0"\ndata = ""', "a path is missing"),
-        ('[node]\nname = "n0"\n[storage]\nkind = "sqlite"', 'kind must be one of "files", "lmdb", not "sqlite"'),
     ],
 )
 def test_values_of_the_wrong_kind(folder, text, message):

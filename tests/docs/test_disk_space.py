@@ -12,7 +12,7 @@ import pytest
 from bftkit import Node
 from bftkit.admin import DiskScarce
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import LimitsSection, StorageSection
+from bftkit.config.loader import LimitsSection
 from bftkit.node.from_files import node_parts
 from bftkit.replica.sync.log_budget import needed_bytes, wanted_log_bytes
 from tests.docs.pages import blocks_of, text_of
@@ -93,11 +93,6 @@ def test_the_formula_and_its_examples_are_those_of_the_code():
     assert by_the_page(7, 1_000, 0) == needed_bytes(1_000, 7)
     for words, state in (("1 MiB needs", MIB), ("1 GiB needs", 1 << 30)):
         assert f"{words} {by_the_page(state, wanted_log_bytes(None, state), 100 * MIB) / (1 << 30):.1f} GiB" in PAGE
-
-
-def test_the_setting_for_lmdb_is_valid():
-    (setting,) = re.findall(r"`(kind = .*?)` in `\[storage\]`", PAGE)
-    assert msgspec.convert(tomllib.loads(setting), StorageSection).kind == "lmdb"
 
 
 @pytest.mark.timeout(240)

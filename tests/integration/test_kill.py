@@ -7,7 +7,6 @@ import pytest
 
 from bftkit import Client, OutcomeUnknown, Overloaded
 from bftkit.cli.main import FINE, run
-from bftkit.storage.backends import KINDS
 from tests.integration.process_cluster import STORE, ProcessCluster
 from tests.machines import add, get, result
 from tests.network.answers import status_of_all
@@ -107,16 +106,13 @@ async def test_any_one_replica_is_killed(tmp_path: Path) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(
-    ("application", "storages"),
-    [(STORE, ()), pytest.param("tests.machines:DurableNumbers", KINDS, marks=pytest.mark.slow)],
-    ids=["files", "databases"],
+    "application",
+    [STORE, pytest.param("tests.machines:DurableNumbers", marks=pytest.mark.slow)],
+    ids=["state in memory", "own database"],
 )
-async def test_all_replicas_are_killed_at_once(application: str, storages: tuple[str, ...], tmp_path: Path) -> None:
+async def test_all_replicas_are_killed_at_once(application: str, tmp_path: Path) -> None:
     ledger = Ledger()
     cluster = ProcessCluster(tmp_path, application=application, view_timeout_ms=400)
-    for name, kind in zip(cluster.names, storages, strict=False):
-        file = cluster.folder / name / "bftkit.toml"
-        file.write_text(file.read_text("utf-8").replace('kind = "files"', f'kind = "{kind}"'), "utf-8")
     with cluster:
         async with Client.open(cluster.folder, open_timeout_s=60) as client, anyio.create_task_group() as tasks:
             for worker in range(WORKERS):

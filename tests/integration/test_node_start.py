@@ -197,13 +197,10 @@ def test_a_data_folder_that_vanishes_ends_the_process_with_a_failure(tmp_path):
         assert_failed(node, "StorageError", str(folder / "data"), "No such file")
 
 
-@pytest.mark.parametrize("kind", ["files", "lmdb"])
-def test_a_state_of_its_own_freezes_the_process_and_stands_in_log_status_and_exit_code(tmp_path, kind):
+def test_a_state_of_its_own_freezes_the_process_and_stands_in_log_status_and_exit_code(tmp_path):
     net = tmp_path / "net"
     limits = LimitsSection(checkpoint_interval=1)
     write_testnet(net, NewCluster(base_port=0, application="wrong:Diverging", limits=limits))
-    settings = net / "n3" / "bftkit.toml"
-    settings.write_text(settings.read_text().replace('kind = "files"', f'kind = "{kind}"'))
     with run(net / "n0", net / "n1", net / "n2") as honest, run(net / "n3", ROOT="1") as (diverging,):
         for node in (*honest, diverging):
             node.ready()

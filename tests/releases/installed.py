@@ -80,9 +80,6 @@ def try_command() -> None:
     finally:
         command("down net")
     assert "pip install 'bftkit[dask]'" in command("sim run --engine raft --seeds 0:1 --dask tcp://127.0.0.1:1", 2)
-    settings = Path("net/n0/bftkit.toml")
-    settings.write_text(settings.read_text().replace('kind = "files"', 'kind = "lmdb"'))
-    assert "pip install 'bftkit[lmdb]'" in command("node run net/n0", 2)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The guarantees of the interface `Storage`, for every backend."""
+"""The guarantees of the interface `Storage`, for every implementation."""
 
 import random
 import subprocess
@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from bftkit.errors import StorageError, StorageLocked
-from bftkit.storage.backends import KINDS, open_storage
+from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage
 from bftkit.storage.memory import MemoryStorage
 from bftkit.storage.snapshots.store import SnapshotStore
@@ -17,13 +17,13 @@ from bftkit.testing.faults.disk import SimulatedDisk
 IDENTITY = bytes(32)
 
 
-@pytest.fixture(params=[*KINDS, "memory", "simulated"])
+@pytest.fixture(params=["files", "memory", "simulated"])
 def storage(request, tmp_path) -> Storage:
     if request.param == "memory":
         return MemoryStorage()
     if request.param == "simulated":
         return SimulatedDisk(random.Random(1))
-    return open_storage(request.param, tmp_path / "deep" / "root")
+    return FileStorage(tmp_path / "deep" / "root")
 
 
 def test_appends_read_back(storage):
@@ -180,28 +180,27 @@ def test_a_log_and_snapshots_survive_a_restart(storage):
 
 WRITER = """
 import sys
-from bftkit.storage.backends import open_storage
+from bftkit.storage.files import FileStorage
 from bftkit.storage.wal.log import Log
 
-log = Log.open(open_storage(sys.argv[1], sys.argv[2]), "log", bytes(32), segment_bytes=100_000)
+log = Log.open(FileStorage(sys.argv[1]), "log", bytes(32), segment_bytes=100_000)
 while True:
     log.append(1, 1, b"%d," % log.next_index * (log.next_index * 37 % 1000))
     print(log.flush_and_sync(), flush=True)
 """
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_synced_records_survive_a_kill(kind, tmp_path):
+def test_synced_records_survive_a_kill(tmp_path):
     """A process prints the durable index after each sync, and is killed: all records up to it are there."""
     written = 0
     for lines in (40, 55):
-        command = [sys.executable, "-c", WRITER, kind, str(tmp_path)]
+        command = [sys.executable, "-c", WRITER, str(tmp_path)]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
             assert process.stdout is not None
             told = [int(process.stdout.readline()) for _ in range(lines)]
             process.kill()
             told += [int(line) for line in process.stdout.read().splitlines(keepends=True) if line.endswith(b"\n")]
-        with Log.open(open_storage(kind, tmp_path), "log", IDENTITY) as log:
+        with Log.open(FileStorage(tmp_path), "log", IDENTITY) as log:
             payloads = [record.payload for record in log.records()]
         assert told == list(range(written + 1, told[-1] + 1))
         assert len(payloads) >= told[-1]

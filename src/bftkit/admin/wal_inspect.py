@@ -7,7 +7,6 @@ also works on the log of a running node: records that are being written may be m
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
@@ -17,7 +16,7 @@ from bftkit.errors import ConfigurationError, CorruptLog, StorageError
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.plugins import load_engines
 from bftkit.replica.records import RecordKind
-from bftkit.storage.backends import open_existing
+from bftkit.storage.existing import open_existing
 from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage
 from bftkit.storage.wal.durable_mark import DurableMark
@@ -96,29 +95,18 @@ class LogReport(msgspec.Struct):
         return all(damage.meaning != FATAL for damage in self.damage)
 
 
-class LogPlace(NamedTuple):
-    """The location of a log."""
-
-    storage: Storage
-    directory: str
-    name: str
-    """Its name in the report."""
-
-
-def log_place(path: Path) -> LogPlace:
-    """Return the location of a log, given a node's folder, its data folder, or the log's own one.
+def log_place(path: Path) -> Path:
+    """Return the folder of a log, given a node's folder, its data folder, or the log's own one.
 
     Raises ConfigurationError if there is no log.
     """
     if any(path.glob(f"{MARK_NAME}.*")):
-        return LogPlace(FileStorage(path), "", str(path))
+        return path
     data = Path(load_node_config(path / NODE_FILE, load_engines()).node.data) if (path / NODE_FILE).is_file() else path
     storage = open_existing(data)
     if storage is None or not storage.exists(LOG_DIRECTORY) or not storage.list(LOG_DIRECTORY):
         raise ConfigurationError(f"there is no log in {data}: name the folder of a node, its data or its log")
-    if isinstance(storage, FileStorage):
-        return LogPlace(FileStorage(data / LOG_DIRECTORY), "", str(data / LOG_DIRECTORY))
-    return LogPlace(storage, LOG_DIRECTORY, f"{data}, in its database")
+    return data / LOG_DIRECTORY
 
 
 def inspect_folder(path: Path) -> LogReport:
@@ -127,8 +115,8 @@ def inspect_folder(path: Path) -> LogReport:
     Raises StorageError if it cannot be read, UnsupportedFormat if another version wrote it.
     """
     place = log_place(path)
-    report = inspect_log(place.storage, place.directory)
-    report.folder = place.name
+    report = inspect_log(FileStorage(place))
+    report.folder = str(place)
     return report
 
 

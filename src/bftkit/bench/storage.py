@@ -1,4 +1,4 @@
-"""Measure the write-ahead log on each kind of storage: append groups of records, sync after each group, read all back.
+"""Measure the write-ahead log on a disk: append groups of records, sync after each group, read all back.
 
 Record sizes and groups are those of a PBFT replica with commands of 128 bytes: one command at a time for the quiet
 load, 6,400 in flight for the busy one.
@@ -8,14 +8,13 @@ import itertools
 import random
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal
 
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.replica.records import RecordKind
-from bftkit.storage.backends import StorageKind, open_storage
+from bftkit.storage.files import FileStorage
 from bftkit.storage.wal.log import Log
 
 Load = Literal["quiet", "busy"]
@@ -34,16 +33,14 @@ GROUPS: dict[Load, tuple[tuple[tuple[RecordKind, int], ...], ...]] = {
 """The records of one log position with their lengths in bytes; each inner tuple is synced at once."""
 MOST_BYTES = 256 * 1024 * 1024
 """A measurement ends early once it has written so much."""
-SLICE_S = 0.5
-"""Storages take turns of this length, so that other work on the machine slows all of them alike."""
 _IDENTITY = bytes(32)
 
 
 class _Meter:
-    """One kind of storage under one load."""
+    """A log under one load."""
 
-    def __init__(self, kind: StorageKind, load: Load, folder: Path) -> None:
-        self.kind, self.load, self.folder = kind, load, folder
+    def __init__(self, load: Load, folder: Path) -> None:
+        self.load, self.folder = load, folder
         self.seconds = self.cpu_s = 0.0
         self._groups = itertools.cycle(GROUPS[load])
         self._content = random.Random(1).randbytes(max(size for group in GROUPS[load] for _, size in group))
@@ -52,7 +49,7 @@ class _Meter:
         self._records = self._bytes = 0
 
     def _open(self) -> Log:
-        return Log.open(open_storage(self.kind, self.folder), "log", _IDENTITY, indexed_kinds=(RecordKind.BODY,))
+        return Log.open(FileStorage(self.folder), "log", _IDENTITY, indexed_kinds=(RecordKind.BODY,))
 
     def run(self, seconds: float) -> None:
         """Append and sync for some seconds."""
@@ -66,8 +63,8 @@ class _Meter:
             self._log.flush_and_sync()
             before, now = now, time.perf_counter()
             self._latencies_ms.append((now - before) * 1000)
-        self.seconds += now - begin
-        self.cpu_s += time.process_time() - cpu
+        self.seconds = now - begin
+        self.cpu_s = time.process_time() - cpu
 
     def figures(self) -> dict[str, Any]:
         """Close the log, read it back, and return what was measured."""
@@ -82,7 +79,6 @@ class _Meter:
         latencies = sorted(self._latencies_ms)
         syncs = len(latencies)
         return {
-            "storage": self.kind,
             "load": self.load,
             "syncs": syncs,
             "records": self._records,
@@ -104,23 +100,13 @@ class _Meter:
         }
 
 
-def measure_storages(
-    kinds: Sequence[StorageKind], seconds: float, directory: Path | None, log: Callable[[str], None]
-) -> list[dict[str, Any]]:
-    """Measure each kind of storage under each load for some seconds, and return the figures of each."""
-    figures: list[dict[str, Any]] = []
+def measure_storage(seconds: float, directory: Path | None, log: Callable[[str], None]) -> list[dict[str, Any]]:
+    """Measure a log under each load for some seconds, and return the figures of each load."""
+    figures = []
     for load in GROUPS:
-        with _meters(kinds, load, directory) as meters:
-            turns = max(1, round(seconds / SLICE_S))
-            for turn in range(turns):
-                for meter in meters:
-                    meter.run(seconds / turns)
-                log(f"{load} load: {(turn + 1) * seconds / turns:.1f} of {seconds:.1f} s on each storage")
-            figures += [meter.figures() for meter in meters]
+        log(f"{load} load: {seconds:.1f} s")
+        with tempfile.TemporaryDirectory(prefix="bftkit-storage-", dir=directory) as folder:
+            meter = _Meter(load, Path(folder))
+            meter.run(seconds)
+            figures.append(meter.figures())
     return figures
-
-
-@contextmanager
-def _meters(kinds: Sequence[StorageKind], load: Load, directory: Path | None) -> Iterator[list[_Meter]]:
-    with tempfile.TemporaryDirectory(prefix="bftkit-storage-", dir=directory) as folder:
-        yield [_Meter(kind, load, Path(folder) / kind) for kind in kinds]

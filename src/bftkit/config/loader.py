@@ -29,6 +29,7 @@ from bftkit.config.genesis_schema import (
     SlotsSection,
 )
 from bftkit.config.node_schema import (
+    DATA_FOLDER,
     AuditSection,
     KeysSection,
     MetricsSection,
@@ -47,7 +48,8 @@ from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, UnsupportedFormat
+from bftkit.storage.existing import check_folder
 from bftkit.storage.plain_file import private_file_problem, reading_files
 from bftkit.wire.framing import CAPS, FrameType
 
@@ -112,6 +114,7 @@ def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = T
 
     Raises:
         ConfigurationError: a file has errors. `problems` lists all problems, and the message shows them.
+        UnsupportedFormat: a file has errors, and another release has written the node's data folder.
     """
     problems: list[Problem] = []
     file = Path(path) / NODE_FILE if Path(path).is_dir() else Path(path)
@@ -224,7 +227,14 @@ def _check_file(path: Path, engines: Engines, problems: list[Problem]) -> NodeCo
     if "members" in content or "cluster" in content or (not content and path.name == GENESIS_FILE):
         _read_genesis(path, engines, problems)
         return None
-    return _read_node(path, engines, problems)
+    found: list[Problem] = []
+    try:
+        if config := _read_node(path, engines, found):
+            check_folder(config.node.data)
+    except UnsupportedFormat as error:
+        config, found = None, [Problem(file=str(path), message=str(error))]
+    problems += found
+    return config
 
 
 def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> GenesisConfig | None:
@@ -373,6 +383,8 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
         _check_key_files(file, keys, insecure=values.get("runtime", {}).get("insecure", False))
     check_policy(file, values.get("policy", {}), has_key=bool(keys["operator"]))
     if genesis is None or _errors(problems) > before:
+        # The keys of another release only look like mistakes, and correcting them would not let the node start.
+        check_folder(folder / node.get("data", DATA_FOLDER))
         return None
     settings = msgspec.convert(values, NodeFile)
     data = str(folder / settings.node.data)

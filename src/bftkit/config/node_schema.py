@@ -8,8 +8,8 @@ import msgspec
 from bftkit.config.schema import RESTART, key, optional_address_rule, reachable_address_rule
 from bftkit.core.log import LEAST_LOG_BYTES
 from bftkit.core.membership import name_problem
-from bftkit.storage.backends import StorageKind, kind_problem
 
+DATA_FOLDER: Final = "data"
 MOST_WORKERS: Final = 16
 """Worker processes of one node; its event loop can keep about four of them busy."""
 _PLACE = re.compile(r"[0-9]{1,18}/[0-9]{1,9}")
@@ -99,7 +99,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
             _optional_file_rule,
         ),
     ] = ""
-    data: Annotated[str, key("Folder for the log and snapshots.", RESTART, _file_rule)] = "data"
+    data: Annotated[str, key("Folder for the log and snapshots.", RESTART, _file_rule)] = DATA_FOLDER
     failure_domain: Annotated[
         str,
         key(
@@ -206,17 +206,8 @@ class AuditSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StorageSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[storage]`: how the log and snapshots are stored."""
+    """`[storage]`: the limit of the log."""
 
-    kind: Annotated[
-        StorageKind,
-        key(
-            "Where the log and snapshots are kept: in plain files, or in one lmdb database. It cannot be changed "
-            "after the first start.",
-            RESTART,
-            kind_problem,
-        ),
-    ] = "files"
     max_log_bytes: Annotated[
         int | Literal["auto"],
         key(

@@ -157,7 +157,7 @@ def connected_parts(
         raise ConfigurationError(f"{config.node.name} has no address: set `address` in [node] of {config.path}")
     hello = _presence(config, first, key)
     members = {member.name: member.public_key for member in settings.membership.replicas}
-    storage = open_data_folder(Path(config.node.data), config.storage.kind)
+    storage = open_data_folder(Path(config.node.data))
     book = AddressBook(first.cluster_digest(), peers=config.peers, hints=(hints or {}, address_hints(config.genesis)))
     files = FileStorage(config.node.data)
     addresses = AddressExchange(book, config.node.name, key, (own.address, own.client_address), files)

@@ -138,7 +138,7 @@ class LogSync:
         # Only after the sync: the old records may be needed until their successors are durable.
         if trim_below:
             self._hit("shard.before_trim")
-            with suppress(StorageFull):  # some backends need space to delete records; the next trim deletes them, too
+            with suppress(StorageFull):  # trimming writes the mark; the next trim deletes these records, too
                 self._log.trim(trim_below)
         return durable
 

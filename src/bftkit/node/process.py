@@ -42,6 +42,7 @@ from bftkit.node.reconfig.schedule import keep_schedule
 from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.observability.log_lines import JsonLines, defect_in, log_event, log_to_stderr
 from bftkit.plugins import load_engines, load_policy
+from bftkit.storage.existing import check_folder
 
 PR_SET_PDEATHSIG = 1
 """From linux/prctl.h: sets the signal that this process gets when its parent dies."""
@@ -65,6 +66,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     text = os.environ.get(VARIABLE, "")
     failpoints = parse_failpoints(text)
     config = load_node_config(path, load_engines())
+    check_folder(config.node.data)  # before the application, which may write there
     application = load_application(config.genesis.cluster.application, Path(config.node.data))
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # Before the components are made: the client port derives its limit of connections from this one.

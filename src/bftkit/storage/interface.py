@@ -1,9 +1,8 @@
-"""The interface of every storage backend: a small part of a file system, with defined behaviour in a crash.
+"""The interface of every storage: a small part of a file system, with defined behaviour in a crash.
 
 Paths are strings relative to the root of the storage, with ``/`` between their parts and without ``..``. The empty
 string is the root. "Crash" below means a loss of power directly after the call. (If only the process is killed,
-nothing is lost that a call has accepted; but recovery cannot know which of the two it was.) A backend may guarantee
-more than is required here: in a database each write may be durable at once, and `sync` has nothing to do.
+nothing is lost that a call has accepted; but recovery cannot know which of the two it was.)
 
 Every failure is raised as `StorageError` or a subclass of it, never as `OSError`.
 """

@@ -20,11 +20,9 @@ def anyio_backend():
     return "asyncio"
 
 
-@pytest.mark.parametrize("storage", ["files", pytest.param("lmdb", marks=pytest.mark.slow)])
-async def test_snapshots_and_log_of_a_stopped_node_are_saved_and_stay_as_they_are(tmp_path, storage):
+async def test_snapshots_and_log_of_a_stopped_node_are_saved_and_stay_as_they_are(tmp_path):
     net, heights = new_net(tmp_path / "net"), []
     node = net.folder / "n0"
-    (node / "bftkit.toml").write_text((node / "bftkit.toml").read_text().replace('"files"\n', f'"{storage}"\n'))
     async with running(net), Operator.open(net.folder) as operator:
         for timeout_ms in ("700", "800"):
             await count(net)
@@ -46,10 +44,9 @@ async def test_snapshots_and_log_of_a_stopped_node_are_saved_and_stay_as_they_ar
         async with running(restored_net(tmp_path / name, tmp_path / f"from-{name}")) as new:
             assert await counted(new) == number
 
-    if storage == "files":
-        newest = max(node.glob("data/snapshots/*"))
-        newest.write_bytes(newest.read_bytes()[:-1])
-        assert save_from_folder(node, tmp_path / "older")[0].height == heights[0]
+    newest = max(node.glob("data/snapshots/*"))
+    newest.write_bytes(newest.read_bytes()[:-1])
+    assert save_from_folder(node, tmp_path / "older")[0].height == heights[0]
 
 
 async def test_a_node_without_a_snapshot_has_its_log(tmp_path):

@@ -25,7 +25,6 @@ from bftkit.node.from_files import FIRST_GENESIS_FILE, node_parts
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.replica.records import RecordKind
 from bftkit.storage import file_system
-from bftkit.storage.backends import open_storage
 from bftkit.storage.files import FileStorage
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
@@ -147,11 +146,10 @@ def test_address(node, monkeypatch):
     expect("address", node, "FAIL", "does not resolve")
 
 
-@pytest.mark.parametrize("kind", ["files", "lmdb"])
-def test_listen(node, kind):
+def test_listen(node):
     expect("listen", node, "PASS", "free")
     with socket.create_server(split_address(Site(node, None, 1).nodes[0].addresses.client_listen)):
-        with Log.open(open_storage(kind, node / "data"), "log", bytes(32)):
+        with Log.open(FileStorage(node / "data"), "log", bytes(32)):
             expect("listen", node, "PASS", "it runs")
         expect("listen", node, "FAIL", "another program")
     move(node, "192.0.2.1:7000")

@@ -21,7 +21,7 @@ def test_the_fingerprint_is_plain_and_complete(tmp_path):
 def test_the_digest_depends_only_on_what_affects_figures(tmp_path):
     found = environment(tmp_path)
     libraries = found["libraries"]
-    same = {**found, "load_average": 99, "command": [], "libraries": {**libraries, "bftkit": "2", "lmdb": "1"}}
+    same = {**found, "load_average": 99, "command": [], "libraries": {**libraries, "bftkit": "2", "other": "1"}}
     assert digest_of(same) == found["digest"]
     others = ({"cores": 99}, {"python": "CPython 9"}, {"libraries": {**libraries, "anyio": "9"}})
     assert len({digest_of(found | other) for other in others} | {found["digest"]}) == 4

@@ -63,7 +63,7 @@ def test_a_page_has_a_bar_for_each_value_that_is_known():
 def test_cheap_measurements_write_their_pages(tmp_path):
     for verb, words in (
         (["simulate", "--engine", "raft", "--replicas", "3"], "raft"),
-        (["storage", "--seconds", "0.1"], "files"),
+        (["storage", "--seconds", "0.1"], "busy"),
     ):
         file = tmp_path / f"{verb[0]}.html"
         assert run(["bench", *verb, "--html", str(file)]) == FINE

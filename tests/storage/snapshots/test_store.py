@@ -6,14 +6,13 @@ import random
 import pytest
 
 from bftkit.errors import StorageError, StorageFull, UnsupportedFormat
-from bftkit.storage.backends import KINDS, open_storage
 from bftkit.storage.file_header import PREAMBLE_BYTES, encode_preamble
+from bftkit.storage.files import FileStorage
 from bftkit.storage.snapshots.file import CHUNK_BYTES, MAGIC, VERSION
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 
-DATABASES = [kind for kind in KINDS if kind != "files"]
 DATA = random.Random(0).randbytes(2 * CHUNK_BYTES + 1000)
 
 
@@ -22,9 +21,9 @@ def disk():
     return SimulatedDisk(random.Random(4))
 
 
-@pytest.fixture(params=["simulated", "files", *(pytest.param(kind, marks=pytest.mark.slow) for kind in DATABASES)])
+@pytest.fixture(params=["simulated", "files"])
 def storage(request, tmp_path):
-    return SimulatedDisk(random.Random(4)) if request.param == "simulated" else open_storage(request.param, tmp_path)
+    return SimulatedDisk(random.Random(4)) if request.param == "simulated" else FileStorage(tmp_path)
 
 
 def path_of(height):

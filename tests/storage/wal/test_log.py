@@ -8,7 +8,6 @@ import threading
 import pytest
 
 from bftkit.errors import CorruptLog, StorageError, StorageFull, StorageLocked, UnsupportedFormat
-from bftkit.storage.backends import KINDS, open_storage
 from bftkit.storage.file_header import encode_preamble
 from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage
@@ -18,7 +17,6 @@ from bftkit.storage.wal.segment import MAGIC, SEGMENT_HEADER_BYTES, segment_name
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 
-DATABASES = [kind for kind in KINDS if kind != "files"]
 IDENTITY = hashlib.sha256(b"cluster/n0").digest()
 FIRST_SEGMENT = "wal/" + segment_name(1)
 
@@ -28,13 +26,9 @@ def disk() -> SimulatedDisk:
     return SimulatedDisk(random.Random(7))
 
 
-@pytest.fixture(params=["simulated", "files", *(pytest.param(kind, marks=pytest.mark.slow) for kind in DATABASES)])
+@pytest.fixture(params=["simulated", "files"])
 def storage(request, tmp_path) -> Storage:
-    return (
-        SimulatedDisk(random.Random(7))
-        if request.param == "simulated"
-        else open_storage(request.param, tmp_path / "data")
-    )
+    return SimulatedDisk(random.Random(7)) if request.param == "simulated" else FileStorage(tmp_path / "data")
 
 
 def open_log(storage, **options) -> Log:

@@ -36,7 +36,7 @@ from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.atomic_write import join, make_durable_directory, replace_file
-from bftkit.storage.backends import open_existing
+from bftkit.storage.existing import open_existing
 from bftkit.storage.file_header import PREAMBLE_BYTES
 from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage

@@ -17,7 +17,7 @@ from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.load_application import load_application
 from bftkit.plugins import load_engines
 from bftkit.reconfig.commands import ChangeState
-from bftkit.storage.backends import open_existing
+from bftkit.storage.existing import open_existing
 from bftkit.storage.plain_file import replace_file, writing_private_file
 
 

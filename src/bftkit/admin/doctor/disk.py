@@ -16,7 +16,7 @@ from bftkit.node.safety.data_folder import folder_problem
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.observability.machine_report import DiskUse
 from bftkit.replica.settings import ReplicaTuning
-from bftkit.storage.backends import open_existing
+from bftkit.storage.existing import open_existing
 from bftkit.storage.file_system import IN_MEMORY, UNKNOWN, file_system
 from bftkit.storage.files import sync_file
 from bftkit.storage.interface import Storage

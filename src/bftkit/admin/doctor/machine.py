@@ -102,14 +102,13 @@ def _bind(place: str) -> None:
 
 def _is_locked(data: Path) -> bool:
     """Return whether a node holds the lock of its log. Only for a port in use: the probe could delay a start."""
-    for path in (data / "log" / "lock", data / "log%2Flock"):  # in files, and beside a database
-        try:
-            with path.open("rb") as file:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-        except (FileNotFoundError, NotADirectoryError):
-            continue
+    try:
+        with (data / "log" / "lock").open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except (FileNotFoundError, NotADirectoryError):
+        pass
     return False
 
 

@@ -231,19 +231,11 @@ def ablation_page(document: Mapping[str, Any]) -> str:
     return _bars_page(f"What each feature costs {document['engine']}", summary, plots, document["environment"])
 
 
-def storages_page(document: Mapping[str, Any]) -> str:
+def storage_page(document: Mapping[str, Any]) -> str:
     """Return the report of what `bench storage --json` prints."""
-    found = document["storages"]
-    plots = [
-        Plot(
-            f"With a {load} load",
-            SYNCS,
-            [Bar(each["storage"], each["syncs_s"]) for each in found if each["load"] == load],
-        )
-        for load in dict.fromkeys(each["load"] for each in found)
-    ]
+    plots = [Plot("Each load", SYNCS, [Bar(each["load"], each["syncs_s"]) for each in document["loads"]])]
     summary = "One process appends to a log and syncs it."
-    return _bars_page("Throughput of the log on each storage", summary, plots, document["environment"])
+    return _bars_page("Throughput of the log", summary, plots, document["environment"])
 
 
 def swaps_page(document: Mapping[str, Any]) -> str:

@@ -190,12 +190,11 @@ def phases_table(swaps: Sequence[dict[str, Any]]) -> Table:
 # --- `bench storage` and `bench simulate` ---------------------------------------------------------------------------
 
 
-def storages_table(figures: Sequence[dict[str, Any]]) -> Table:
-    """Return one row per storage and load."""
+def storage_table(figures: Sequence[dict[str, Any]]) -> Table:
+    """Return one row per load."""
     columns = ("syncs/s", "p50 ms", "p99 ms", "MB/s", "cpu ms", "open ms", "replay MB/s", "disk per payload")
     rows = [
         (
-            each["storage"],
             each["load"],
             number(each["syncs_s"], 0),
             number(each["latency_ms"]["p50"], 2),
@@ -208,7 +207,7 @@ def storages_table(figures: Sequence[dict[str, Any]]) -> Table:
         )
         for each in figures
     ]
-    return ("storage", "load", *columns), rows
+    return ("load", *columns), rows
 
 
 def simulated_table(runs: Sequence[dict[str, Any]]) -> Table:

@@ -1,4 +1,4 @@
-"""`bftkit bench storage`: throughput and latency of the write-ahead log on each kind of storage."""
+"""`bftkit bench storage`: throughput and latency of the write-ahead log on a disk."""
 
 import tempfile
 from pathlib import Path
@@ -17,25 +17,21 @@ from bftkit.cli.signals import ends_on_signals
 @html_option
 @json_option
 def storage(*, seconds: float, directory: Path | None, html: Path | None, as_json: bool) -> int:
-    """Write a log, sync it and read it back, on each kind of storage that is installed."""
-    from bftkit.bench.load.environment import environment, version_of
-    from bftkit.bench.report.pages import storages_page
-    from bftkit.bench.report.text import storages_table
-    from bftkit.bench.storage import measure_storages
-    from bftkit.storage.backends import KINDS, kind_problem
+    """Write a log, sync it and read it back, under a quiet and a busy load."""
+    from bftkit.bench.load.environment import environment
+    from bftkit.bench.report.pages import storage_page
+    from bftkit.bench.report.text import storage_table
+    from bftkit.bench.storage import measure_storage
 
     machine = environment(directory or Path(tempfile.gettempdir()))
     machine["isolation"] = "one process"
-    machine["libraries"]["lmdb"] = version_of("lmdb")
-    problems = {kind: kind_problem(kind) for kind in KINDS}
-    left_out = [{"storage": kind, "reason": problem} for kind, problem in problems.items() if problem]
     with ends_on_signals():
-        figures = measure_storages([kind for kind in KINDS if not problems[kind]], seconds, directory, print_progress)
+        figures = measure_storage(seconds, directory, print_progress)
     place = f"{machine['cpu']}, {machine['cores']} cores, {machine['python']}, {machine['file_system']}"
-    notes = [*(f"left out: {each['reason']}" for each in left_out), place, "the log was read from the system's cache"]
-    lines = [table(*storages_table(figures), keys=2), *wrapped(notes)]
-    document = {"storages": figures, "left_out": left_out, "environment": machine}
+    notes = [place, "the log was read from the system's cache"]
+    lines = [table(*storage_table(figures), keys=1), *wrapped(notes)]
+    document = {"loads": figures, "environment": machine}
     emit(document, "\n".join(lines), as_json=as_json)
     if html is not None:
-        html.write_text(storages_page(document), encoding="utf-8")
+        html.write_text(storage_page(document), encoding="utf-8")
     return FINE if all(each["replayed"] == each["records"] for each in figures) else CHECK_FAILED

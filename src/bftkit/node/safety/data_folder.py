@@ -6,24 +6,26 @@ from pathlib import Path
 from typing import Final
 
 from bftkit.errors import ConfigurationError
-from bftkit.storage.backends import StorageKind, open_storage
-from bftkit.storage.files import DIRECTORY_MODE
+from bftkit.storage.existing import check_folder
+from bftkit.storage.files import DIRECTORY_MODE, FileStorage
 from bftkit.storage.interface import Storage
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
 
 
-def open_data_folder(path: Path, kind: StorageKind = "files") -> Storage:
+def open_data_folder(path: Path) -> Storage:
     """Return the storage in a data folder; raises as `prepare_data_folder`."""
     prepare_data_folder(path)
-    return open_storage(kind, path)
+    return FileStorage(path)
 
 
 def prepare_data_folder(path: Path) -> None:
     """Create a data folder if it is missing.
 
-    Raises ConfigurationError if the path is a file, or if this user may not read and write there.
+    Raises ConfigurationError if the path is a file, or if this user may not read and write there, and
+    UnsupportedFormat if another release has written the folder.
     """
+    check_folder(path)
     try:
         path.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError) as error:

@@ -195,8 +195,8 @@ class SnapshotStore:
     def adding(self, keep: int = 2) -> Iterator[None]:
         """Hold the lock for adding a snapshot, and call `prune` before and after it.
 
-        Before, because the new snapshot may need the space; afterwards, because the log may need it. A database needs
-        space to remove something: if the disk is full afterwards, the next call removes the old snapshots.
+        Before, because the new snapshot may need the space; afterwards, because the log may need it. Btrfs and ZFS
+        need space to remove a file: if the disk is full afterwards, the next call removes the old snapshots.
         """
         with self._adding:
             self.prune(keep)
@@ -221,7 +221,7 @@ class SnapshotStore:
                     return True
             incoming, self._incoming = self._incoming, None
             if incoming is not None:
-                with suppress(StorageFull):  # a database needs space to remove something
+                with suppress(StorageFull):  # Btrfs and ZFS need space to remove a file
                     incoming.discard()
             return False
 

@@ -313,7 +313,7 @@ class Log:
                 # First the mark, in both slots: recovery would report a missing segment that any mark still names.
                 self._set_mark(Mark(keep, self._durable_index, self._tail), both=True)
                 for first in stale:
-                    # A database may need space to remove something. If it is full, the next trim removes the others.
+                    # Btrfs and ZFS need space to remove a file. On a full disk, the next trim removes the others.
                     self._storage.remove(join(self._directory, segment_name(first)))
                     with self._memory:
                         del self._segments[first], self._codecs[first]
