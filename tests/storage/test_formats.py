@@ -1,6 +1,7 @@
-"""Data folders of earlier versions are read; those of later ones are refused in words.
+"""Data folders of format 2 and later are read; those of format 1 and of later releases are refused in words.
 
 Each folder below `formats` was written by `formats/record.py`, in the version of the formats that it is named after.
+The current format may change until its release, so the tests record that folder themselves.
 """
 
 from __future__ import annotations
@@ -8,12 +9,14 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import anyio
 import msgspec
 import pytest
 
 from bftkit import Node
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.counter import Counter
+from bftkit.cli.main import USAGE, run
 from bftkit.clock import SystemClock
 from bftkit.core.epoch import Genesis
 from bftkit.errors import UnsupportedFormat
@@ -32,9 +35,11 @@ from bftkit.storage.files import FileStorage
 from bftkit.storage.snapshots.file import MAGIC as SNAPSHOT_MAGIC
 from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.wire.auth import SignatureVerifier
-from tests.storage.formats.record import DATA_FOLDER, EXPECTED_FILE, GENESIS_FILE, MEMBER, Expected, RecordedSum
+from tests.storage.folder_tree import tree
+from tests.storage.formats.record import DATA_FOLDER, EXPECTED_FILE, GENESIS_FILE, MEMBER, Expected, RecordedSum, record
 
-FORMATS = sorted(path for path in (Path(__file__).parent / "formats").iterdir() if path.name.isdecimal())
+FIRST = Path(__file__).parent / "formats" / "1"
+RELEASED = sorted(path for path in FIRST.parent.iterdir() if path.name.isdecimal() and path != FIRST)
 
 
 def start(folder: Path) -> Expected:
@@ -58,10 +63,19 @@ def start(folder: Path) -> Expected:
     return Expected(config.epoch, config.engine, executor.height, application.total, *roots)
 
 
-@pytest.fixture(params=FORMATS, ids=lambda path: f"format {path.name}")
-def folder(request, tmp_path) -> Path:
+@pytest.fixture(scope="module", params=[*RELEASED, None], ids=lambda path: f"format {path.name}" if path else "current")
+def recorded(request, tmp_path_factory) -> Path:
+    if request.param is not None:
+        return Path(request.param)
+    current: Path = tmp_path_factory.mktemp("current")
+    anyio.run(record, current)
+    return current
+
+
+@pytest.fixture
+def folder(recorded, tmp_path) -> Path:
     """A copy of what a version has left."""
-    return Path(shutil.copytree(request.param, tmp_path / "node"))
+    return Path(shutil.copytree(recorded, tmp_path / "node"))
 
 
 @pytest.mark.parametrize("with_snapshots", [True, False])
@@ -82,7 +96,7 @@ def test_the_error_about_a_newer_format_is_clear(folder, pattern):
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("version", "age"), [(0, "older"), (99, "newer")])
+@pytest.mark.parametrize(("version", "age"), [(1, "older"), (99, "newer")])
 async def test_a_node_changes_nothing_in_data_of_another_format(tmp_path, version, age):
     write_testnet(tmp_path / "net", NewCluster(replicas=1, engine="solo", base_port=0))
     async with Node.open(tmp_path / "net" / "n0", Counter()):
@@ -90,7 +104,22 @@ async def test_a_node_changes_nothing_in_data_of_another_format(tmp_path, versio
     (data / SNAPSHOT_DIRECTORY / "7.snapshot").write_bytes(encode_preamble(SNAPSHOT_MAGIC, version))
     with max(data.glob("log/*.log")).open("ab") as segment:
         segment.write(b"what recovery would cut as a torn tail")
-    before = {file: file.read_bytes() for file in data.rglob("*") if file.is_file()}
-    with pytest.raises(UnsupportedFormat, match=f"has format {version} of snapshots, {age} than the 1 that"):
+    before = tree(tmp_path)
+    with pytest.raises(UnsupportedFormat, match=f"has format {version} of snapshots, {age} than the 2 that"):
         await Node.open(tmp_path / "net" / "n0", Counter())
-    assert {file: file.read_bytes() for file in data.rglob("*") if file.is_file()} == before
+    assert tree(tmp_path) == before
+
+
+@pytest.mark.parametrize("pattern", ["*/*", "log/*.log", "log/mark.*", "snapshots/*"])
+def test_a_folder_of_format_1_is_refused_and_untouched(tmp_path, pattern, capsys):
+    write_testnet(tmp_path, NewCluster(replicas=1, engine="solo", base_port=0))
+    for file in (FIRST / DATA_FOLDER).glob(pattern):
+        copy = tmp_path / "n0" / file.relative_to(FIRST)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, copy)
+    before = tree(tmp_path)
+    with pytest.raises(UnsupportedFormat, match=r"n0/data, .* has format 1 of .* wrote it, or make a new cluster$"):
+        Node.open(tmp_path / "n0", Counter())
+    assert run(["config", "check", str(tmp_path / "n0")]) == USAGE
+    assert "has format 1 of" in " ".join("".join(capsys.readouterr()).split())
+    assert tree(tmp_path) == before

@@ -13,14 +13,14 @@ from bftkit.execution.command_proof import CommandProof, NotProved, verify_comma
 from bftkit.reconfig.epoch_chain import weakest_fault_model
 from bftkit.wire.auth import verify
 
-PROOF_FORMAT: Final = "bftkit proof 1"
+PROOF_FORMAT: Final = "bftkit proof 2"
 
 
 class ProofFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of the file, as JSON with bytes in base64."""
 
     proof: CommandProof
-    format: Literal["bftkit proof 1"] = PROOF_FORMAT
+    format: Literal["bftkit proof 2"] = PROOF_FORMAT
 
 
 class ProofVerdict(msgspec.Struct, frozen=True):

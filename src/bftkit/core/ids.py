@@ -14,11 +14,11 @@ SIGNATURE_BYTES = 64
 PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
 
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 """Newest version of the messages on a connection. Its two ends use the highest version that both speak."""
 
-OLDEST_PROTOCOL_VERSION = 1
-"""Oldest version that this release speaks: at most the newest one of the release before it."""
+OLDEST_PROTOCOL_VERSION = 2
+"""Oldest version that this release speaks: at most the newest one of the published release before it."""
 
 STATEMENT_VERSION = 1
 """Version of signed statements, and of the rules for valid signatures (ZIP-215, see `bftkit.wire.auth`).

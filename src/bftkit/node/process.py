@@ -27,6 +27,7 @@ from bftkit.errors import (
     StateDiverged,
     StorageError,
     StorageFull,
+    UnsupportedFormat,
 )
 from bftkit.execution.state_machine import StateMachine
 from bftkit.failpoints.failpoints import VARIABLE, parse_failpoints
@@ -161,7 +162,7 @@ async def _watch_signals(node: Node, *, task_status: anyio.abc.TaskStatus[None])
 
 def exit_code(error: Exception) -> int:
     """Return the exit code: 2 for invalid files, 4 for a node that was frozen, and 1 for other failures."""
-    if isinstance(error, ConfigurationError):
+    if isinstance(error, ConfigurationError | UnsupportedFormat):
         return 2
     return 4 if isinstance(error, StateDiverged | DiskRolledBack) else 1
 

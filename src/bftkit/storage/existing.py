@@ -2,8 +2,9 @@
 
 import os
 
-from bftkit.errors import UnsupportedFormat
+from bftkit.errors import StorageError, UnsupportedFormat
 from bftkit.storage.files import FileStorage
+from bftkit.storage.formats import check_formats
 from bftkit.storage.interface import Storage
 
 _DATABASES = {"storage.lmdb": "LMDB", "storage.sqlite": "SQLite"}
@@ -23,6 +24,15 @@ def open_existing(root: str | os.PathLike[str]) -> Storage | None:
 def check_folder(root: str | os.PathLike[str]) -> None:
     """Raise UnsupportedFormat if a data folder has files that this release cannot read. It only reads."""
     _refuse_databases(root)
+    if not os.path.isdir(root):
+        return
+    try:
+        check_formats(FileStorage(root), "log", "snapshots")
+    except UnsupportedFormat as error:
+        raise UnsupportedFormat(f"in {os.fspath(root)}, {error}", error.path) from None
+    except StorageError:
+        # The start reports a folder that cannot be listed, with the reason.
+        return
 
 
 def _refuse_databases(root: str | os.PathLike[str]) -> None:

@@ -13,12 +13,15 @@ _PREAMBLE = struct.Struct(">8sHHI")
 
 PREAMBLE_BYTES = _PREAMBLE.size
 """Magic (8), version (2), zero (2), CRC-32 of these twelve (4)."""
-_NAMES = {b"bftwal\0\0": "the log", b"bftslot\0": "the log's mark", b"bftsnap\0": "snapshots"}
+_NAMES = {b"bftwal\0\0": "the log", b"bftslot\0": "the log's mark", b"bftsnap\0": "snapshots", b"bftback\0": "backups"}
 
 
-def other_format(kind: str, found: int, own: int) -> str:
-    """Return what an operator is told about a file of another version; the name of the file goes before it."""
-    age, advice = "older", "open it with each release in between first, one after the other"
+def other_format(kind: str, found: int, own: int, otherwise: str = "") -> str:
+    """Return what an operator is told about a file of another version; the name of the file goes before it.
+
+    `otherwise` is a second way out for an older file.
+    """
+    age, advice = "older", "no release converts it, so use the one that wrote it" + (otherwise and f", or {otherwise}")
     if found > own:
         age, advice = "newer", "use the version of bftkit that wrote it, or a later one"
     return f"has format {found} of {kind}, {age} than the {own} that this bftkit reads: {advice}"
@@ -45,5 +48,6 @@ def check_preamble(data: bytes, magic: bytes, version: int, path: str) -> bool:
         return False
     # The checksum was right, so this is a real version number and not damage.
     if found_version != version:
-        raise UnsupportedFormat(f"{path} {other_format(_NAMES.get(magic, 'its kind'), found_version, version)}", path)
+        problem = other_format(_NAMES.get(magic, "its kind"), found_version, version, "make a new cluster")
+        raise UnsupportedFormat(f"{path} {problem}", path)
     return True

@@ -166,6 +166,8 @@ _PROOF: Codec[ProofMessage] = Codec(ProofMessage)
 _REFUSE: Codec[RefuseMessage] = Codec(RefuseMessage)
 _DOMAIN: Final = b"bftkit/handshake"
 _VERSION_BYTES: Final = 2
+_FIRST_UPGRADABLE: Final = 2
+"""The first protocol version from which a running cluster can be upgraded."""
 OTHER_ROLE: Final = "is not accepted on this connection"
 """Ends the refusal of a client at the port for members, and the reverse."""
 _OTHER_KEY: Final = "the key of {!r} is not the registered one"
@@ -426,9 +428,12 @@ def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
     if common >= max(oldest, local.protocols[0]):
         return common
     age, behind = ("newer", local.name) if oldest > common else ("older", "the peer")
+    advice = f"upgrade {behind}, one release of bftkit at a time"
+    if common < _FIRST_UPGRADABLE:
+        advice = "no release speaks both, so use one release on both sides, with a new cluster for the newer one"
     raise HandshakeRefused(
         f"{local.name} speaks protocol version {_span(*local.protocols)}, and its peer the {age} "
-        f"{_span(oldest, newest)}: upgrade {behind}, one release of bftkit at a time"
+        f"{_span(oldest, newest)}: {advice}"
     )
 
 

@@ -1,8 +1,8 @@
 """Write the data folder of a node as this version of bftkit leaves it, so that later versions must read it.
 
-``python -m tests.storage.formats.record tests/storage/formats/2`` after a format has a new version; the folders of
+``python -m tests.storage.formats.record tests/storage/formats/N`` when a release first has format N; the folders of
 older ones stay, and are never written again. Where one cannot be read any more, neither can the data of running groups:
-the digest of their genesis, for one, is in every file.
+the digest of their genesis, for one, is in every file. Format 1 was never published: its folder must be refused.
 """
 
 from __future__ import annotations

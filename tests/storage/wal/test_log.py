@@ -13,7 +13,7 @@ from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage
 from bftkit.storage.wal.log import Log
 from bftkit.storage.wal.record import HEADER_BYTES, RecordCodec
-from bftkit.storage.wal.segment import MAGIC, SEGMENT_HEADER_BYTES, segment_name
+from bftkit.storage.wal.segment import MAGIC, SEGMENT_HEADER_BYTES, VERSION, segment_name
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 
@@ -318,7 +318,7 @@ def test_a_payload_cannot_imitate_a_later_record(disk):
 def test_another_format_is_refused(storage):
     filled(storage, 1).close()
     original = storage.read(FIRST_SEGMENT, 0, storage.size(FIRST_SEGMENT))
-    for version, word in ((2, "newer"), (0, "older")):
+    for version, word in ((VERSION + 1, "newer"), (VERSION - 1, "older")):
         file = storage.open_append(FIRST_SEGMENT)
         file.truncate(0)
         file.write((encode_preamble(MAGIC, version), original[16:]))
@@ -487,4 +487,4 @@ def test_the_format_on_the_disk_does_not_change_by_accident(disk):
     content = disk.contents()[FIRST_SEGMENT]
     record = content[SEGMENT_HEADER_BYTES:]
     assert struct.unpack(">4sIB3xQQQ", record[:36]) == (b"\xb5rec", 6, 7, 9, 1, 0)
-    assert hashlib.sha256(content).hexdigest() == "44bb5dbd29065f8d61c2f2c2aeb04cd0d0ff9565f6723a2bf07bab0d9650dad8"
+    assert hashlib.sha256(content).hexdigest() == "94bab41c18642918c07e16c9ee7323b407ef44a6131c5c07ed24a02e649e7980"
