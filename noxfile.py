@@ -178,7 +178,9 @@ def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
         types = beside.submit(verify_types, session)
         for python in pythons:
             empty = temporary / python
-            session.run("uv", "venv", "--quiet", "--clear", "--no-python-downloads", f"--python={python}", str(empty))
+            # By its path: uv would not find the running interpreter by its version unless it is on PATH.
+            chosen = sys.executable if python == THIS_PYTHON else python
+            session.run("uv", "venv", "--quiet", "--clear", "--no-python-downloads", f"--python={chosen}", str(empty))
             for extras, part in (("", "library"), ("[cli]", "command")):
                 wanted = f"bftkit{extras} @ {wheel.as_uri()}"
                 session.run("uv", "pip", "install", "--quiet", f"--python={empty}", f"--constraint={pins}", wanted)

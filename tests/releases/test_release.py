@@ -1,5 +1,6 @@
 """What stops a release, and the page on how to make one."""
 
+import shlex
 import shutil
 import subprocess
 import sys
@@ -46,6 +47,7 @@ def test_a_release_is_made_as_the_page_says(page):
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, copy)
     page.shell("unset VIRTUAL_ENV UV_PROJECT_ENVIRONMENT && export UV_PYTHON_DOWNLOADS=never")
+    page.shell(f"export UV_PYTHON={shlex.quote(sys.executable)}")  # it need not be on PATH
     page.replacements = {"0.2.0": "99.0.0", "-s release": "-s release -- {}.{}".format(*sys.version_info)}
     page.run(before="nox")
     (page.folder / "CHANGELOG.md").write_text("## 99.0.0\n")
