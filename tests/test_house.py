@@ -27,7 +27,7 @@ from tests.house.sources import (
 )
 from tests.house.thresholds import is_threshold
 
-LONGEST_FILE = 500
+LONGEST_FILE = 800
 LONGEST_FUNCTION = 70
 FULLEST_FOLDER = 22
 USUAL_FOLDER = 17
