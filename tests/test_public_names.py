@@ -1,7 +1,11 @@
-"""Documents and examples import from the public packages alone."""
+"""The public packages export what users need, and documents and examples import from them alone."""
 
 import inspect
+import pkgutil
+import py_compile
 import re
+import subprocess
+import sys
 from importlib import import_module
 from pathlib import Path
 
@@ -29,3 +33,41 @@ def test_every_public_name_exists_and_is_described(name):
     for exported in package.__all__:
         value = getattr(package, exported)
         assert value.__doc__ or (not inspect.isroutine(value) and not inspect.isclass(value)), exported
+
+
+def printed_by(program: str, folder: Path = ROOT) -> str:
+    """Return the output of a new process, in which no name has been used yet."""
+    return subprocess.run(
+        [sys.executable, "-c", program], cwd=folder, capture_output=True, text=True, check=True
+    ).stdout
+
+
+@pytest.mark.parametrize("name", PUBLIC)
+def test_help_shows_every_public_name(name):
+    text = printed_by(f"import pydoc; print(pydoc.render_doc({name!r}, renderer=pydoc.plaintext))")
+    entries = set(re.findall(r"^    (?:class |async )?(\w+)(?:\(| = )", text, re.MULTILINE))
+    assert set(import_module(name).__all__) - entries == set()
+
+
+@pytest.mark.parametrize("name", PUBLIC)
+def test_no_name_is_hidden_by_a_module_of_the_same_name(name):
+    package = import_module(name)
+    assert {each.name for each in pkgutil.iter_modules(package.__path__)} & set(package.__all__) == set()
+
+
+def test_importing_a_lazy_package_loads_none_of_its_parts():
+    loaded = printed_by("import bftkit, bftkit.admin, bftkit.testing, sys; print(*sys.modules)").split()
+    own = {name for name in loaded if name.startswith("bftkit.")}
+    assert own == {"bftkit.admin", "bftkit.lazy_exports", "bftkit.testing"}
+
+
+def test_an_unknown_name_is_an_attribute_error():
+    with pytest.raises(AttributeError, match=r"module 'bftkit\.admin' has no attribute 'swap'"):
+        _ = import_module("bftkit.admin").swap
+
+
+def test_names_are_found_without_the_source_text(tmp_path):
+    for module in ("__init__", "lazy_exports", "errors"):
+        py_compile.compile(str(ROOT / f"src/bftkit/{module}.py"), str(tmp_path / f"bftkit/{module}.pyc"), doraise=True)
+    shown = printed_by("import bftkit; print(bftkit.Rejected.__name__, bftkit.__file__)", tmp_path)
+    assert shown.strip() == f"Rejected {tmp_path / 'bftkit/__init__.pyc'}"

@@ -4,8 +4,9 @@ The names below are imported on first use, so that importing a pure part of the 
 TLS.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from bftkit.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
     from bftkit.admin.cluster import Cluster
@@ -48,54 +49,8 @@ if TYPE_CHECKING:
     from bftkit.typed.procedures import command, encode_call, query
     from bftkit.typed.replicated import Replicated
     from bftkit.wire.auth import SigningKey
-
-_MODULES = {
-    "Committed": "bftkit.node.events",
-    "EngineChanged": "bftkit.node.events",
-    "Frozen": "bftkit.node.events",
-    "LeaderChanged": "bftkit.node.events",
-    "Missed": "bftkit.node.events",
-    "PeerDown": "bftkit.node.events",
-    "PeerUp": "bftkit.node.events",
-    "Stopped": "bftkit.node.events",
-    "ConfigurationError": "bftkit.errors",
-    "CommandFailed": "bftkit.errors",
-    "Replicated": "bftkit.typed.replicated",
-    "application_version": "bftkit.execution.context",
-    "caller": "bftkit.execution.context",
-    "command": "bftkit.typed.procedures",
-    "encode_call": "bftkit.typed.procedures",
-    "query": "bftkit.typed.procedures",
-    "CustomizeComponents": "bftkit.node.components",
-    "BftkitError": "bftkit.errors",
-    "Client": "bftkit.client.client",
-    "Clock": "bftkit.clock",
-    "Cluster": "bftkit.admin.cluster",
-    "ConsensusEngine": "bftkit.core.engine",
-    "EngineSpec": "bftkit.core.engine",
-    "Member": "bftkit.core.membership",
-    "Node": "bftkit.node.node",
-    "NodeSetup": "bftkit.node.setup",
-    "SigningKey": "bftkit.wire.auth",
-    "NodeEvent": "bftkit.node.events",
-    "NodeStatus": "bftkit.observability.node_status",
-    "NodeComponents": "bftkit.node.components",
-    "NotReady": "bftkit.errors",
-    "OutcomeUnknown": "bftkit.errors",
-    "Overloaded": "bftkit.errors",
-    "QueryResult": "bftkit.client.ordered_reads",
-    "Receipt": "bftkit.client.receipt",
-    "Rejected": "bftkit.errors",
-    "StateMachine": "bftkit.execution.state_machine",
-    "Storage": "bftkit.storage.interface",
-    "StorageError": "bftkit.errors",
-    "SystemClock": "bftkit.clock",
-    "Transport": "bftkit.network.transport",
-    "hookimpl": "bftkit.plugins",
-    "installed_engines": "bftkit.plugins",
-    "load_engine": "bftkit.plugins",
-    "load_engines": "bftkit.plugins",
-}
+else:
+    __getattr__, __dir__ = lazy_exports()
 
 __all__ = [
     "BftkitError",
@@ -144,16 +99,3 @@ __all__ = [
     "load_engines",
     "query",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    module = _MODULES.get(name)
-    if module is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(module), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})

@@ -3,8 +3,9 @@
 The names below are imported on first use, so that a part of the package does not load all others.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from bftkit.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -45,46 +46,8 @@ if TYPE_CHECKING:
     from bftkit.node.process import run_node
     from bftkit.reconfig.policy import EngineProposal, LogFigures, PolicySpec
     from bftkit.wire.auth import SignatureVerifier
-
-_MODULES = {
-    "CertificateExpires": "bftkit.node.events",
-    "CertificateRefused": "bftkit.node.events",
-    "CertificateRenewed": "bftkit.node.events",
-    "ChangeProgress": "bftkit.node.events",
-    "DiskDamaged": "bftkit.node.events",
-    "DiskFull": "bftkit.node.events",
-    "DiskHasSpace": "bftkit.node.events",
-    "DiskScarce": "bftkit.node.events",
-    "EngineProposal": "bftkit.reconfig.policy",
-    "EvidenceFound": "bftkit.node.events",
-    "FellBehind": "bftkit.node.events",
-    "LogFigures": "bftkit.reconfig.policy",
-    "Operator": "bftkit.admin.operator",
-    "PeerMisbehaved": "bftkit.node.events",
-    "PeerRefused": "bftkit.node.events",
-    "PolicySpec": "bftkit.reconfig.policy",
-    "PeerSilent": "bftkit.node.events",
-    "QuorumLost": "bftkit.node.events",
-    "ReachedOthers": "bftkit.node.events",
-    "SignatureVerifier": "bftkit.wire.auth",
-    "SignatureWithheld": "bftkit.node.events",
-    "Stalled": "bftkit.node.events",
-    "StallEnded": "bftkit.node.events",
-    "Started": "bftkit.node.events",
-    "StateCertified": "bftkit.node.events",
-    "StatesDiffer": "bftkit.node.events",
-    "SwapRequest": "bftkit.client.reconfigure",
-    "issue": "bftkit.network.credentials",
-    "prove": "bftkit.admin.running_node",
-    "read_authority": "bftkit.network.credentials",
-    "read_credentials": "bftkit.network.credentials",
-    "read_signing_key": "bftkit.network.credentials",
-    "run_node": "bftkit.node.process",
-    "swap_engine": "bftkit.admin.running_node",
-    "verify_command_proof": "bftkit.execution.command_proof",
-    "write_credentials": "bftkit.network.credentials",
-    "write_signing_key": "bftkit.network.credentials",
-}
+else:
+    __getattr__, __dir__ = lazy_exports()
 
 __all__ = [
     "CertificateExpires",
@@ -125,10 +88,3 @@ __all__ = [
     "write_credentials",
     "write_signing_key",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    module = _MODULES.get(name)
-    if module is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(module), name)

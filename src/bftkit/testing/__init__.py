@@ -3,8 +3,9 @@
 The names below are imported on first use.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from bftkit.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
     from bftkit.testing.byzantine.behaviours import BEHAVIOURS, Behaviour, Said, make_behaviour
@@ -53,84 +54,8 @@ if TYPE_CHECKING:
     from bftkit.testing.simulation import Outcome, finish, run_schedule, seeded_world, simulate
     from bftkit.testing.solo import solo_spec
     from bftkit.testing.strategies import Schedule, schedules
-
-_HOMES = {
-    "ApplicationFinding": "determinism.check",
-    "ApplicationVerdict": "determinism.check",
-    "BEHAVIOURS": "byzantine.behaviours",
-    "Behaviour": "byzantine.behaviours",
-    "CALM": "faults.profile",
-    "COUNTER": "linearizability",
-    "CampaignError": "campaign.campaign",
-    "CampaignResult": "campaign.campaign",
-    "RecordedCase": "campaign.shrink",
-    "Checkers": "checks.safety",
-    "Choices": "faults.random_choices",
-    "Commands": "sim.workload",
-    "CrashMode": "faults.disk_files",
-    "EngineGroup": "engines.group",
-    "EngineInvariants": "checks.engine_invariants",
-    "Fault": "faults.plan",
-    "FaultAtlas": "faults.damage_map",
-    "Figures": "campaign.state",
-    "Finding": "campaign.state",
-    "GroupSettings": "engines.group",
-    "Instance": "engines.group",
-    "Journal": "campaign.journal",
-    "Model": "linearizability",
-    "MutationCase": "campaign.mutation_sweep",
-    "Network": "sim.network",
-    "Operation": "linearizability",
-    "Outcome": "simulation",
-    "PROFILES": "faults.profile",
-    "Profile": "faults.profile",
-    "Queries": "sim.workload",
-    "REGISTER": "linearizability",
-    "RemembersRecords": "checks.engine_invariants",
-    "Said": "byzantine.behaviours",
-    "Scenario": "engines.scenario",
-    "ScenarioError": "engines.scenario",
-    "Schedule": "strategies",
-    "Shrunk": "campaign.shrink",
-    "SimulatedClient": "sim.client",
-    "SimulatedDisk": "faults.disk",
-    "SimulatedNode": "sim.node",
-    "Spare": "faults.damage_map",
-    "SweepResult": "campaign.mutation_sweep",
-    "TwinsPlan": "engines.twins",
-    "TwinsResult": "engines.twins",
-    "HistoryVerdict": "linearizability",
-    "Violation": "checks.safety",
-    "Workload": "sim.workload",
-    "World": "sim.world",
-    "check_application": "determinism.check",
-    "check_by_index": "linearizability",
-    "check_engine": "conformance",
-    "check_history": "linearizability",
-    "conformance_cases": "conformance",
-    "dask_executor": "campaign.dask_executor",
-    "draw_profile": "faults.profile",
-    "examine_engine": "conformance",
-    "finish": "simulation",
-    "history_problem": "linearizability",
-    "make_behaviour": "byzantine.behaviours",
-    "mutation_cases": "campaign.mutation_sweep",
-    "parse_scenario": "engines.twins_scenarios",
-    "record_case": "campaign.shrink",
-    "replay_scenario": "engines.scenario",
-    "run_campaign": "campaign.campaign",
-    "run_mutation_case": "campaign.mutation_sweep",
-    "run_schedule": "simulation",
-    "run_twins": "engines.twins",
-    "scenario_text": "engines.twins_scenarios",
-    "schedules": "strategies",
-    "seeded_world": "simulation",
-    "shrink_case": "campaign.shrink",
-    "simulate": "simulation",
-    "solo_spec": "solo",
-    "sweep_mutations": "campaign.mutation_sweep",
-    "write_chart": "campaign.chart",
-}
+else:
+    __getattr__, __dir__ = lazy_exports()
 
 __all__ = [
     "BEHAVIOURS",
@@ -209,16 +134,3 @@ __all__ = [
     "sweep_mutations",
     "write_chart",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    home = _HOMES.get(name)
-    if home is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(f"{__name__}.{home}"), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
