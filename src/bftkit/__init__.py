@@ -11,13 +11,17 @@ from bftkit.lazy_exports import lazy_exports
 if TYPE_CHECKING:
     from bftkit.admin.cluster import Cluster
     from bftkit.client.client import Client
+    from bftkit.client.config import ClientSettings
     from bftkit.client.ordered_reads import QueryResult
     from bftkit.client.receipt import Receipt
+    from bftkit.client.repeated import RepeatedCommand
+    from bftkit.client.retry_policy import SessionPolicy
     from bftkit.clock import Clock, SystemClock
     from bftkit.core.engine import ConsensusEngine, EngineSpec
     from bftkit.core.membership import Member
     from bftkit.errors import (
         BftkitError,
+        ClientError,
         CommandFailed,
         ConfigurationError,
         NotReady,
@@ -28,7 +32,7 @@ if TYPE_CHECKING:
     )
     from bftkit.execution.context import application_version, caller
     from bftkit.execution.state_machine import StateMachine
-    from bftkit.network.transport import Transport
+    from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
     from bftkit.node.components import CustomizeComponents, NodeComponents
     from bftkit.node.events import (
         Committed,
@@ -41,20 +45,26 @@ if TYPE_CHECKING:
         PeerUp,
         Stopped,
     )
+    from bftkit.node.monitoring.event_stream import EventStream
     from bftkit.node.node import Node
     from bftkit.node.setup import NodeSetup
     from bftkit.observability.node_status import NodeStatus
     from bftkit.plugins import hookimpl, installed_engines, load_engine, load_engines
-    from bftkit.storage.interface import Storage
+    from bftkit.storage.interface import AppendFile, Lock, Storage
+    from bftkit.typed.calls import HasResult, TypedCalls
     from bftkit.typed.procedures import command, encode_call, query
     from bftkit.typed.replicated import Replicated
     from bftkit.wire.auth import SigningKey
+    from bftkit.wire.framing import Frame, FrameType
 else:
     __getattr__, __dir__ = lazy_exports()
 
 __all__ = [
+    "AppendFile",
     "BftkitError",
     "Client",
+    "ClientError",
+    "ClientSettings",
     "Clock",
     "Cluster",
     "CommandFailed",
@@ -64,8 +74,14 @@ __all__ = [
     "CustomizeComponents",
     "EngineChanged",
     "EngineSpec",
+    "EventStream",
+    "Frame",
+    "FrameType",
     "Frozen",
+    "HasResult",
     "LeaderChanged",
+    "LinkStatistics",
+    "Lock",
     "Member",
     "Missed",
     "Node",
@@ -77,11 +93,14 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "PeerDown",
+    "PeerHandler",
     "PeerUp",
     "QueryResult",
     "Receipt",
     "Rejected",
+    "RepeatedCommand",
     "Replicated",
+    "SessionPolicy",
     "SigningKey",
     "StateMachine",
     "Stopped",
@@ -89,6 +108,7 @@ __all__ = [
     "StorageError",
     "SystemClock",
     "Transport",
+    "TypedCalls",
     "application_version",
     "caller",
     "command",

@@ -9,10 +9,16 @@ from bftkit.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
+    from bftkit.admin.request_file import RequestFile
     from bftkit.admin.running_node import prove, swap_engine
-    from bftkit.client.reconfigure import SwapRequest
-    from bftkit.execution.command_proof import verify_command_proof
+    from bftkit.client.admin import ClientAdmin
+    from bftkit.client.reconfigure import ChangeConditions, EpochRecord, SwapRequest
+    from bftkit.core.epoch import EpochConfig, Limits
+    from bftkit.execution.command_proof import ClientCommand, CommandProof, NotProved, verify_command_proof
     from bftkit.network.credentials import (
+        Authority,
+        CredentialFiles,
+        Credentials,
         issue,
         read_authority,
         read_credentials,
@@ -44,39 +50,81 @@ if TYPE_CHECKING:
         StatesDiffer,
     )
     from bftkit.node.process import run_node
+    from bftkit.observability.cpu_profile import CpuProfile
+    from bftkit.observability.node_status import (
+        AuditHead,
+        FirstDifference,
+        Freeze,
+        MissingLink,
+        SilentNode,
+        Stage,
+        Versions,
+    )
+    from bftkit.reconfig.change import Change, ChangeRequest
+    from bftkit.reconfig.commands import CancelChange, ProposeChange
+    from bftkit.reconfig.epoch_chain import EpochTransition
+    from bftkit.reconfig.inclusion_proof import InclusionPath, InclusionProof, inclusion_problem
     from bftkit.reconfig.policy import EngineProposal, LogFigures, PolicySpec
     from bftkit.wire.auth import SignatureVerifier
 else:
     __getattr__, __dir__ = lazy_exports()
 
 __all__ = [
+    "AuditHead",
+    "Authority",
+    "CancelChange",
     "CertificateExpires",
     "CertificateRefused",
     "CertificateRenewed",
+    "Change",
+    "ChangeConditions",
     "ChangeProgress",
+    "ChangeRequest",
+    "ClientAdmin",
+    "ClientCommand",
+    "CommandProof",
+    "CpuProfile",
+    "CredentialFiles",
+    "Credentials",
     "DiskDamaged",
     "DiskFull",
     "DiskHasSpace",
     "DiskScarce",
     "EngineProposal",
+    "EpochConfig",
+    "EpochRecord",
+    "EpochTransition",
     "EvidenceFound",
     "FellBehind",
+    "FirstDifference",
+    "Freeze",
+    "InclusionPath",
+    "InclusionProof",
+    "Limits",
     "LogFigures",
+    "MissingLink",
+    "NotProved",
     "Operator",
     "PeerMisbehaved",
     "PeerRefused",
     "PeerSilent",
     "PolicySpec",
+    "ProposeChange",
     "QuorumLost",
     "ReachedOthers",
+    "RequestFile",
     "SignatureVerifier",
     "SignatureWithheld",
+    "SilentNode",
+    "Stage",
     "StallEnded",
     "Stalled",
     "Started",
     "StateCertified",
     "StatesDiffer",
     "SwapRequest",
+    "Versions",
+    "inclusion_problem",
     "issue",
     "prove",
     "read_authority",

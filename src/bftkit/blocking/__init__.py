@@ -12,6 +12,7 @@ call them at the same time. Each object has an event loop in a thread of its own
 """
 
 from bftkit.blocking.client import BlockingClient as Client
+from bftkit.blocking.loop_thread import CallsWithin
 from bftkit.blocking.node import BlockingNode as Node
 
-__all__ = ["Client", "Node"]
+__all__ = ["CallsWithin", "Client", "Node"]

@@ -9,10 +9,10 @@ from bftkit.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
     from bftkit.testing.byzantine.behaviours import BEHAVIOURS, Behaviour, Said, make_behaviour
-    from bftkit.testing.campaign.campaign import CampaignError, CampaignResult, run_campaign
+    from bftkit.testing.campaign.campaign import CampaignError, CampaignProgress, CampaignResult, run_campaign
     from bftkit.testing.campaign.chart import write_chart
-    from bftkit.testing.campaign.dask_executor import dask_executor
-    from bftkit.testing.campaign.journal import Journal
+    from bftkit.testing.campaign.dask_executor import DaskExecutor, dask_executor
+    from bftkit.testing.campaign.journal import Journal, JournalEntry
     from bftkit.testing.campaign.mutation_sweep import (
         MutationCase,
         SweepResult,
@@ -21,21 +21,24 @@ if TYPE_CHECKING:
         sweep_mutations,
     )
     from bftkit.testing.campaign.shrink import RecordedCase, Shrunk, record_case, shrink_case
-    from bftkit.testing.campaign.state import Figures, Finding
+    from bftkit.testing.campaign.state import Figures, Finding, Plan
     from bftkit.testing.checks.engine_invariants import EngineInvariants, RemembersRecords
     from bftkit.testing.checks.safety import Checkers, Violation
     from bftkit.testing.conformance import check_engine, conformance_cases, examine_engine
+    from bftkit.testing.conformance.case import Case, Failure
+    from bftkit.testing.conformance.report import ConformanceReport, PropertyResult
     from bftkit.testing.determinism.check import ApplicationFinding, ApplicationVerdict, check_application
     from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
     from bftkit.testing.engines.scenario import Scenario, ScenarioError, replay_scenario
-    from bftkit.testing.engines.twins import TwinsPlan, TwinsResult, run_twins
-    from bftkit.testing.engines.twins_scenarios import parse_scenario, scenario_text
+    from bftkit.testing.engines.twins import TwinsPlan, TwinsResult, TwinsViolation, run_twins
+    from bftkit.testing.engines.twins_run import TwinsTiming
+    from bftkit.testing.engines.twins_scenarios import ScenarioSpace, TwinsScenario, View, parse_scenario, scenario_text
     from bftkit.testing.faults.damage_map import FaultAtlas, Spare
     from bftkit.testing.faults.disk import SimulatedDisk
     from bftkit.testing.faults.disk_files import CrashMode
     from bftkit.testing.faults.plan import Fault
     from bftkit.testing.faults.profile import CALM, PROFILES, Profile, draw_profile
-    from bftkit.testing.faults.random_choices import Choices
+    from bftkit.testing.faults.random_choices import Choices, Stream
     from bftkit.testing.linearizability import (
         COUNTER,
         REGISTER,
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
         history_problem,
     )
     from bftkit.testing.sim.client import SimulatedClient
+    from bftkit.testing.sim.clock import EventHeap
     from bftkit.testing.sim.network import Network
     from bftkit.testing.sim.node import SimulatedNode
     from bftkit.testing.sim.workload import Commands, Queries, Workload
@@ -67,13 +71,19 @@ __all__ = [
     "ApplicationVerdict",
     "Behaviour",
     "CampaignError",
+    "CampaignProgress",
     "CampaignResult",
+    "Case",
     "Checkers",
     "Choices",
     "Commands",
+    "ConformanceReport",
     "CrashMode",
+    "DaskExecutor",
     "EngineGroup",
     "EngineInvariants",
+    "EventHeap",
+    "Failure",
     "Fault",
     "FaultAtlas",
     "Figures",
@@ -82,27 +92,36 @@ __all__ = [
     "HistoryVerdict",
     "Instance",
     "Journal",
+    "JournalEntry",
     "Model",
     "MutationCase",
     "Network",
     "Operation",
     "Outcome",
+    "Plan",
     "Profile",
+    "PropertyResult",
     "Queries",
     "RecordedCase",
     "RemembersRecords",
     "Said",
     "Scenario",
     "ScenarioError",
+    "ScenarioSpace",
     "Schedule",
     "Shrunk",
     "SimulatedClient",
     "SimulatedDisk",
     "SimulatedNode",
     "Spare",
+    "Stream",
     "SweepResult",
     "TwinsPlan",
     "TwinsResult",
+    "TwinsScenario",
+    "TwinsTiming",
+    "TwinsViolation",
+    "View",
     "Violation",
     "Workload",
     "World",
