@@ -69,7 +69,7 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     learners: tuple[Member, ...] = ()
     """Replicas that follow the log and have no vote. A future member catches up as a learner first."""
     application: str = ""
-    """Class name of the state machine that every replica runs; empty: any."""
+    """Name of the application that every replica runs; empty: any."""
     application_version: int = 1
     """Version of the application in force. Replicas that cannot run it have no part in the epoch."""
 

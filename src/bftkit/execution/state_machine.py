@@ -35,6 +35,9 @@ class StateMachine(Protocol):
     - `digests()` returns pairs of bytes, in any order: the name of each part of the state, and a digest of its content.
       After a divergence, the node uses them to name the parts that differ.
 
+    A class attribute `application_name = "bank"` declares the name by which the cluster and its backups know the
+    application. Without it, that is the name of the class.
+
     `check` saves work but protects nothing: a Byzantine member may have a refused command ordered all the same. No
     replica calls `check` again then, so `apply` must refuse such commands too.
     """
@@ -133,6 +136,19 @@ class DurableStateMachine(StateMachine, Protocol):
         ...
 
 
+def application_name(application: object) -> str:
+    """Return the name by which a cluster and its backups know an application, given as an object or as its class.
+
+    That is the declared name, or else the name of the class. A typed class has `__bftkit_name__`, which is None if it
+    declares no name, so that none of its fields is taken for one. A state machine of bytes has `application_name`.
+    """
+    attribute = "__bftkit_name__" if hasattr(application, "__bftkit_name__") else "application_name"
+    declared = getattr(application, attribute, None)
+    if isinstance(declared, str) and declared:
+        return declared
+    return (application if isinstance(application, type) else type(application)).__name__
+
+
 def supported_version(application: StateMachine) -> int:
     """Return the newest version that an application can run: its attribute `application_version`, or else 1."""
     version = getattr(application, "application_version", 1)
@@ -142,6 +158,6 @@ def supported_version(application: StateMachine) -> int:
 
 
 def describe_commands(application: StateMachine, version: int) -> bytes:
-    """Return what must be equal on all members while a version is in force: the class, and its commands if known."""
+    """Return what must be equal on all members while a version is in force: the name, and its commands if known."""
     describe = getattr(application, "describe_commands", None)
-    return canonical((type(application).__name__, () if describe is None else describe(version)))
+    return canonical((application_name(application), () if describe is None else describe(version)))

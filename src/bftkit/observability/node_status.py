@@ -121,7 +121,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     engine: str
     epoch: int
     application: str
-    """Name of the state machine's class."""
+    """Name of the application: the one that it declares, or else that of its class."""
     application_version: int
     change: str | None
     """Phase of a pending reconfiguration."""

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from functools import cache
 from random import Random
 from types import NoneType
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -20,7 +20,20 @@ _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
 """Types of values that are meant to be fields."""
 
 
-class Replicated(msgspec.Struct, forbid_unknown_fields=True):
+class _Named(msgspec.StructMeta):
+    """Takes the class keyword `name`, which the metaclass of msgspec does not pass on to `__init_subclass__`."""
+
+    def __new__(
+        cls, title: str, bases: tuple[type, ...], body: dict[str, Any], /, *, name: str | None = None, **options: Any
+    ) -> "_Named":
+        if name is not None:
+            if type(name) is not str or not name:
+                raise TypeError(f'the name of {title} must be a text that is not empty, such as name="bank"')
+            body["__bftkit_name__"] = name
+        return super().__new__(cls, title, bases, body, **options)
+
+
+class Replicated(msgspec.Struct, metaclass=_Named, forbid_unknown_fields=True):
     """A state machine whose fields are the replicated state, and whose methods are commands and queries.
 
     ::
@@ -45,7 +58,12 @@ class Replicated(msgspec.Struct, forbid_unknown_fields=True):
     At each checkpoint, every replica replaces its state by what a snapshot of it contains: equal types everywhere, also
     where a command has stored a value that does not fit its annotation. This takes time in proportion to the state, so
     use `StateMachine` and `LargeStateMachine` for states of more than some 100,000 entries.
+
+    ``class Bank(Replicated, name="bank")`` declares the name by which the cluster and its backups know the application.
+    Subclasses inherit it. Without it, that is the name of the class.
     """
+
+    __bftkit_name__: ClassVar[str | None] = None
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)

@@ -92,17 +92,18 @@ class LoadChoice:
         return [(puts if type(machine) is Dict else fillers)(name, self.keys, each) for each in self.payloads]
 
     def for_running_cluster(self, folder: Path, running: str) -> "list[UserLoad]":
-        """Return the loads for a cluster whose members run a class of this name. No command is invented for it."""
+        """Return the loads for a cluster that runs an application of this name. No command is invented for it."""
         from bftkit.batteries.dictionary import Dict
         from bftkit.bench.own_load import puts
         from bftkit.client.config import cluster_of
+        from bftkit.execution.state_machine import application_name
         from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
         from bftkit.wire.sanitize import printable
 
         genesis = cluster_of(folder)
         name = self.application or genesis.cluster.application or DEFAULT_APPLICATION
         machine = load_application(name)
-        if type(machine).__name__ != running:
+        if application_name(machine) != running:
             raise ConfigurationError(
                 f"the members run {printable(running)}, not {name}: name their class with --application MODULE:CLASS"
             )

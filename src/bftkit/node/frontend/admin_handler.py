@@ -14,6 +14,7 @@ from bftkit.client.admin_messages import (
     AdminResponse,
 )
 from bftkit.errors import MalformedMessage, NotReady, Rejected
+from bftkit.execution.state_machine import application_name
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, ReadOutcome, query_state
 from bftkit.node.health.monitor import CHECK_S
@@ -162,7 +163,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         cluster=settings.genesis.config.cluster,
         engine=settings.spec.name,
         epoch=settings.epoch,
-        application=type(node.apply_loop.executor.application).__name__,
+        application=application_name(node.apply_loop.executor.application),
         application_version=node.apply_loop.executor.application_version,
         change=node.changes.phase() or None,
         view=status.view,
