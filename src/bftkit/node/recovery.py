@@ -12,7 +12,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, CorruptLog, StorageError
 from bftkit.execution.executor import Executor
-from bftkit.execution.state_machine import supported_version
+from bftkit.execution.state_machine import application_name, supported_version
 from bftkit.node.backup.start_state import install_start
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.records import SnapshotManifest
@@ -90,7 +90,7 @@ def recover_replica(
     """
     application = executor.application
     try:
-        settings = settings.running(InstalledApplication(type(application).__name__, supported_version(application)))
+        settings = settings.running(InstalledApplication(application_name(application), supported_version(application)))
     except ValueError as error:
         raise ConfigurationError(str(error)) from error
     start = (settings.genesis, start_file) if start_file is not None and settings.genesis.is_restored else None
