@@ -24,10 +24,8 @@ def anyio_backend():
 class Newer(KeyValue):
     """A program that can run two versions."""
 
+    application_name = "KeyValue"
     application_version = 2
-
-
-Newer.__name__ = KeyValue.__name__  # the class of a later program has the same name
 
 
 async def versions(net: LoopbackNet) -> set[int]:

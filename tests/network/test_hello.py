@@ -32,27 +32,27 @@ FIRST_EPOCH = chain_of("pbft", "hotstuff")[0].config
 
 def test_a_hello_has_the_settings_of_the_current_epoch():
     genesis, links = chain_of("pbft", "hotstuff")
-    presence = HelloFactory(FIRST, {"cluster.application": b"kv"}, tuple)
+    presence = HelloFactory(FIRST, {"cluster.application_name": b"kv"}, tuple)
     presence.enter(genesis.config, FIRST.key)
     assert presence() == FIRST
     presence.enter(links[0].config, FIRST.key)
     later = presence()
     assert (later.name, later.epoch, later.config_digest) == ("n0", 1, links[0].config.digest())
-    assert {"cluster.application", "engine", "engine_version", "options"} <= dict(later.config).keys()
-    assert HelloFactory(FIRST, {"cluster.application": b"other"}, tuple)() == FIRST
+    assert {"cluster.application_name", "engine", "engine_version", "options"} <= dict(later.config).keys()
+    assert HelloFactory(FIRST, {"cluster.application_name": b"other"}, tuple)() == FIRST
 
 
 def test_members_accept_each_other_only_with_equal_settings():
     _, links = chain_of("pbft", "hotstuff")
 
     def said(application: bytes) -> LocalIdentity:
-        presence = HelloFactory(FIRST, {"cluster.application": application}, tuple)
+        presence = HelloFactory(FIRST, {"cluster.application_name": application}, tuple)
         presence.enter(links[0].config, FIRST.key)
         return presence()
 
     assert said(b"kv") == said(b"kv")
     differing = set(said(b"kv").config) ^ set(said(b"counter").config)
-    assert {name for name, _ in differing} == {"cluster.application"}
+    assert {name for name, _ in differing} == {"cluster.application_name"}
 
 
 def test_a_hello_has_the_current_key_and_names_the_newer_ones():

@@ -30,7 +30,7 @@ def test_weights_with_which_one_silent_member_stops_the_others_are_refused(succe
         (InstalledApplication("Bank", 3), None),
         (InstalledApplication("Bank", 2), None),
         (InstalledApplication("Bank", 1), "n0 runs version 1 of Bank, not 2"),
-        (InstalledApplication("Store", 2), "this cluster runs Bank, not Store: start n0 with a state machine of"),
+        (InstalledApplication("Store", 2), "this cluster runs Bank, not Store: start n0 with the cluster's"),
     ],
 )
 def test_an_epoch_names_its_application_and_the_version(installed, problem):

@@ -47,6 +47,7 @@ from bftkit.network.credentials import (
     write_credentials,
     write_signing_key,
 )
+from bftkit.node.load_application import name_at
 from bftkit.plugins import load_engine
 from bftkit.wire.auth import SigningKey
 
@@ -108,7 +109,12 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     keys = {name: SigningKey.generate() for name in machines}
     operators = [SigningKey.generate() for _ in range(cluster.operators)]
     genesis = GenesisConfig(
-        cluster=ClusterSection(id=cluster.cluster_id, engine=cluster.engine, application=cluster.application),
+        cluster=ClusterSection(
+            id=cluster.cluster_id,
+            engine=cluster.engine,
+            application=cluster.application,
+            application_name=name_at(cluster.application),
+        ),
         engine_options=cluster.options,
         limits=cluster.limits,
         operators=OperatorsSection(

@@ -72,10 +72,18 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     application: Annotated[
         str,
         key(
-            "State machine that the group replicates, as package.module:Class. A node refuses to start with one of "
-            "another class name. Without it, a node takes any, and `bftkit node run` runs a key-value store.",
-            CLUSTER_CHANGE,
+            "Where `bftkit node run` and the tools import the state machine from, as package.module:Class. It may "
+            "differ between members. Without it, they use a key-value store.",
+            RESTART,
             _application_rule,
+        ),
+    ] = ""
+    application_name: Annotated[
+        str,
+        key(
+            "Name of the application that the group replicates: a node refuses to start with another. Without it, "
+            "the Class of `application`; without both, a node takes any.",
+            CLUSTER_CHANGE,
         ),
     ] = ""
     min_faults: Annotated[
@@ -87,6 +95,10 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
             _faults_rule,
         ),
     ] = None
+
+    def required_application(self) -> str:
+        """Return the name that the application of every member must have; empty if any will do."""
+        return self.application_name or self.application.rpartition(":")[2]
 
 
 class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -205,8 +205,7 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
         members=tuple(member.member() for member in genesis.members),
         limits=genesis.limits.limits(),
         operators=genesis.operators.operators(),
-        # The class alone: a program may define it in its main module.
-        application=genesis.cluster.application.rpartition(":")[2],
+        application=genesis.cluster.required_application(),
         application_version=genesis.start.application_version,
     )
 

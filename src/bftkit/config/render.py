@@ -101,10 +101,11 @@ def render_node(node: NodeFile) -> str:
 def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
     """Return the settings that all members must share, as pairs of key and value in TOML, sorted by key.
 
-    Two members compare them when they connect. Addresses are left out because members may move, and scheduled epochs
-    because they are only proposals.
+    Two members compare them when they connect. Addresses and the application's import path are left out because
+    members and classes may move, and scheduled epochs because they are only proposals.
     """
-    found = [("cluster." + name, value) for name, value in msgspec.structs.asdict(genesis.cluster).items()]
+    cluster = msgspec.structs.asdict(genesis.cluster) | {"application_name": genesis.cluster.required_application()}
+    found = [("cluster." + name, value) for name, value in cluster.items() if name != "application"]
     found += [("engine_options." + name, value) for name, value in genesis.engine_options.items()]
     found += [("limits." + name, value) for name, value in msgspec.structs.asdict(genesis.limits).items()]
     found += [

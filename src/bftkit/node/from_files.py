@@ -53,7 +53,7 @@ from bftkit.observability.log_lines import log_event
 from bftkit.plugins import load_engine, load_engines
 from bftkit.reconfig.change import keys_of
 from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
+from bftkit.replica.settings import ReplicaSettings, ReplicaTuning, declare_name
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.files import FileStorage
 from bftkit.storage.plain_file import reading_files
@@ -65,7 +65,8 @@ _LOGGER = logging.getLogger("bftkit.node")
 
 FIRST_GENESIS_FILE = "first-genesis.toml"
 """Name in the node's data folder of a copy of the genesis file, made at the first start."""
-_LASTING = ("cluster.application", "cluster.min_faults")
+_APPLICATION_NAME, _MIN_FAULTS = "cluster.application_name", "cluster.min_faults"
+_LASTING = (_APPLICATION_NAME, _MIN_FAULTS)
 """Settings of the genesis file that no reconfiguration changes."""
 
 
@@ -274,12 +275,14 @@ def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
     cluster = msgspec.structs.replace(config.genesis.cluster, engine=first.cluster.engine)
     genesis = msgspec.structs.replace(config.genesis, cluster=cluster, engine_options=first.engine_options)
     before, now = dict(consensus_settings(first)), dict(consensus_settings(genesis))
-    changed = [key for key in differing_keys(before, now) if key not in _LASTING]
+    changed = [key for key in differing_keys(before, now) if key != _MIN_FAULTS]
     if changed:
-        key = changed[0]
+        key, way_out = changed[0], EditedGenesis.WAY_OUT
+        if key == _APPLICATION_NAME and (name := first.cluster.required_application()):
+            way_out = f"Write application_name = {before[key]} in [cluster]. {declare_name(name)}."
         raise EditedGenesis(
             f"{key} is {now.get(key, 'missing')} in {config.node.genesis}, and was {before.get(key, 'missing')} when "
-            f"{config.node.name} first started. {EditedGenesis.WAY_OUT}"
+            f"{config.node.name} first started. {way_out}"
         )
     return genesis
 

@@ -3,13 +3,14 @@
 import importlib
 import importlib.util
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
 from bftkit.errors import ConfigurationError
 from bftkit.execution.machine_check import require_machine
-from bftkit.execution.state_machine import StateMachine
+from bftkit.execution.state_machine import StateMachine, application_name
 
 DEFAULT_APPLICATION = "bftkit.batteries.dictionary:Dict"
 """What a node runs where the genesis file names no application."""
@@ -32,6 +33,14 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
         raise ConfigurationError(f"the application {name} cannot be made: {error!r}") from error
     require_machine(application)
     return cast(StateMachine, application)
+
+
+def name_at(path: str) -> str:
+    """Return the name of the application "package.module:Class"; "Class" if it cannot be imported here."""
+    with suppress(ConfigurationError):
+        if isinstance(found := import_application(path), type):
+            return application_name(found)
+    return path.rpartition(":")[2]
 
 
 def import_application(name: str) -> Any:

@@ -62,9 +62,17 @@ class InstalledApplication(NamedTuple):
     """The state machine that a node runs."""
 
     name: str
-    """Name of its class."""
+    """The name that it declares, or else that of its class."""
     version: int
     """The newest version that it can run; it can run all earlier ones as well."""
+
+
+def declare_name(name: str) -> str:
+    """Return the way out for an application that is refused because its class was renamed."""
+    return (
+        f'If its class was only renamed, declare name="{name}" after its base Replicated, or the class attribute '
+        f'application_name = "{name}" in a state machine of bytes'
+    )
 
 
 class ReplicaSettings:
@@ -123,8 +131,8 @@ class ReplicaSettings:
             return None
         if config.application not in ("", installed.name):
             return (
-                f"this cluster runs {config.application}, not {installed.name}: start {self.name} with a state machine "
-                f"of the class {config.application}, or make another cluster for {installed.name}"
+                f"this cluster runs {config.application}, not {installed.name}: start {self.name} with the cluster's "
+                f"application. {declare_name(config.application)}"
             )
         if installed.version < config.application_version:
             return f"{self.name} runs version {installed.version} of {installed.name}, not {config.application_version}"

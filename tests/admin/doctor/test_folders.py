@@ -279,6 +279,10 @@ def test_application(node, tmp_path, monkeypatch):
     shutil.move(tmp_path / "shop.py", node)
     expect("application", node, "PASS", f"started in {node.resolve()}")
     assert not list(tmp_path.rglob("__pycache__"))
+    edit(node / "genesis.toml", 'application_name = ""', 'application_name = "store"')
+    expect("application", node, "FAIL", "has the name Shop, and the cluster runs store")
+    (node / "shop.py").write_text("print('loading', end='')\nclass Shop:\n    application_name = 'store'\n")
+    expect("application", node, "PASS", f"started in {node.resolve()}")
 
 
 def test_a_genesis_edited_after_the_first_start_gets_the_advice_of_the_node(node):

@@ -5,7 +5,7 @@ from shutil import copyfileobj
 
 import msgspec
 
-from bftkit.admin.backup.writing import class_of, scratch_folder
+from bftkit.admin.backup.writing import scratch_folder
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis, load_node_config
 from bftkit.config.render import render_start
@@ -14,9 +14,10 @@ from bftkit.execution.executor import sessions_root_of
 from bftkit.execution.state_machine import supported_version
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.backup.start_state import START_FILE
-from bftkit.node.load_application import load_application
+from bftkit.node.load_application import DEFAULT_APPLICATION, load_application, name_at
 from bftkit.plugins import load_engines
 from bftkit.reconfig.commands import ChangeState
+from bftkit.replica.settings import declare_name
 from bftkit.storage.existing import open_existing
 from bftkit.storage.plain_file import replace_file, writing_private_file
 
@@ -117,11 +118,12 @@ def _require_new_keys(backup: BackupFile, genesis: GenesisConfig, directory: Pat
 
 
 def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
-    old, new = class_of(backup.manifest.first.config.application), class_of(genesis.cluster.application)
+    old = backup.manifest.first.config.application or name_at(DEFAULT_APPLICATION)
+    new = genesis.cluster.required_application() or name_at(DEFAULT_APPLICATION)
     if old != new:
         raise ConfigurationError(
             f"{backup.path} holds a state of {old}, and the cluster in {directory} runs {new}: write the new cluster "
-            "with the same --application as the old one"
+            f"with the --application of the old one. {declare_name(old)}"
         )
     needed = backup.header.changes.application_version
     if needed == 1 or not genesis.cluster.application:

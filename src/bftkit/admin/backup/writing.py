@@ -14,7 +14,7 @@ from bftkit.core.quorum import FaultModel
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.executor import Executor
 from bftkit.node.backup.file import BackupManifest
-from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
+from bftkit.node.load_application import load_application
 from bftkit.storage.plain_file import write_json, writing_private_file
 from bftkit.wire.auth import verify
 
@@ -127,11 +127,6 @@ def trusts_one_member(manifest: BackupManifest) -> bool:
     """Return whether no epoch of a cluster has expected Byzantine members, so that the word of one of them counts."""
     configs = (manifest.first.config, *(link.config for link in manifest.links))
     return all(config.fault_model is FaultModel.CRASH for config in configs)
-
-
-def class_of(application: str) -> str:
-    """Return the class name of "package.module:Class" or "Class"; of the default application for an empty name."""
-    return (application or DEFAULT_APPLICATION).rpartition(":")[2]
 
 
 @contextmanager

@@ -23,7 +23,7 @@ WRONG_CLOCK_S = 60
 LAG_HEIGHTS = 1_000
 
 EXPLAIN = "`bftkit cluster explain` says what each member waits for."
-_CORRECTABLE = {SKIP_SETTING, PROGRAM_SETTING, "cluster.application", "cluster.min_faults", "engine_version"}
+_CORRECTABLE = {SKIP_SETTING, PROGRAM_SETTING, "cluster.min_faults", "engine_version"}
 """Shared settings that a member takes anew at each start."""
 
 
