@@ -29,7 +29,7 @@ PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
 """The versions that the project supports."""
 THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The interpreter that runs nox. It runs every test, whatever its version."""
-PURE = ["core", "execution", "reconfig", "typed", "wire"]
+PURE = ["core", "execution", "reconfig", "state", "typed", "wire"]
 """The test folders that the other installed interpreters run: quick ones, which depend most on the interpreter."""
 
 NIGHTLY = "0:10000"

@@ -7,13 +7,13 @@ result, on a group of four replicas in memory.
 import anyio
 import pytest
 
-from bftkit import Cluster, Replicated, command
+from bftkit import Cluster, Replicated, Table, command
 
 CALLS = 2_000
 
 
 class Typed(Replicated):
-    accounts: dict[str, int] = {}
+    accounts: Table[str, int]
 
     @command
     def deposit(self, name: str, amount: int) -> int:

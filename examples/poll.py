@@ -9,23 +9,24 @@ from functools import cache
 
 from flask import Flask
 
-from bftkit import NotReady, OutcomeUnknown, Overloaded, Rejected, Replicated, command, query
+from bftkit import NotReady, OutcomeUnknown, Overloaded, Rejected, Replicated, Table, command, query
 from bftkit.blocking import Client
 
 
 class Poll(Replicated):
-    votes: dict[str, str] = {}
+    votes: Table[str, str]
+    counts: Table[str, int]
 
     @command
     def vote(self, voter: str, choice: str) -> None:
         if voter in self.votes:
             raise Rejected(f"{voter} has voted already")
         self.votes[voter] = choice
+        self.counts[choice] = self.counts.get(choice, 0) + 1
 
     @query
     def result(self) -> dict[str, int]:
-        choices = list(self.votes.values())
-        return {choice: choices.count(choice) for choice in sorted(choices)}
+        return dict(self.counts)
 
 
 @cache

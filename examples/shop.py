@@ -14,11 +14,11 @@ from typing import Annotated
 from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse
 
-from bftkit import Node, NotReady, OutcomeUnknown, Overloaded, Rejected, Replicated, command, query
+from bftkit import Node, NotReady, OutcomeUnknown, Overloaded, Rejected, Replicated, Table, command, query
 
 
 class Stock(Replicated):
-    pieces: dict[str, int] = {}
+    pieces: Table[str, int]
 
     @command
     def change(self, item: str, by: int) -> int:

@@ -13,7 +13,7 @@ import msgspec
 
 from docs.generators.source import attribute_docstrings, defined_names, origin
 
-_FOREIGN_BASES = "BaseException, Enum, Executor, Struct, int, str, tuple"
+_FOREIGN_BASES = "BaseException, Enum, Executor, Mapping, MutableMapping, Struct, dict, int, str, tuple"
 """Classes whose members are not repeated for those that inherit them."""
 _LONGEST_DEFAULT = 40
 """Characters of a default value in a signature; a longer one is shown as `...`."""

@@ -28,8 +28,10 @@ if TYPE_CHECKING:
         OutcomeUnknown,
         Overloaded,
         Rejected,
+        StateDamaged,
         StorageError,
     )
+    from bftkit.execution.command_proof import NotProved
     from bftkit.execution.context import application_version, caller
     from bftkit.execution.state_machine import StateMachine
     from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
@@ -50,10 +52,13 @@ if TYPE_CHECKING:
     from bftkit.node.setup import NodeSetup
     from bftkit.observability.node_status import NodeStatus
     from bftkit.plugins import hookimpl, installed_engines, load_engine, load_engines
+    from bftkit.state.database import Database
     from bftkit.storage.interface import AppendFile, Lock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
-    from bftkit.typed.procedures import command, encode_call, query
+    from bftkit.typed.procedures import command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
+    from bftkit.typed.row_proof import RowProof
+    from bftkit.typed.table import Scan, Table
     from bftkit.wire.auth import SigningKey
     from bftkit.wire.framing import Frame, FrameType
 else:
@@ -72,6 +77,7 @@ __all__ = [
     "ConfigurationError",
     "ConsensusEngine",
     "CustomizeComponents",
+    "Database",
     "EngineChanged",
     "EngineSpec",
     "EventStream",
@@ -89,6 +95,7 @@ __all__ = [
     "NodeEvent",
     "NodeSetup",
     "NodeStatus",
+    "NotProved",
     "NotReady",
     "OutcomeUnknown",
     "Overloaded",
@@ -100,13 +107,17 @@ __all__ = [
     "Rejected",
     "RepeatedCommand",
     "Replicated",
+    "RowProof",
+    "Scan",
     "SessionPolicy",
     "SigningKey",
+    "StateDamaged",
     "StateMachine",
     "Stopped",
     "Storage",
     "StorageError",
     "SystemClock",
+    "Table",
     "Transport",
     "TypedCalls",
     "application_version",
@@ -118,4 +129,6 @@ __all__ = [
     "load_engine",
     "load_engines",
     "query",
+    "sample_command",
+    "sample_query",
 ]

@@ -7,6 +7,7 @@
     ├── EngineError               an engine is not installed or cannot be loaded
     ├── StorageError              the disk failed, or its content is not valid (.path)
     │   ├── CorruptLog
+    │   ├── StateDamaged          the database of a typed application is damaged: the next start repairs it
     │   ├── StorageFull
     │   ├── StorageLocked
     │   ├── UnsupportedFormat
@@ -60,6 +61,10 @@ class StorageError(BftkitError):
 
 class CorruptLog(StorageError):
     """A durable record is damaged or missing."""
+
+
+class StateDamaged(StorageError):
+    """The state of a typed application is not what its root says. The node fetches it from others at its next start."""
 
 
 class StorageFull(StorageError):
@@ -139,7 +144,7 @@ class Rejected(ClientError):
     """The command is refused.
 
     A state machine raises it, in a command or a query, to give its client a reason in words: up to 1,000 characters,
-    which must be equal on every replica. What the command had changed before it raised stays changed.
+    which must be equal on every replica. A command of a typed class that raises has changed nothing.
 
     Replicas raise it too, for commands that they do not execute at all. There is one exception: if `StateMachine.check`
     refused the command, a Byzantine member may still have it ordered. Its effect is then up to `apply`.
@@ -154,7 +159,7 @@ class Rejected(ClientError):
 class CommandFailed(ClientError):
     """The state machine has raised an exception, at this command or query, on every replica.
 
-    What the command had changed before that stays changed. The log of each node has the traceback.
+    A command of a typed class has changed nothing then. The log of each node has the traceback.
     """
 
     def __init__(self, kind: str) -> None:

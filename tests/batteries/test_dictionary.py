@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from bftkit import Rejected
 from bftkit.batteries.dictionary import Dict
 from bftkit.cli.options import to_command, to_query, to_text
+from bftkit.typed.machine import TypedMachine
 
 KEYS = st.sampled_from("abc")
 VALUES = st.sampled_from(["", "1", "-7", "red"])
@@ -28,13 +29,13 @@ def test_it_has_the_last_value_of_each_key(changes):
 
 @given(KEYS, st.none() | VALUES, st.none() | VALUES, VALUES)
 def test_a_swap_changes_only_the_expected_value(key, present, expected, value):
-    store = Dict({} if present is None else {key: present})
+    store = Dict(entries={} if present is None else {key: present})
     assert store.swap(key, expected, value) == present
     assert store.get(key) == (value if present == expected else present)
 
 
 def test_it_speaks_the_words_of_the_command_line():
-    store = Dict()
+    store = TypedMachine(Dict())
     assert to_text(store, store.apply(to_command(store, ["put", "colour", "blue"]))) == "null"
     assert to_text(store, store.query(to_query(store, ["get", "colour"]))) == '"blue"'
     assert to_text(store, store.apply(to_command(store, ["swap", "colour", "blue", "red"]))) == '"blue"'

@@ -10,6 +10,7 @@ from bftkit import Cluster, Rejected
 from bftkit.batteries.ledger import MOST_MONEY, MOST_OWNERS, Ledger, Transfer
 from bftkit.execution.context import executing
 from bftkit.testing import simulate
+from bftkit.typed.machine import interface_of
 from bftkit.typed.procedures import procedure_of
 from bftkit.wire.auth import SigningKey
 
@@ -39,6 +40,10 @@ def sign(order, owners=tuple(OWNERS[:2])):
 
 def balances(ledger):
     return {name: account.balance for name, account in ledger.accounts.items()}
+
+
+def state_of(ledger):
+    return repr((dict(ledger.accounts), ledger.issuer, ledger.total))
 
 
 def test_enough_owners_move_money(ledger):
@@ -72,10 +77,10 @@ def test_a_transfer_to_the_same_account_changes_no_balance(ledger):
     ],
 )
 def test_wrong_orders_are_refused_and_change_nothing(ledger, changes, signatures, reason):
-    before, wrong = ledger.snapshot(), order(**changes)
+    before, wrong = state_of(ledger), order(**changes)
     with pytest.raises(Rejected, match=reason):
         ledger.transfer(wrong, sign(wrong) if signatures is None else signatures)
-    assert ledger.snapshot() == before
+    assert state_of(ledger) == before
 
 
 def test_an_order_is_executed_once(ledger):
@@ -137,12 +142,12 @@ def test_no_command_breaks_the_total(calls):
     for owner, threshold in (("eve", 1), ("bob", 2)):
         ledger.open(owner, PUBLIC, threshold)
     for client, (method, arguments) in calls:
-        before, moved = ledger.total, ledger.snapshot()
+        before, moved = ledger.total, state_of(ledger)
         with executing(client.public_key):
             try:
                 method(ledger, *arguments)
             except Rejected:
-                assert ledger.snapshot() == moved
+                assert state_of(ledger) == moved
         assert ledger.total == before or method is Ledger.issue
         assert sum(balances(ledger).values()) == ledger.total
         assert min(balances(ledger).values()) >= 0
@@ -171,7 +176,7 @@ def payments(random: Random) -> bytes:
         return procedure_of(Ledger.open).encode((name, PUBLIC[:1]), {})
     if random.random() < 0.3:
         return procedure_of(Ledger.issue).encode((name, random.randint(1, 9)), {})
-    return Ledger.make_command(random)
+    return interface_of(Ledger).make_command(random)
 
 
 def test_no_fault_makes_members_disagree():

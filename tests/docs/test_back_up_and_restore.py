@@ -21,7 +21,7 @@ def test_the_page_about_backups(page: Page) -> None:
     record = json.loads((page.folder / "net" / "last-backup.json").read_text(encoding="utf-8"))
     assert datetime.fromisoformat(record["at"]).tzinfo is not None
     assert Path(record["file"]).name == "newest.backup"
-    page.shell("bftkit snapshot save disk.backup --from-folder net/n0")
+    assert document("snapshot save disk.backup --from-folder net/n0")["checked_by"] == "root"
 
     page.shell("export BFTKIT_CLUSTER=rescue; bftkit up rescue --detach")
     assert document("submit put size large")["height"] > record["height"]

@@ -1,21 +1,18 @@
 """The page on frozen nodes, with a member whose state diverges, and whose disk is rolled back later."""
 
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
-import anyio
 import pytest
 
-from bftkit import Client
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.config.loader import LimitsSection
-from bftkit.observability.node_status import NodeStatus
+from tests.docs.edits import set_keys
 from tests.docs.pages import Page
+from tests.docs.statuses import wait_until
 
 STORE = """
 import sys
-from pathlib import Path
 
 from bftkit import command
 from bftkit.batteries.dictionary import Dict
@@ -24,25 +21,12 @@ from bftkit.batteries.dictionary import Dict
 class Store(Dict):
     @command
     def put(self, key: str, value: str) -> None:
-        if sys.argv[-1].endswith("n3") and not Path("mended").exists():
+        if sys.argv[-1].endswith("n3"):
             value = "grey"
         self.entries[key] = value
 """
-"""A store that goes wrong on one member, until the test mends it."""
-
-
-def wait_until(net: Path, is_so: Callable[[NodeStatus, NodeStatus], object]) -> NodeStatus:
-    """Wait for a condition on the statuses of the first and the last member; return that of the last."""
-
-    async def ask() -> NodeStatus:
-        async with Client.open(net, sessions=0) as client:
-            while True:
-                first, *_, last = await client.admin.status()
-                if isinstance(first, NodeStatus) and isinstance(last, NodeStatus) and is_so(first, last):
-                    return last
-                await anyio.sleep(0.1)
-
-    return anyio.run(ask)
+"""A store that goes wrong on one member."""
+CORRECTED = STORE.replace('value = "grey"', "pass")
 
 
 def put_everywhere(page: Page, colour: str) -> None:
@@ -92,10 +76,32 @@ def test_a_frozen_node_returns_to_service_or_is_replaced(page):
     assert f"divergence/{bundle.name}" in page.shell("bftkit cluster explain")
     page.replacements["divergence/128"] = f"divergence/{bundle.name}"
     page.run(before="bftkit down")
-    (page.folder / "mended").touch()
+    (page.folder / "colours.py").write_text(CORRECTED, encoding="utf-8")
     page.run(before="cluster replace")
     put_everywhere(page, "white")
     roll_back_and_undo(page)
     page.run()
     wait_until(net, lambda _, new: (new.id, new.mode) == ("n4", "normal"))
     put_everywhere(page, "black")
+
+
+@pytest.mark.processes
+@pytest.mark.network
+@pytest.mark.slow
+@pytest.mark.page("docs/operate/frozen-node.md")
+def test_members_with_different_states_agree_once_they_accept_other_results(page):
+    page.steps.clear()  # this repair is a list on the page, and its blocks are for the other cases
+    net, program = page.folder / "net", page.folder / "colours.py"
+    program.write_text(STORE.replace('endswith("n3")', 'endswith(("n2", "n3"))'), encoding="utf-8")
+    limits = LimitsSection(checkpoint_interval=1)
+    write_testnet(net, NewCluster(base_port=0, application="colours:Store", limits=limits))
+    page.shell("bftkit up net --detach && bftkit submit --timeout 60 put colour blue")
+    wait_until(net, lambda good, odd: good.applied == odd.applied and good.state_root != odd.state_root)
+    page.shell("bftkit down net")
+    program.write_text(CORRECTED, encoding="utf-8")
+    assert "accept_other_results" in page.shell("bftkit node run net/n3  # exits with 2")
+    for file in net.glob("n*/bftkit.toml"):
+        set_keys(file, "[node]\naccept_other_results = true")
+    page.shell("bftkit up net --detach")
+    assert "blue" in page.shell("bftkit query --timeout 60 get colour")
+    put_everywhere(page, "white")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,11 +14,13 @@ import anyio
 import pytest
 
 from bftkit import Client
+from bftkit.batteries.dictionary import Dict
 from bftkit.cli.main import FINE, run
 from bftkit.errors import ConfigurationError, StorageError, StorageFull
 from bftkit.failpoints.failpoints import Action, Armed, Failpoints, parse_failpoints
 from bftkit.failpoints.registry import failpoint, register
 from bftkit.failpoints.storage import FailpointStorage
+from bftkit.node.state.in_database import STATE_DIRECTORY
 from bftkit.plugins import load_engine
 from bftkit.storage.wal.log import Log
 from bftkit.testing.faults.disk import SimulatedDisk
@@ -193,8 +196,8 @@ def test_a_node_killed_during_its_first_start_can_start_again(tmp_path):
         assert wait_for(lambda: '"ready"' in cluster.log("n3"))
 
 
-# The others of the audit log are passed in `test_audit_file.py`, and the first starts above.
-OF_REAL_NODES = [name for name in NOT_SIMULATED if not name.startswith(("audit.", "node."))]
+# The others of the audit log are passed in `test_audit_file.py`, the first starts above, and the database below.
+OF_REAL_NODES = [name for name in NOT_SIMULATED if not name.startswith(("audit.", "node.", "database."))]
 OF_REAL_NODES += ["audit.after_write", "wal.before_read", "node.after_listen"]
 
 
@@ -217,6 +220,35 @@ def test_the_other_failpoints_kill_real_nodes_which_recover(tmp_path, part):
         assert wait_for(lambda: '"ready"' in cluster.log("n3"))
         assert '"failpoints"' in cluster.log("n3"), "the log of a node with an armed failpoint says so"
         assert run(["audit", "verify", str(cluster.folder)]) == FINE
+
+
+OF_THE_DATABASE = [name for name in NOT_SIMULATED if name.startswith("database.")]
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize("part", one_in(2, range(2)))
+def test_the_failpoints_of_the_database_kill_real_nodes_which_recover(tmp_path, part):
+    async def put(key: str) -> int:
+        async with Client.open(cluster.folder) as client:
+            await client.within(60).call(Dict.put, key, "value")
+            return await client.within(60).call(Dict.size)
+
+    places = OF_THE_DATABASE[part::2]
+    with ArmedCluster(tmp_path, application="bftkit.batteries.dictionary:Dict") as cluster:
+        assert wait_for(lambda: '"ready"' in cluster.log("n3"))
+        cluster.kill("n3")
+        for place in places:
+            anyio.run(put, place)
+            if place.endswith("_fsync"):
+                # No snapshot is due in so short a run, but a database that is written anew is synced, too.
+                shutil.rmtree(cluster.folder / "n3" / "data" / STATE_DIRECTORY)
+            assert cluster.dies_at(place), f"{place} is never passed"
+        (cluster.folder / "n3.log").unlink()
+        cluster.start("n3")
+        assert wait_for(lambda: '"ready"' in cluster.log("n3"))
+        cluster.kill("n0")  # now every quorum needs the recovered node
+        assert anyio.run(put, "last") == len(places) + 1
 
 
 def forget(folder) -> None:

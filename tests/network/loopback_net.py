@@ -13,9 +13,9 @@ import pytest
 from bftkit.admin import operator
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.errors import StateDiverged
-from bftkit.execution.state_machine import StateMachine
 from bftkit.node.components import CustomizeComponents
 from bftkit.node.node import Node
+from bftkit.typed.machine import Application
 from tests.machines import KeyValue
 
 
@@ -28,7 +28,7 @@ class LoopbackNet:
         self.names = sorted(path.parent.name for path in folder.glob("*/bftkit.toml"))
         self.nodes: dict[str, Node] = {}
         self.adapt: CustomizeComponents | None = None
-        self.machines: dict[str, type[StateMachine]] = {}
+        self.machines: dict[str, type[Application]] = {}
         """State machines by the name of the node, for nodes that need a special one."""
         self.diverged: list[str] = []
         """Nodes that were stopped while frozen."""
@@ -64,7 +64,7 @@ async def loopback_net(
     engine: str = "pbft",
     replicas: int = 4,
     *,
-    machines: dict[str, type[StateMachine]] | None = None,
+    machines: dict[str, type[Application]] | None = None,
     **more: Any,
 ) -> AsyncIterator[LoopbackNet]:
     """Run a whole network until the context is left; `more` are further settings of the new cluster.

@@ -11,6 +11,7 @@ import pytest
 from bftkit import Replicated, command
 from bftkit.execution.state_machine import describe_commands
 from bftkit.network.hello import HelloFactory
+from bftkit.typed.machine import TypedMachine
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
@@ -100,7 +101,7 @@ def test_members_compare_their_programs_in_the_version_that_is_in_force():
 
     def said(program: type[Bank], version: int) -> LocalIdentity:
         presence = HelloFactory(FIRST, {}, tuple)
-        presence.present(partial(describe_commands, program()))
+        presence.present(partial(describe_commands, TypedMachine(program())))
         presence.enter(msgspec.structs.replace(FIRST_EPOCH, epoch=1, application_version=version), FIRST.key)
         return presence()
 

@@ -17,7 +17,8 @@ from bftkit.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
-from bftkit.node.recovery import Restored, restore_newest
+from bftkit.node.state.in_files import StateInFiles
+from bftkit.node.state.keeper import Restored
 from bftkit.replica.inputs import FURTHER_ALREADY, Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
 from bftkit.replica.records import RecordKind, SnapshotManifest
@@ -44,10 +45,9 @@ class Rig:
         self.snapshots = SnapshotStore(self.storage, "snapshots")
         self.machine = machine or Journal()
         self.executor = Executor(self.machine, GENESIS, verify)
+        self.state = StateInFiles(self.executor, self.snapshots)
         self.outcomes: list[ApplyResult] = []
-        self.stage = ApplyLoop(
-            self.executor, self.payloads, self.snapshots, Hands(), self.outcomes.append, may_block=True
-        )
+        self.stage = ApplyLoop(self.executor, self.payloads, self.state, Hands(), self.outcomes.append, may_block=True)
 
     def hold(self, *bodies: BatchBody) -> tuple:
         for body in bodies:
@@ -176,7 +176,7 @@ def test_the_state_of_a_checkpoint_is_saved_and_old_snapshots_are_pruned():
     (saved,) = [event for event in outcome.events if isinstance(event, SnapshotSaved)]
     assert saved.certificate == certificate
     later = Rig()
-    assert restore_newest(later.executor, rig.snapshots) == Restored(certificate, saved.head, ())
+    assert StateInFiles(later.executor, rig.snapshots).restore_newest() == Restored(certificate, saved.head, ())
     assert later.executor.roots() == roots
     assert later.executor.height == 4
     for position in (6, 7, 8):
@@ -348,18 +348,18 @@ def test_an_older_snapshot_is_refused():
 
 def test_without_a_snapshot_nothing_is_restored():
     rig = Rig()
-    assert restore_newest(rig.executor, rig.snapshots) is None
+    assert rig.state.restore_newest() is None
 
 
 def test_a_stored_snapshot_must_match_its_certificate():
     rig = filled(4)
     rig.snapshots.save(4, rig.executor.snapshot(), b"\x92junk")
     with pytest.raises(StorageError):
-        restore_newest(Rig().executor, rig.snapshots)
+        StateInFiles(Rig().executor, rig.snapshots).restore_newest()
     manifest = canonical(SnapshotManifest(certified(checkpoint_at(4, 4))))
     rig.snapshots.save(4, rig.executor.snapshot(), manifest)
     with pytest.raises(ApplicationError):
-        restore_newest(Rig().executor, rig.snapshots)
+        StateInFiles(Rig().executor, rig.snapshots).restore_newest()
 
 
 # --- A full disk -----------------------------------------------------------------------------------------------------
@@ -390,7 +390,7 @@ class Full:
 def test_a_snapshot_waits_for_disk_space_with_all_later_jobs():
     rig = filled(4)
     certificate = rig.certificate(4)
-    full = rig.stage._snapshots = Full(rig.snapshots)
+    full = rig.state.snapshots = Full(rig.snapshots)
     jobs = [rig.job(5), SaveSnapshot(certificate), rig.job(6)]
     outcome = rig.stage.work(jobs)
     assert outcome.undone == jobs[1:]
@@ -405,7 +405,7 @@ def test_an_installation_is_repeated_after_a_full_disk():
     source, rig = filled(4), Rig()
     certificate, data = transferred(source)
     jobs = [arrived(rig, certificate, data)]
-    full = rig.stage._snapshots = Full(rig.snapshots)
+    full = rig.state.snapshots = Full(rig.snapshots)
     assert rig.stage.work(jobs).undone == jobs
     assert rig.executor.height == 0, "the replica does not know of the state yet"
     full.space = True
@@ -457,7 +457,7 @@ def test_committed_batches_are_not_executed_again():
     assert first.machine.committed == [5]
     assert first.log.durable_index == first.log.next_index - 1, "the log comes first"
     again = Rig(machine=first.machine)
-    assert restore_newest(again.executor, again.snapshots) is None
+    assert again.state.restore_newest() is None
     again.executor.durable.resume(5)
     assert again.executor.roots() == first.executor.roots()
     after = again.stage.work(jobs)
@@ -479,7 +479,7 @@ def test_nothing_is_committed_while_a_state_waits_for_its_certificate():
     rig.stage.work([SaveSnapshot(certificate)])
     assert rig.machine.committed == [3, 5]
     later = Rig(machine=rig.machine)
-    assert restore_newest(later.executor, rig.snapshots) is not None
+    assert StateInFiles(later.executor, rig.snapshots).restore_newest() is not None
     assert later.executor.height == 4, "as far as the replica is concerned"
     later.executor.durable.resume(5)
     assert later.executor.height == 5

@@ -32,7 +32,7 @@ async def wait_for(condition) -> None:
 async def test_jobs_and_calls_are_done_in_order(monkeypatch):
     monkeypatch.setattr(application, "FULL_DISK_RETRY_S", 0.001)
     rig = Rig()
-    full = rig.stage._snapshots = Full(rig.snapshots)
+    full = rig.state.snapshots = Full(rig.snapshots)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.stage.run)
         for position in range(1, 4):

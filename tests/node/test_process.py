@@ -14,10 +14,13 @@ from bftkit.errors import ConfigurationError
 from bftkit.node.load_application import load_application
 from bftkit.node.process import log_refusal, main
 from bftkit.observability.log_lines import JsonLines, log_to_stderr
+from bftkit.typed.machine import TypedMachine
 
 
 def test_an_application_is_loaded_by_name():
-    assert isinstance(load_application("bftkit.batteries.dictionary:Dict"), Dict)
+    machine = load_application("bftkit.batteries.dictionary:Dict")
+    assert isinstance(machine, TypedMachine)
+    assert isinstance(machine.application, Dict)
 
 
 @pytest.mark.parametrize(

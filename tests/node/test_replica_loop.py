@@ -15,6 +15,7 @@ from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, CancelTimer, Persist, Send, SetTimer
 from bftkit.core.statement import statement_bytes
 from bftkit.errors import StorageError, StorageFull
+from bftkit.execution.executor import Executor
 from bftkit.network.priority_channel import CONTROL
 from bftkit.node import log_sync
 from bftkit.node import replica_loop as shard_module
@@ -23,6 +24,7 @@ from bftkit.node.disk import ReplicaDisk
 from bftkit.node.ingress.peer_codec import PeerCodec
 from bftkit.node.loop_callbacks import LoopCallbacks
 from bftkit.node.replica_loop import ReplicaLoop
+from bftkit.node.state.in_files import StateInFiles
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replica.inputs import ChunksLost, LinkDown, LinkUp
 from bftkit.replica.message_cost import DATA_BYTES_PER_US, SIGNATURE_US
@@ -37,7 +39,7 @@ from bftkit.wire.auth import SignatureVerifier, verify
 from bftkit.wire.envelope import decode_envelope
 from tests.node.parts import Hands, frames_of
 from tests.replica.epochs.changes import SPECS, governed, link_from, place
-from tests.replica.parts import KEYS, Mark, Note, Vote, body_of, certified, checkpoint_at, settings_of
+from tests.replica.parts import KEYS, Journal, Mark, Note, Vote, body_of, certified, checkpoint_at, settings_of
 from tests.replica.sync.chunks import Chunks
 
 SETTINGS = settings_of()
@@ -84,7 +86,8 @@ class Rig:
         self.payloads = BodyCache(self.log)
         self.snapshots = SnapshotStore(self.storage, "snapshots")
         self.wire, self.clock = Wire(), Hands()
-        disk = ReplicaDisk(self.log, self.payloads, self.snapshots, may_block=True)
+        self.state = StateInFiles(Executor(Journal(), SETTINGS.genesis, verify), self.snapshots)
+        disk = ReplicaDisk(self.log, self.payloads, self.state, may_block=True)
         self.outputs = []
         self.charged: dict[str, int] = defaultdict(int)
         self.short: dict[str, int] = defaultdict(int)
@@ -235,7 +238,7 @@ async def test_a_member_pays_for_a_short_answer_and_for_its_signature():
 @pytest.mark.anyio
 async def test_only_chunks_of_the_newest_snapshot_are_served():
     rig = Rig()
-    rig.snapshots = rig.shard._snapshots = SnapshotStore(rig.storage, "snapshots", 4)
+    rig.snapshots = rig.state.snapshots = SnapshotStore(rig.storage, "snapshots", 4)
     rig.snapshots.save(9, [b"the state"], b"")
     head = rig.snapshots.tree(9).head
     rig.replica.serving.snapshot = (certified(checkpoint_at(4, 9)), head)

@@ -19,6 +19,7 @@ from bftkit.replica.messages import (
     FetchBodies,
     FetchCommits,
     FetchSnapshot,
+    FetchState,
     OfferBodies,
     PeerStatus,
     SnapshotAvailable,
@@ -49,12 +50,14 @@ GOOD_MESSAGES = [
     StableCheckpoint(GOOD),
     PeerStatus(0, 0, 0),
     FetchCommits(0),
+    FetchState(0),
     Commits((), 0),
     Commits((ENTRY, msgspec.structs.replace(ENTRY, position=4, refs=())), 9),
     SnapshotAvailable(GOOD, HEAD),
     FetchSnapshot(1, HEAD, 0),
     SnapshotChunk(4, HEAD, 0, b"x" * 10, ()),
     SnapshotChunk(4, HEAD, 2**60, b"", (A,) * MAX_PATH),
+    SnapshotChunk(4, HEAD, 0, b"x", (b"nodes before", b"nodes behind")),
 ]
 
 
@@ -112,6 +115,7 @@ BAD_MESSAGES = [
     PeerStatus(0, -1, 0),
     PeerStatus(0, 0, -1),
     FetchCommits(-1),
+    FetchState(-1),
     FetchSnapshot(0, HEAD, 0),
     FetchSnapshot(1, HEAD, -1),
     FetchSnapshot(1, MerkleRoot(1, 1, b""), 0),

@@ -23,9 +23,10 @@ from bftkit.errors import UnsupportedFormat
 from bftkit.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
-from bftkit.node.recovery import recover_replica
-from bftkit.node.runtime import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from bftkit.node.recovery import open_state, recover_replica
+from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 from bftkit.plugins import load_engine
 from bftkit.replica.outputs import Execute
 from bftkit.replica.recovery import LoggedRecord
@@ -33,7 +34,6 @@ from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.file_header import PREAMBLE_BYTES, encode_preamble
 from bftkit.storage.files import FileStorage
 from bftkit.storage.snapshots.file import MAGIC as SNAPSHOT_MAGIC
-from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.wire.auth import SignatureVerifier
 from tests.storage.folder_tree import tree
 from tests.storage.formats.record import DATA_FOLDER, EXPECTED_FILE, GENESIS_FILE, MEMBER, Expected, RecordedSum, record
@@ -51,12 +51,12 @@ def start(folder: Path) -> Expected:
     executor = Executor(application, genesis, SignatureVerifier().verify)
     with open_log(storage, LOG_DIRECTORY, identity_of(genesis, MEMBER), None) as log:
         records = [LoggedRecord(item.index, item.kind, item.epoch, item.payload) for item in log.records()]
-        snapshots = SnapshotStore(storage, SNAPSHOT_DIRECTORY)
-        replica = recover_replica(settings, executor, snapshots, records, log.next_index, load_engine).replica
+        state = open_state(executor, storage, SystemClock())
+        replica = recover_replica(settings, executor, state, records, log.next_index, load_engine).replica
         payloads = BodyCache(log)
         for digest, index in replica.bodies.indices():
             payloads.recovered(digest, index)
-        stage = ApplyLoop(executor, payloads, snapshots, SystemClock(), lambda outcome: None)
+        stage = ApplyLoop(executor, payloads, state, SystemClock(), lambda outcome: None)
         stage.work([output for output in replica.start(0) if type(output) is Execute])
     config = replica.settings.genesis.config
     roots = [root.hex() for root in executor.roots()]

@@ -30,7 +30,7 @@ class Point(msgspec.Struct):
 
 
 class Odd(Replicated):
-    """Commands that leave a state which its annotations do not allow, or which raise."""
+    """Commands that store values which their annotations do not allow, or which raise."""
 
     numbers: dict[str, int] = {}
     anything: Any = None

@@ -4,14 +4,13 @@ import msgspec
 import pytest
 
 from bftkit.testing import simulate
-from bftkit.typed.replicated import interface_of
-from bftkit.typed.samples import random_command
+from bftkit.typed.machine import interface_of
 from tests.typed.bank import Odd
 
 
 def any_command(random):
     """Return a valid call, one with wrong arguments, or garbage."""
-    data = random_command(interface_of(Odd), random)
+    data = interface_of(Odd).make_command(random)
     if random.random() < 0.8:
         return data
     name, *arguments = msgspec.msgpack.decode(data)

@@ -13,9 +13,8 @@ import pytest
 
 from bftkit import ConfigurationError, Rejected, Replicated, command, query
 from bftkit.execution.context import executing
-from bftkit.execution.machine_check import require_machine
+from bftkit.typed.machine import TypedMachine, interface_of
 from bftkit.typed.procedures import procedure_of
-from bftkit.typed.replicated import interface_of
 from tests.typed.bank import Bank, Odd, Point
 
 
@@ -27,7 +26,7 @@ def call(machine, method, *arguments, **options):
 
 
 def test_a_call_returns_the_result():
-    bank = Bank()
+    bank = TypedMachine(Bank())
     assert call(bank, Bank.deposit, "eve", 5) == 5
     assert call(bank, Bank.deposit, name="eve", amount=2) == 7
     assert call(bank, Bank.balance, "eve") == 7
@@ -36,7 +35,7 @@ def test_a_call_returns_the_result():
 
 def test_arguments_have_the_types_of_the_annotations():
     odd = Odd()
-    assert call(odd, Odd.add, [Point(1, 2)], at=3) == 1
+    assert call(TypedMachine(odd), Odd.add, [Point(1, 2)], at=3) == 1
     assert odd.points == [Point(1.0, 2.0)]
     assert type(odd.points[0].x) is float
 
@@ -59,14 +58,19 @@ def test_wrong_arguments_are_refused_before_anything_is_sent(arguments, problem)
 @pytest.mark.parametrize("data", [b"", b"five", b"\x91\xa7deposit", b"\x92\xa7balance\xa3eve", b"\x90", b"\x91" * 5000])
 def test_what_is_no_call_is_refused_with_one_constant_reason(data):
     with pytest.raises(Rejected, match="Bank has no such command, or it takes other arguments"):
-        Bank().apply(data)
+        TypedMachine(Bank()).apply(data)
+
+
+class Helped(Bank):
+    def empty(self) -> None:
+        self.accounts = {}
 
 
 def test_only_decorated_methods_can_be_called():
-    with pytest.raises(TypeError, match=r"Replicated\.snapshot is neither a @command nor a @query"):
-        procedure_of(Bank.snapshot)
+    with pytest.raises(TypeError, match=r"Helped\.empty is neither a @command nor a @query"):
+        procedure_of(Helped.empty)
     with pytest.raises(Rejected):
-        Bank().apply(b"\x91\xa8snapshot")
+        TypedMachine(Helped()).apply(msgspec.msgpack.encode(["empty"]))
 
 
 class Newer(Bank):
@@ -78,7 +82,8 @@ class Newer(Bank):
 
 
 def test_a_later_command_is_unknown_until_its_version_is_in_force():
-    newer, older = Newer(), Bank()
+    application = Newer()
+    newer, older = TypedMachine(application), TypedMachine(Bank())
     data = procedure_of(Newer.limit).encode(("eve", 5), {})
     problems = []
     for machine in (newer, older):
@@ -89,7 +94,7 @@ def test_a_later_command_is_unknown_until_its_version_is_in_force():
     assert newer.snapshot() == older.snapshot()
     with executing(b"", 2):
         newer.apply(data)
-    assert newer.limits == {"eve": 5}
+    assert application.limits == {"eve": 5}
     assert (newer.application_version, older.application_version) == (2, 1)
 
 
@@ -160,14 +165,29 @@ def test_a_mistake_in_a_class_is_one_clear_sentence_at_the_start(make, problem):
     with pytest.raises(ConfigurationError, match=problem):
         interface_of(kind)
     with pytest.raises(ConfigurationError, match=problem):
-        require_machine(kind(*map(str, kind.__struct_fields__)))
+        TypedMachine(kind())
 
 
-def test_a_name_that_the_base_class_needs_is_refused():
-    with pytest.raises(TypeError, match=r"Broken\.snapshot: Replicated has a method of this name"):
-        broken({"snapshot": touch})
-    with pytest.raises(TypeError, match=r"Broken\.apply: Replicated"):
-        broken({"touch": touch}, apply=int)
+class Homonyms(Replicated):
+    """Uses the names that a state machine of bytes has for its methods."""
+
+    apply: int = 0
+
+    @command
+    def snapshot(self) -> int:
+        self.apply += 1
+        return self.apply
+
+    @query
+    def restore(self) -> int:
+        return self.apply
+
+
+def test_the_names_of_a_state_machine_are_free_in_a_typed_class():
+    machine, again = TypedMachine(Homonyms()), TypedMachine(Homonyms())
+    assert call(machine, Homonyms.snapshot) == 1
+    again.restore(machine.snapshot())
+    assert call(machine, Homonyms.restore) == call(again, Homonyms.restore) == 1
 
 
 class Forward(Replicated):
@@ -182,12 +202,12 @@ class Forward(Replicated):
 
 
 def test_dataclasses_enums_and_forward_references_travel():
-    machine, pair = Forward(), Pair("a", Color.RED)
+    machine, pair = TypedMachine(Forward()), Pair("a", Color.RED)
     assert call(machine, Forward.add, pair) is None
     assert call(machine, Forward.add, pair) == pair
     again = Forward()
-    again.restore(machine.snapshot())
-    assert again == machine
+    TypedMachine(again).restore(machine.snapshot())
+    assert (again.pairs, again.extra) == ({"a": pair}, None)
 
 
 class Thing:
@@ -213,7 +233,6 @@ def lists(self, numbers: list[int] = [1]) -> None:  # noqa: B006  # the mistake 
 @pytest.mark.parametrize(
     ("make", "problem"),
     [
-        (lambda: broken({"touch": touch, "shelf": Shelf()}, shelf=Shelf), r"Broken\.shelf: all states would share"),
         (lambda: broken({"touch": touch}, people=list[Friend]), r"Broken\.people has a type that contains itself"),
         (lambda: broken({"touch": touch}, places=dict[Pair, int]), r"Broken\.places has a dict whose keys are objects"),
         (lambda: broken({"lists": lists}), "lists: a default list or dict must be empty"),
@@ -224,13 +243,28 @@ def test_types_that_would_split_or_stop_a_group_are_refused(make, problem):
         interface_of(make())
 
 
+class Pantry(Replicated):
+    shelf: Shelf = Shelf()
+
+    @command
+    def add(self) -> int:
+        self.shelf.apples += 1
+        return self.shelf.apples
+
+
+def test_states_do_not_share_an_object_that_is_a_default():
+    one, other = TypedMachine(Pantry()), TypedMachine(Pantry())
+    assert [call(machine, Pantry.add) for machine in (one, one, other)] == [1, 2, 1]
+    assert Pantry().shelf == Shelf()
+
+
 def test_a_field_needs_an_annotation():
     with pytest.raises(TypeError, match=r"Broken\.total needs an annotation: write `total: int = \.\.\.`"):
         broken({"touch": touch, "total": 0})
 
 
 def test_integers_of_any_size_are_results():
-    bank = Bank()
+    bank = TypedMachine(Bank())
     for _ in range(3):
         total = call(bank, Bank.deposit, "eve", 2**63)
     assert total == call(bank, Bank.balance, "eve") == 3 * 2**63
@@ -240,12 +274,13 @@ class Notes(Replicated):
     shelves: dict[str, Shelf] = {}
 
     @command
-    def put(self, name: str, shelf: Shelf) -> set[str] | list[str]:
+    def put(self, name: str, shelf: Shelf) -> None:
         self.shelves[name] = shelf
-        return {*self.shelves}
 
-
-Notes.put.__annotations__["return"] = list[str]
+    @command
+    def put_and_list(self, name: str) -> list[str]:
+        self.shelves[name] = Shelf()
+        return {*self.shelves}  # type: ignore[return-value]  # the mistake that is tested
 
 
 def test_parts_of_arguments_that_the_types_ignore_may_not_be_nested_deeper_than_others():
@@ -256,18 +291,20 @@ def test_parts_of_arguments_that_the_types_ignore_may_not_be_nested_deeper_than_
         return msgspec.msgpack.encode(["put", "a", {"apples": 3, "unknown": rest}])
 
     notes = Notes()
-    notes.apply(data(30))
+    machine = TypedMachine(notes)
+    machine.apply(data(30))
     assert notes.shelves == {"a": Shelf(3)}
     for depth in (70, 300):
         with pytest.raises(Rejected, match="no such command"):
-            notes.apply(data(depth))
+            machine.apply(data(depth))
 
 
-def test_a_set_that_is_returned_has_one_order_on_all_replicas():
+def test_a_set_that_is_returned_fails_the_command():
+    """Each replica would list it in another order."""
     notes = Notes()
-    for name in "dbca":
-        names = call(notes, Notes.put, name, Shelf())
-    assert names == ["a", "b", "c", "d"]
+    with pytest.raises(TypeError, match="its result cannot hold this value: every replica iterates a set"):
+        call(TypedMachine(notes), Notes.put_and_list, "a")
+    assert notes.shelves == {}
 
 
 class Kinds(Replicated):
@@ -291,15 +328,16 @@ class Kinds(Replicated):
 
 def test_random_calls_fit_every_type_and_results_come_back_equal():
     kinds, random = Kinds(), Random(1)
+    machine = TypedMachine(kinds)
     for _ in range(50):
-        data = Kinds.make_command(random)
+        data = machine.make_command(random)
         name, *values = msgspec.msgpack.decode(data)
         assert name == "every"
-        assert len(procedure_of(Kinds.every).decode_result(kinds.apply(data))) == len(values)
+        assert len(procedure_of(Kinds.every).decode_result(machine.apply(data))) == len(values)
     assert len(kinds.seen) == 50
 
 
 def test_times_without_a_zone_travel():
     values = (date(2027, 1, 4), datetime(2027, 1, 4), timedelta(1), Decimal("1.5"), UUID(int=1), Color.RED)
     values = (*values, Pair("a", Color.RED), (1, "x"))
-    assert call(Kinds(), Kinds.every, *values) == values
+    assert call(TypedMachine(Kinds()), Kinds.every, *values) == values

@@ -4,6 +4,7 @@ import msgspec
 
 from bftkit import Replicated, command
 from bftkit.testing import Profile, simulate
+from bftkit.typed.machine import TypedMachine
 
 
 class Growing(Replicated):
@@ -72,6 +73,8 @@ def test_new_fields_and_attributes_do_not_show_until_they_are_used():
     old, new = Items(), NewerItems()
     old.add("a")
     new.add("a")
-    assert old.snapshot() == new.snapshot()
-    new.restore(old.snapshot())
+    old_machine, new_machine = TypedMachine(old), TypedMachine(new)
+    assert old_machine.snapshot() == new_machine.snapshot()
+    assert old_machine.state_root() == new_machine.state_root()
+    new_machine.restore(old_machine.snapshot())
     assert new.items == [LongerItem("a")]

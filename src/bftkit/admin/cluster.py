@@ -26,19 +26,21 @@ from bftkit.plugins import load_engine
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.storage.interface import Storage
 from bftkit.storage.memory import MemoryStorage
-from bftkit.typed.calls import TypedCalls
+from bftkit.typed.calls import RowProofs, TypedCalls
+from bftkit.typed.machine import Application, state_machine_of
+from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
 _WITNESSES_S = 5.0
 """How long a new cluster waits at most until its nodes have stored each other's first marks."""
 
 
-class Cluster(Openable, TypedCalls):
+class Cluster(Openable, TypedCalls, RowProofs):
     """Nodes connected through memory; everything else is as in separate processes.
 
     ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
 
-    `call`, `submit` and `query` are those of the first running node.
+    `call`, `submit`, `query` and `prove` are those of the first running node.
     """
 
     def __init__(
@@ -46,7 +48,7 @@ class Cluster(Openable, TypedCalls):
         genesis: Genesis,
         options: Any,
         keys: dict[str, SigningKey],
-        factory: Callable[[], StateMachine],
+        factory: Callable[[], Application],
         first: StateMachine,
     ) -> None:
         """`factory` makes the state machines; the first one exists already."""
@@ -59,7 +61,7 @@ class Cluster(Openable, TypedCalls):
         self._options = options
         self._keys = keys
         self._factory = factory
-        self._first = [first]
+        self._first: list[Application] = [first]
         self._storages: dict[str, Storage] = {name: MemoryStorage() for name in keys}
         self._home: Home | None = None
         self.tuning: ReplicaTuning | None = None
@@ -70,7 +72,7 @@ class Cluster(Openable, TypedCalls):
     def in_memory(
         cls,
         members: int,
-        factory: Callable[[], StateMachine],
+        factory: Callable[[], Application],
         *,
         engine: str = "pbft",
         options: dict[str, Any] | None = None,
@@ -88,7 +90,7 @@ class Cluster(Openable, TypedCalls):
             raise ConfigurationError(
                 "the number of members comes first, then the class of the state machine: Cluster.in_memory(4, Counter)"
             )
-        if hasattr(factory, "apply") and not isinstance(factory, type):
+        if (hasattr(factory, "__bftkit_name__") or hasattr(factory, "apply")) and not isinstance(factory, type):
             kind = type(factory).__name__
             raise ConfigurationError(f"each node needs a state machine of its own: write {kind}, not {kind}()")
         spec = load_engine(engine)
@@ -104,7 +106,7 @@ class Cluster(Openable, TypedCalls):
         width = len(str(members - 1))
         keys = {f"n{index:0{width}}": SigningKey.generate() for index in range(members)}
         operator = SigningKey.generate()
-        machine = factory()
+        machine = state_machine_of(factory())
         config = EpochConfig(
             cluster="in-memory",
             group=0,
@@ -221,6 +223,9 @@ class Cluster(Openable, TypedCalls):
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
         """Query the first running node, as `Node.query`."""
         return await self._first_node().query(request, timeout=timeout)
+
+    async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
+        return await self._first_node()._prove_row(row, timeout)
 
     def _first_node(self) -> Node:
         self._require_running()

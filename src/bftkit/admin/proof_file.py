@@ -1,7 +1,7 @@
-"""The proof of one command as a file, which can be verified with the cluster's first genesis alone."""
+"""The proof of one command or one row as a file, which can be verified with the cluster's first genesis alone."""
 
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -11,6 +11,8 @@ from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError
 from bftkit.execution.command_proof import CommandProof, NotProved, verify_command_proof
 from bftkit.reconfig.epoch_chain import weakest_fault_model
+from bftkit.typed.replicated import StateField
+from bftkit.typed.row_proof import RowEvidence, RowProof
 from bftkit.wire.auth import verify
 
 PROOF_FORMAT: Final = "bftkit proof 2"
@@ -43,6 +45,25 @@ class ProofVerdict(msgspec.Struct, frozen=True):
     """Digest of the first genesis."""
     anchored: bool
     """Whether that digest was compared with a genesis file; if not, the reader has to compare it."""
+
+
+class RowVerdict(msgspec.Struct, frozen=True):
+    """The result of verifying the proof of a row; if it is not valid, table, key and height are its claims."""
+
+    ok: bool
+    problem: str | None
+    table: str
+    key: Any
+    key_in_python: str
+    """The key with its type: JSON shows a text, bytes and a UUID alike, and they are different keys."""
+    height: int
+    exists: bool | None
+    """Whether the key has a row; None if that is not proved."""
+    row: Any
+    weakest_link: str
+    genesis: str
+    anchored: bool
+    """This and the two before it are as in `ProofVerdict`."""
 
 
 def write_proof(path: Path, proof: CommandProof) -> None:
@@ -86,5 +107,29 @@ def judge_proof(proof: CommandProof, genesis_file: Path | None) -> ProofVerdict:
         command_hex=proof.command.command.hex(),
         weakest_link=weakest_fault_model(proof.genesis, proof.links).value,
         genesis=proof.genesis.digest().hex(),
+        anchored=genesis_file is not None,
+    )
+
+
+def judge_row_proof(evidence: RowEvidence, genesis_file: Path | None, table: StateField | None) -> RowVerdict:
+    """Verify the proof of a row like `judge_proof`; `table` gives the row its type."""
+    proof: RowProof[Any] = RowProof(evidence, table)
+    problem, row, exists = None, None, None
+    try:
+        row = proof.verify(genesis_file or evidence.genesis)
+        exists = row is not None or evidence.value() is not None
+    except NotProved as error:
+        problem = str(error)
+    return RowVerdict(
+        ok=problem is None,
+        problem=problem,
+        table=proof.table,
+        key=proof.key,
+        key_in_python=repr(proof.key),
+        height=proof.height,
+        exists=exists,
+        row=row,
+        weakest_link=weakest_fault_model(evidence.genesis, evidence.links).value,
+        genesis=evidence.genesis.digest().hex(),
         anchored=genesis_file is not None,
     )

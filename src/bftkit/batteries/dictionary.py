@@ -1,12 +1,12 @@
 """A dictionary of texts, the application of a new cluster without one of its own."""
 
-from bftkit import Replicated, command, query
+from bftkit import Replicated, Table, command, query
 
 
 class Dict(Replicated):
     """Values by key."""
 
-    entries: dict[str, str] = {}
+    entries: Table[str, str]
 
     @command
     def put(self, key: str, value: str) -> None:

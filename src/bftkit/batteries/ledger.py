@@ -2,7 +2,7 @@
 
 import msgspec
 
-from bftkit import Rejected, Replicated, caller, command, query
+from bftkit import Rejected, Replicated, Table, caller, command, query
 from bftkit.core.public_key import public_key_problem
 from bftkit.wire.auth import verify
 
@@ -47,7 +47,7 @@ class Ledger(Replicated):
         await node.call(Ledger.transfer, order, {key.public_key: key.sign(order.statement()) for key in owners})
     """
 
-    accounts: dict[str, Account] = {}
+    accounts: Table[str, Account]
     issuer: bytes = b""
     """The client that may create money: the first one that did."""
     total: int = 0

@@ -1,4 +1,7 @@
-"""Numbers by key in SQLite: an example of a state machine with a database of its own."""
+"""Numbers by key in SQLite: an example of a state machine with a database of its own.
+
+It shows only how to commit to such a database. To store data, use a `bftkit.Table`.
+"""
 
 import errno
 import sqlite3

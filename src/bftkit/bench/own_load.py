@@ -10,9 +10,8 @@ import msgspec
 from bftkit.batteries.dictionary import Dict
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, Rejected
+from bftkit.typed.machine import TypedMachine
 from bftkit.typed.procedures import encode_call
-from bftkit.typed.replicated import Replicated, interface_of
-from bftkit.typed.samples import random_command
 from bftkit.wire.sanitize import printable
 
 KEY_PREFIX = "bftkit-bench/"
@@ -84,26 +83,22 @@ class _SmallNumbers(Random):
 
 def generated(application: str, machine: Any) -> UserLoad:
     """Return commands from a state machine's `make_command`, always the same; ConfigurationError if that fails."""
-    is_inherited = getattr(machine.make_command, "__func__", None) is vars(Replicated)["make_command"].__func__
-    if is_inherited:
-        kind: type = type(machine)
-        interface, small = interface_of(kind), _SmallNumbers(0)
-        names = [each.name for each in interface.procedures.values() if not each.is_query]
-        if not names:
-            raise ConfigurationError(f"{application} has no command to measure")
-        commands = [random_command(interface, small) for _ in range(GENERATED)]
+    if isinstance(machine, TypedMachine) and machine.interface.own_commands is None:
+        small, names = _SmallNumbers(0), [each.name for each in machine.interface.commands.procedures]
+        commands = [machine.make_command(small) for _ in range(GENERATED)]
         return UserLoad(application, commands, f"{', '.join(names)} with random arguments")
+    maker = "@sample_command" if isinstance(machine, TypedMachine) else "make_command"
     random = Random(0)
     try:
         commands = [machine.make_command(random) for _ in range(GENERATED)]
     except Exception as error:
-        raise ConfigurationError(f"make_command of {application} has raised {error!r}") from error
+        raise ConfigurationError(f"{maker} of {application} has raised {error!r}") from error
     if not all(type(command) is bytes for command in commands) or not any(commands):
-        raise ConfigurationError(f"make_command of {application} must return a command, as bytes")
+        raise ConfigurationError(f"{maker} of {application} must return a command, as bytes")
     # The client would refuse such a command itself, and all others of its envelope with it.
     if (longest := max(map(len, commands))) > (limit := Limits().max_command_bytes):
-        raise ConfigurationError(f"make_command of {application} has returned {longest} bytes; the limit is {limit}")
-    return UserLoad(application, [*filter(None, commands)], "commands from its make_command")
+        raise ConfigurationError(f"{maker} of {application} has returned {longest} bytes; the limit is {limit}")
+    return UserLoad(application, [*filter(None, commands)], f"commands from its {maker}")
 
 
 def own_figures(load: UserLoad | None, events: dict[str, dict[str, Any]]) -> dict[str, Any]:

@@ -7,17 +7,23 @@ from contextlib import AbstractAsyncContextManager, ExitStack
 from functools import cache
 from importlib.util import find_spec
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from anyio.from_thread import start_blocking_portal
 
 from bftkit.embedding.home import Home
 from bftkit.errors import NotReady
-from bftkit.typed.calls import TypedCalls
+from bftkit.typed.row_proof import RowProof
+from bftkit.typed.table import Table
+
+if TYPE_CHECKING:
+    from bftkit.client.client import Client
+    from bftkit.node.node import Node
 
 P = ParamSpec("P")
-T = TypeVar("T", bound=TypedCalls)
+T = TypeVar("T", bound="Client | Node")
 R = TypeVar("R")
+K = TypeVar("K")
 
 
 class LoopThread(Generic[T]):
@@ -72,6 +78,10 @@ class LoopThread(Generic[T]):
             OutcomeUnknown, Overloaded, NotReady: as `submit` and `query`.
         """
         return self._call(lambda: self._opened.call(method, *args, **kwargs))
+
+    def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
+        """Return a proof of the row of a key, or of its absence; see `bftkit.Client.prove`, also for the errors."""
+        return self._call(lambda: self._opened.prove(table, key, timeout=timeout))
 
     def within(self, seconds: float) -> "CallsWithin":
         """Return an object whose `call` has another timeout: ``client.within(2).call(Bank.deposit, "eve", 5)``."""

@@ -7,10 +7,10 @@ from typing import Self
 from bftkit.blocking.loop_thread import LoopThread
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.clock import Clock
-from bftkit.execution.state_machine import StateMachine
 from bftkit.node.components import CustomizeComponents
 from bftkit.node.node import Node
 from bftkit.observability.node_status import NodeStatus
+from bftkit.typed.machine import Application
 
 
 class BlockingNode(LoopThread[Node]):
@@ -23,7 +23,7 @@ class BlockingNode(LoopThread[Node]):
     def open(
         cls,
         path: str,
-        application: StateMachine,
+        application: Application,
         *,
         adapt: CustomizeComponents | None = None,
         clock: Clock | None = None,

@@ -6,10 +6,9 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import WordsCommand, emit, json_option, timeout_option, to_text
+from bftkit.cli.options import WordsCommand, as_plain, emit, json_option, timeout_option, to_text
 from bftkit.cli.signals import explain_interruption
 from bftkit.errors import ConfigurationError, OutcomeUnknown
-from bftkit.typed.plain_values import decode_plain
 
 if TYPE_CHECKING:
     from bftkit.typed.procedures import Procedure
@@ -26,20 +25,21 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
     It is a command or a query of a class derived from `bftkit.Replicated`. Lists and objects are written as JSON.
     Without a METHOD, the error lists all of them.
     """
-    from bftkit.typed.replicated import Replicated, interface_of
+    from bftkit.typed.calls import value_in
+    from bftkit.typed.machine import TypedMachine
     from bftkit.typed.samples import call_from_words
 
     application = cluster.application()
-    if not isinstance(application, Replicated):
+    if not isinstance(application, TypedMachine):
         raise ConfigurationError("the application of this cluster is no typed class: use `bftkit submit` and `query`")
-    procedure, data = call_from_words(interface_of(type(application)), words)
+    procedure, data = call_from_words(application.interface.procedures, words)
     with (
         explain_interruption("a command may have been executed: look at its effect before you call it again"),
         cluster.pointing_to_explain(),
     ):
         result, height = anyio.run(_call, cluster, procedure, data, timeout)
     text = to_text(application, result, data)
-    emit({"result": decode_plain(result), "height": height}, text, as_json=as_json)
+    emit({"result": as_plain(value_in(procedure, result)), "height": height}, text, as_json=as_json)
 
 
 async def _call(

@@ -23,7 +23,7 @@ EFFECTS = {
 """How the text describes each `effect` of a finding."""
 UNCHANGED = (
     "no command has changed the state, so this proves nothing: give commands with --commands FILE, or the class a "
-    "static method make_command(random)"
+    "@sample_command (a typed one) or a static method make_command(random)"
 )
 
 
@@ -83,6 +83,7 @@ def _document(verdict: "ApplicationVerdict") -> dict[str, Any]:
         "seed": verdict.seed,
         "raised": verdict.raised,
         "changed_state": verdict.changed_state,
+        "warnings": list(verdict.warnings),
         "finding": None
         if found is None
         else {
@@ -101,6 +102,7 @@ def _document(verdict: "ApplicationVerdict") -> dict[str, Any]:
 def _text(verdict: "ApplicationVerdict") -> str:
     found, name, count = verdict.finding, verdict.application, verdict.commands
     lines = [f"{number} of {count} commands raised {kind}" for kind, number in sorted(verdict.raised.items())]
+    lines += [f"warning: {warning}" for warning in verdict.warnings]
     if not verdict.changed_state:
         lines.append(UNCHANGED)
     if found is None:

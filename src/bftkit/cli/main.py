@@ -114,6 +114,7 @@ class Bftkit(LazyGroup):
         "query": "query:query",
         "watch": "watch:watch",
         "prove": "prove:prove",
+        "prove-row": "prove:prove_row",
         "cluster": "cluster:cluster",
         "keys": "keys:keys",
         "certs": "certs:certs",

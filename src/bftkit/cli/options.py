@@ -14,14 +14,17 @@ from contextlib import contextmanager
 from difflib import get_close_matches
 from itertools import product, takewhile
 from pathlib import Path
+from types import NoneType
 from typing import Any, Protocol, TypeVar
 
+import msgspec
 import rich_click as click
 
 from bftkit.errors import BftkitError, ConfigurationError, Rejected
-from bftkit.typed.plain_values import decode_plain
-from bftkit.typed.replicated import Replicated, interface_of
+from bftkit.typed.calls import value_in
+from bftkit.typed.machine import TypedMachine
 from bftkit.typed.samples import call_from_words
+from bftkit.typed.values import decode_plain
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -281,8 +284,8 @@ def _to_bytes(application: Any, method: str, words: Sequence[str]) -> bytes:
 
     Without such a method, join the words with spaces.
     """
-    if isinstance(application, Replicated):
-        procedure, data = call_from_words(interface_of(type(application)), words)
+    if isinstance(application, TypedMachine):
+        procedure, data = call_from_words(application.interface.procedures, words)
         if procedure.is_query != (method == "query_from_text"):
             raise Rejected(f"{procedure.name} is a {'query' if procedure.is_query else 'command'}: use `bftkit call`")
         return data
@@ -332,11 +335,22 @@ def _as_text(value: Any) -> str:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
+def as_plain(value: Any) -> Any:
+    """Return a value of a typed class in lists and dictionaries, with all attributes of its objects."""
+    return msgspec.to_builtins(value, builtin_types=(bytes,))
+
+
+def value_as_text(value: Any) -> str:
+    """Return a value of a typed class for people: as JSON, with bytes in hexadecimal digits."""
+    return json.dumps(as_plain(value), default=_as_text, ensure_ascii=False)
+
+
 def to_text(application: Any, data: bytes, call: bytes = b"") -> str:
     """Return a result for people; `call` is the encoded command or query."""
-    if isinstance(application, Replicated):
-        if call and interface_of(type(application)).returns_nothing(call):
+    if isinstance(application, TypedMachine):
+        procedure = application.interface.procedure_in(call)
+        if procedure is not None and procedure.result is NoneType:
             return "ok"
-        return json.dumps(decode_plain(data), default=_as_text, ensure_ascii=False)
+        return value_as_text(decode_plain(data) if procedure is None else value_in(procedure, data))
     decode = getattr(application, "result_to_text", None)
     return decode(data) if decode is not None else data.decode("utf-8", "backslashreplace")

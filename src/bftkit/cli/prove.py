@@ -1,30 +1,31 @@
-"""`bftkit prove`: export a proof that a command is in the log."""
+"""`bftkit prove` and `bftkit prove-row`: export a proof that a command is in the log, or a row in the state."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, get_args
 
 import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.options import (
+    Decorator,
     Integer,
     WordsCommand,
+    as_plain,
     emit,
     json_option,
     new_file,
     timeout_option,
     to_command,
+    value_as_text,
 )
+from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.execution.command_proof import CommandProof
+    from bftkit.typed.row_proof import RowProof
 
-
-@click.command(cls=WordsCommand)
-@click.argument("height", type=Integer(0))
-@click.argument("command", nargs=-1, required=True)
-@click.option(
+out_option: Decorator = click.option(
     "--out",
     "file",
     default="proof.json",
@@ -33,6 +34,12 @@ if TYPE_CHECKING:
     callback=new_file,
     help="The file for the proof.",
 )
+
+
+@click.command(cls=WordsCommand)
+@click.argument("height", type=Integer(0))
+@click.argument("command", nargs=-1, required=True)
+@out_option
 @cluster_option
 @timeout_option
 @json_option
@@ -59,3 +66,38 @@ async def _prove(cluster: ClusterLocation, height: int, command: bytes, timeout:
 
     async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
         return await client.admin.prove((height, command), timeout=timeout)
+
+
+@click.command("prove-row", cls=WordsCommand)
+@click.argument("table")
+@click.argument("key", nargs=-1, required=True)
+@out_option
+@cluster_option
+@timeout_option
+@json_option
+def prove_row(
+    table: str, key: tuple[str, ...], file: Path, cluster: ClusterLocation, timeout: float, as_json: bool
+) -> None:
+    """Write a proof of the row that KEY has in a TABLE of the application, or that it has none.
+
+    Write a word for each part of a tuple, and bytes in hexadecimal digits. `bftkit verify-proof` verifies the file
+    without the cluster.
+    """
+    from bftkit.typed.machine import TypedMachine
+    from bftkit.typed.samples import key_from_words
+
+    application = cluster.application()
+    if not isinstance(application, TypedMachine):
+        raise ConfigurationError("the application of this cluster is no typed class, so it has no tables")
+    field = application.interface.table(table)
+    with cluster.pointing_to_explain():
+        proof = anyio.run(_prove_row, cluster, field, key_from_words(get_args(field.annotation)[0], key), timeout)
+    proof.save(file)
+    document = {"file": str(file), "table": table, "key": as_plain(proof.key), "height": proof.height}
+    text = f"{file}: {table}[{value_as_text(proof.key)}] at height {proof.height}\nnext: bftkit verify-proof {file}"
+    emit(document, text, as_json=as_json)
+
+
+async def _prove_row(cluster: ClusterLocation, table: Any, key: Any, timeout: float) -> "RowProof[Any]":
+    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
+        return await client.prove(table, key, timeout=timeout)

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import Decorator, emit, json_option
+from bftkit.cli.options import Decorator, as_plain, emit, json_option, value_as_text
+from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from bftkit.admin.proof_file import ProofVerdict
+    from bftkit.admin.proof_file import ProofVerdict, RowVerdict
     from bftkit.config.chain_file import ChainVerdict
 
 
@@ -56,16 +57,26 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
 @click.command("verify-proof")
 @click.argument("proof", type=click.Path(path_type=Path, exists=True, dir_okay=False))
 @genesis_option
+@click.option(
+    "--application",
+    default="",
+    metavar="MODULE:CLASS",
+    help="The typed class of the cluster. Without it, a row is shown without the attributes that have their default.",
+)
 @json_option
-def verify_proof(proof: Path, genesis_file: Path | None, as_json: bool) -> int:
-    """Verify a PROOF that `prove` wrote: every signature, from the first genesis to the client's.
+def verify_proof(proof: Path, genesis_file: Path | None, application: str, as_json: bool) -> int:
+    """Verify a PROOF that `prove` or `prove-row` wrote: every signature and hash, from the first genesis on.
 
     Neither the cluster nor its engines are needed.
     """
     import msgspec
 
     from bftkit.admin.proof_file import judge_proof, read_proof
+    from bftkit.config.file_format import has_kind
+    from bftkit.typed.row_proof import ROW_PROOF_FORMAT
 
+    if has_kind(proof, ROW_PROOF_FORMAT):
+        return _verify_row(proof, genesis_file or _genesis_beside(proof), application, as_json)
     verdict = judge_proof(read_proof(proof), genesis_file or _genesis_beside(proof))
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"
@@ -76,7 +87,31 @@ def verify_proof(proof: Path, genesis_file: Path | None, as_json: bool) -> int:
     return FINE if verdict.ok else CHECK_FAILED
 
 
-def _limits(verdict: "ChainVerdict | ProofVerdict") -> list[str]:
+def _verify_row(file: Path, genesis_file: Path | None, application: str, as_json: bool) -> int:
+    from bftkit.admin.proof_file import judge_row_proof
+    from bftkit.node.load_application import load_application
+    from bftkit.typed.keys import decode_key
+    from bftkit.typed.machine import TypedMachine
+    from bftkit.typed.row_proof import read_row_evidence
+    from bftkit.wire.sanitize import printable
+
+    evidence, table = read_row_evidence(file), None
+    if application:
+        machine = load_application(application)
+        if not isinstance(machine, TypedMachine):
+            raise ConfigurationError(f"{application} is no typed class, so it has no tables")
+        table = machine.interface.table(decode_key(evidence.row)[0])
+    verdict = judge_row_proof(evidence, genesis_file, table)
+    if verdict.problem is not None:
+        text = f"not proved: {verdict.problem}"
+    else:
+        found = f"is {value_as_text(verdict.row)}" if verdict.exists else "has no row"
+        text = f"{printable(verdict.table)}[{printable(verdict.key_in_python)}] {found} at height {verdict.height}"
+    emit(as_plain(verdict), "\n".join([text, *_limits(verdict)]), as_json=as_json)
+    return FINE if verdict.ok else CHECK_FAILED
+
+
+def _limits(verdict: "ChainVerdict | ProofVerdict | RowVerdict") -> list[str]:
     """Return what the verdict does not prove by itself."""
     lines = []
     if verdict.weakest_link == "crash":

@@ -107,6 +107,11 @@ class ClientAdmin:
         self._require_open()
         return (await self._reads.read(None, timeout)).height or 0
 
+    async def changed_height(self, *, timeout: float = 10.0) -> int:
+        """Order a barrier; return the last height before it at which a command may have changed the state."""
+        self._require_open()
+        return int((await self._reads.read(None, timeout)).answer)
+
     async def ask_one(self, name: str, verb: str, body: bytes, *, timeout: float) -> AdminResponse | None:
         """Send an `AdminRequest` to one replica; return None if it does not respond within `timeout` seconds."""
         return (await self._ask_some((name,), verb, body, timeout)).get(name)

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.reconfig.commands import CancelChange, ProposeChange
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.reconfig.inclusion_proof import InclusionProof
@@ -31,6 +32,7 @@ class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     backup    its snapshots, or a chunk of one; for operators only             a `BackupRequest`
     lineage   the `EpochHistory` since an epoch                               the epoch, decimal
     prove     the batch at a height, with an `InclusionProof`                 the height, decimal
+    prove-row a row at a certified checkpoint, as a `RowAnswer`               a `RowRequest`
     change    orders a command of the operators                               the encoded command
     over      whether a change can no longer take effect, as JSON             digest of the change
     rehearse  the result of a change, without making it, as JSON              the change
@@ -84,6 +86,24 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     of that time had passed when the epoch began."""
 
 
+class RowRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A request for the proof of a row."""
+
+    row: bytes
+    """Its key, see `bftkit.typed.keys`."""
+    height: int
+    """The state must be of this height or a later one."""
+
+
+class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The stable checkpoint of a node, and the steps from its state root to a row."""
+
+    checkpoint: CheckpointCertificate
+    steps: tuple[bytes, ...]
+
+
+ROW_REQUESTS: Codec[RowRequest] = Codec(RowRequest)
+ROW_ANSWERS: Codec[RowAnswer] = Codec(RowAnswer)
 EPOCH_HISTORIES: Codec[EpochHistory] = Codec(EpochHistory)
 COMMANDS: Codec[OperatorsCommand] = Codec(OperatorsCommand)
 PROOFS: Codec[InclusionProof] = Codec(InclusionProof)

@@ -27,11 +27,12 @@ from bftkit.core.quorum import Quorum
 from bftkit.embedding.background import BackgroundTask
 from bftkit.embedding.lifetime import Openable
 from bftkit.errors import NotReady
-from bftkit.typed.calls import TypedCalls
+from bftkit.typed.calls import RowProofs, TypedCalls
+from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
 
-class Client(Openable, TypedCalls):
+class Client(Openable, TypedCalls, RowProofs):
     """A client of a cluster.
 
     Any task may enter and leave its context. All calls belong into the event loop that has entered it: elsewhere, and
@@ -148,6 +149,10 @@ class Client(Openable, TypedCalls):
         """Query the state machine as `query` does; return the answer with the height of the state."""
         self._runtime.require_open()
         return await self._runtime.read(request, timeout, stale_ok)
+
+    async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
+        self._runtime.require_open()
+        return await self._runtime.prove_row(row, timeout)
 
     @property
     def admin(self) -> ClientAdmin:

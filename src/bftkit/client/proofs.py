@@ -1,8 +1,11 @@
-"""Fetch proofs that a command is in the log. One member suffices as the source, as the client verifies each proof."""
+"""Fetch proofs of commands and of rows. One member suffices as the source, as the client verifies each proof."""
+
+from collections.abc import Callable
+from typing import TypeVar
 
 import anyio
 
-from bftkit.client.admin_messages import PROOFS, AdminResponse
+from bftkit.client.admin_messages import PROOFS, ROW_ANSWERS, ROW_REQUESTS, AdminResponse, RowRequest
 from bftkit.client.admin_queries import AdminQueries, SendQuery
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.receipt import Receipt
@@ -11,7 +14,10 @@ from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.execution.command_proof import CommandProof, NotProved, commands_signed_by
 from bftkit.execution.requests import client_domain
 from bftkit.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
+from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import verify
+
+T = TypeVar("T")
 
 ANSWER_S = 2.0
 """How long one member may take to respond before the next one is queried."""
@@ -21,7 +27,7 @@ ROUND_S = 0.2
 
 
 class ClientProofs:
-    """Fetches and verifies the proofs of one client's commands."""
+    """Fetches and verifies the proofs of one client."""
 
     def __init__(self, client: bytes, epochs: EpochTracker, queries: AdminQueries, send: SendQuery) -> None:
         """Prepare; `client` is the public key that signs the commands."""
@@ -32,50 +38,70 @@ class ClientProofs:
 
     async def fetch(self, command: Receipt | tuple[int, bytes], timeout: float) -> CommandProof:
         """Return the proof of a command that this client has signed; raises as `ClientAdmin.prove`."""
-        height = command.height if isinstance(command, Receipt) else command[0]
-        genesis = self._epochs.genesis
-        if genesis is None:
+        height, genesis = command.height if isinstance(command, Receipt) else command[0], self._genesis()
+
+        def verified(data: bytes) -> InclusionProof:
+            batch = PROOFS.decode(data)
+            # `inclusion_problem` checks the proof against the height that the proof itself names.
+            if batch.path.height != height:
+                raise NotProved("the proof is for another height")
+            epoch_genesis = genesis_for_checkpoint(genesis, self._epochs.links, batch.checkpoint)
+            if (problem := inclusion_problem(epoch_genesis, batch, verify)) is not None:
+                raise NotProved(problem)
+            return batch
+
+        return self._command_proof(
+            genesis, await self._first_valid("prove", b"%d" % height, verified, timeout), command
+        )
+
+    async def fetch_row(self, row: bytes, height: int, timeout: float) -> RowEvidence:
+        """Return the evidence for a row at a height or a later one; raises as `Client.prove`."""
+        genesis = self._genesis()
+
+        def verified(data: bytes) -> RowEvidence:
+            answer = ROW_ANSWERS.decode(data)
+            if answer.checkpoint.checkpoint.height < height:
+                raise NotProved("the proof is of an older state")
+            evidence = RowEvidence(row, genesis, tuple(self._epochs.links), answer.checkpoint, answer.steps)
+            evidence.value()
+            return evidence
+
+        return await self._first_valid("prove-row", ROW_REQUESTS.encode(RowRequest(row, height)), verified, timeout)
+
+    def _genesis(self) -> Genesis:
+        if self._epochs.genesis is None:
             raise Rejected("this client was opened without the cluster's genesis, which it needs to verify proofs")
+        return self._epochs.genesis
+
+    async def _first_valid(self, verb: str, body: bytes, verified: Callable[[bytes], T], timeout: float) -> T:
+        """Ask the members in turn until `verified` accepts an answer."""
         reason = "no member answers"
         with anyio.move_on_after(timeout):
             while True:
                 refusals = 0
                 for replica, name in enumerate(self._queries.names):
-                    answer = await self._query_one(replica, height)
+                    answer = await self._query_one(replica, verb, body)
                     if answer is None:
                         continue
-                    batch, problem = self._verify(genesis, answer, height)
-                    if batch is not None:
-                        return self._command_proof(genesis, batch, command)
-                    reason = f"{name}: {problem}"
-                    refusals += not answer.ok and not answer.retry
+                    try:
+                        if answer.ok:
+                            return verified(answer.body)
+                        reason = f"{name}: {answer.body.decode('utf-8', 'replace')}"
+                        refusals += not answer.retry
+                    except (MalformedMessage, NotProved) as error:
+                        reason = f"{name}: {error}"
                 # One refusal may come from a Byzantine member; `weak` of them include a correct one.
                 if refusals >= self._queries.quorum.weak:
                     raise Rejected(reason)
                 await anyio.sleep(ROUND_S)
         raise NotReady(f"no proof in time; {reason}")
 
-    async def _query_one(self, replica: int, height: int) -> AdminResponse | None:
+    async def _query_one(self, replica: int, verb: str, body: bytes) -> AdminResponse | None:
         # For all other members `send` returns False, as for unreachable ones, so `ask_all` does not wait for them.
         answers = await self._queries.ask_all(
-            "prove", lambda member, request: member == replica and self._send(member, request), ANSWER_S, b"%d" % height
+            verb, lambda member, request: member == replica and self._send(member, request), ANSWER_S, body
         )
         return answers[replica] if replica < len(answers) else None
-
-    def _verify(self, genesis: Genesis, answer: AdminResponse, height: int) -> tuple[InclusionProof | None, str | None]:
-        """Return a member's proof if it is valid in the epochs that the client knows; else None and the problem."""
-        if not answer.ok:
-            return None, answer.body.decode("utf-8", "replace")
-        try:
-            batch = PROOFS.decode(answer.body)
-        except MalformedMessage as error:
-            return None, str(error)
-        # `inclusion_problem` checks the proof against the height that the proof itself names.
-        if batch.path.height != height:
-            return None, "the proof is for another height"
-        epoch_genesis = genesis_for_checkpoint(genesis, self._epochs.links, batch.checkpoint)
-        problem = inclusion_problem(epoch_genesis, batch, verify)
-        return (batch, None) if problem is None else (None, problem)
 
     def _command_proof(
         self, genesis: Genesis, batch: InclusionProof, wanted: Receipt | tuple[int, bytes]

@@ -25,6 +25,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.embedding.home import Home
 from bftkit.errors import NotReady, Rejected
 from bftkit.execution.requests import Busy, ReadReply
+from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
 
@@ -47,7 +48,7 @@ class ClientRuntime:
         self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_reads)
         self._queries = AdminQueries(quorum, self._replicas.names, self._sessions.avoided.unavailable)
-        proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
+        self._proofs = proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
         self.admin: ClientAdmin = ClientAdmin(
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self._reads, self.require_open
         )
@@ -159,6 +160,13 @@ class ClientRuntime:
             return await self._read(request, timeout, stale_ok)
         finally:
             self._memory.release(size)
+
+    async def prove_row(self, row: bytes, timeout: float) -> RowEvidence:
+        """Return the evidence for a row, as `Client.prove`."""
+        deadline = anyio.current_time() + timeout
+        return await self._proofs.fetch_row(
+            row, await self.admin.changed_height(timeout=timeout), deadline - anyio.current_time()
+        )
 
     async def _read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
         if stale_ok:

@@ -29,6 +29,14 @@ def toml_format_problem(content: Mapping[str, Any]) -> str | None:
     return f"the file {other_format('the configuration', found, CONFIGURATION_FORMAT)}"
 
 
+def has_kind(path: Path, own: str) -> bool:
+    """Return whether a file is JSON of the same kind as the format `own`, in any version."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_Head).format.rpartition(" ")[0] == own.rpartition(" ")[0]
+    except (OSError, msgspec.DecodeError, RecursionError):
+        return False
+
+
 def read_json_file(path: Path, own: str) -> bytes:
     """Return the content of a JSON file whose key `format` should be `own`, such as "bftkit chain 1".
 

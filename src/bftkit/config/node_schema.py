@@ -122,6 +122,15 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
             _skip_rule,
         ),
     ] = ""
+    accept_other_results: Annotated[
+        bool,
+        key(
+            "Execute the log behind the last certified checkpoint again, and accept other results than before. Only "
+            "for one start of a typed application, after its members have got different states and its program was "
+            "corrected.",
+            RESTART,
+        ),
+    ] = False
 
     def skipped_commands(self) -> frozenset[tuple[int, int]]:
         """Return height and index of each command in `skip`."""

@@ -19,6 +19,7 @@ from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.external_state import DurableState
+from bftkit.execution.library_rows import LibraryRows, library_changes
 from bftkit.execution.ordered_queries import BatchReads, is_well_formed
 from bftkit.execution.requests import (
     AnyReply,
@@ -42,10 +43,13 @@ from bftkit.execution.state_machine import (
     DurableStateMachine,
     LargeStateMachine,
     StateMachine,
+    application_name,
     supported_version,
 )
 from bftkit.execution.user_code import CommandRunner, ReportFailure, call
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, decode_control
+from bftkit.state.rows import Rows
+from bftkit.state.stream import Trees
 
 VERDICTS_KEPT = 256
 """Newest batches with valid signatures that are not hashed again when they are executed."""
@@ -63,10 +67,6 @@ class Observer(Protocol):
 
     def executed(self, batch: CommittedBatch, results: list[Result]) -> None:
         """Handle the commands of one height and their results."""
-        ...
-
-    def settled(self, height: int) -> None:
-        """Handle that the state after a height was settled."""
         ...
 
 
@@ -137,6 +137,12 @@ class Executor:
             DurableState(self, application, genesis.digest()) if isinstance(application, DurableStateMachine) else None
         )
         """The executor's own data in the application's database, if the application is a `DurableStateMachine`."""
+        self.rows: Rows | None = getattr(application, "__bftkit_rows__", None)
+        """The rows of a typed application, which the executor's own data joins."""
+        self.results: bytes = b""
+        """With `rows`: a digest of all results that this replica has computed, to compare two of its executions."""
+        if self.rows is not None:
+            self.sessions.watch()
 
     @property
     def application_version(self) -> int:
@@ -150,7 +156,7 @@ class Executor:
         """Raise ConfigurationError if a state, given by its pending reconfigurations, needs a later version."""
         needed, supported = changes.application_version, supported_version(self.application)
         if supported < needed:
-            name = type(self.application).__name__
+            name = application_name(self.application)
             raise ConfigurationError(f"the state is of version {needed} of {name}, and version {supported} runs here")
 
     def enter_epoch(self, epoch: int) -> None:
@@ -264,7 +270,7 @@ class Executor:
 
         Reads do not change the state.
         """
-        batch = BatchReads(self.runner, height, self._limits.max_command_bytes)
+        batch = BatchReads(self.runner, height, self._limits.max_command_bytes, self.sessions.last_height)
         answered: set[tuple[bytes, bytes]] = set()
         for index, request in reads:
             identity = request.public_key, request.nonce
@@ -321,6 +327,8 @@ class Executor:
         batch = CommittedBatch(self.changes.state.epoch, height, commands, clients, self.application_version)
         results = self.runner.run(batch)
         self.applied += len(commands)
+        if self.rows is not None:
+            self.results = sha256(self.results + canonical(results)).digest()
         if self._observer is not None:
             self._observer.executed(batch, results)
         return results
@@ -351,32 +359,50 @@ class Executor:
             return request.session[0] <= self.height  # closed, else not open yet
         return self.sessions.admit(session, request.first, request.count, request.acknowledged) is not None
 
-    def settle(self) -> None:
-        """Let the state machine bring its state into the form that a restored replica gets; see `StateMachine`.
-
-        Call it at each checkpoint and at the end of each epoch, before `roots`.
-        """
-        settle = getattr(self.application, "settle", None)
-        if settle is not None:
-            call(f"settle() has failed at height {self.height}", settle)
-            if self._observer is not None:
-                self._observer.settled(self.height)
-
     def roots(self) -> tuple[bytes, bytes]:
         """Return the state root at the current height, and the common root of sessions and pending reconfigurations."""
+        if self.rows is not None:
+            return self.flush().roots
         return state_root_of(self.application, self.height), sessions_root_of(self.sessions, self.changes.state)
 
-    def snapshot(self) -> SnapshotStream:
-        """Return the state at the current height, as a stream that may be read while later batches are executed."""
+    def _typed_rows(self) -> Rows:
+        if self.rows is None:
+            raise TypeError("only a typed application has rows")
+        return self.rows
+
+    def flush(self) -> Trees:
+        """Hash what has changed in a typed state, the executor's own part included; return its trees."""
+        return self._typed_rows().flush(library_changes(self.height, self.changes.state, self.sessions.take_changed()))
+
+    def read_library(self, trees: Trees) -> None:
+        """Take height, sessions and pending reconfigurations from a version of a typed state; raises as `restore`."""
+        library = LibraryRows.read(self._typed_rows().nodes, trees.library)
+        self.require_version(library.changes)
+        self.sessions.load_each(library.sessions.values())
+        self.sessions.watch()  # the tree has them already
+        self.height, self.changes = library.height, ChangeStateMachine(library.changes)
+
+    def snapshot(self) -> Iterable[bytes]:
+        """Return the state at the current height, as a stream.
+
+        That of a state machine of bytes may be read while later batches are executed, and more than once.
+        """
+        if self.rows is not None:
+            self.flush()
+            return self.rows.stream()
         header = SnapshotHeader(self.height, self.sessions.dump(), self.changes.state)
         return SnapshotStream(header, _parts_of(self.application, self.height))
 
     def restore(self, stream: Iterable[bytes | memoryview]) -> None:
-        """Replace the state by a snapshot, which may be cut into chunks anywhere.
+        """Replace the state by a snapshot, which may be cut into chunks anywhere. A typed state goes into memory.
 
         Raise StorageError if the stream is malformed, ApplicationError if the state machine rejects its part, and
         ConfigurationError if the state is of a later version of the application.
         """
+        if self.rows is not None:
+            self.rows.restore(stream)
+            self.read_library(self.rows.trees)
+            return
         header, parts = open_image(stream)
         self.require_version(header.changes)
         try:

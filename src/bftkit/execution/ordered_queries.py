@@ -26,7 +26,9 @@ def is_well_formed(request: ReadRequest) -> bool:
 class BatchReads:
     """Answers the reads of one batch, within one budget of bytes."""
 
-    def __init__(self, runner: CommandRunner, height: int, max_request_bytes: int) -> None:
+    def __init__(self, runner: CommandRunner, height: int, max_request_bytes: int, changed_at: int = 0) -> None:
+        """`changed_at` is the last height at which a command may have changed the state."""
+        self._changed_at = changed_at
         self._runner = runner
         self._height = height
         self._max_request_bytes = max_request_bytes
@@ -37,7 +39,7 @@ class BatchReads:
     def answer(self, request: ReadRequest) -> ReadReply:
         """Return the state machine's answer, or the reason why there is none.
 
-        Never raises: the batch is executed already.
+        Only an error of the database is raised: the batch is executed already.
         """
         answer, problem = self._ask(request.request)
         if not problem and len(answer) > MAX_RESULTS_BYTES:
@@ -51,7 +53,7 @@ class BatchReads:
 
     def _ask(self, request: bytes | None) -> tuple[Result, str]:
         if request is None:
-            return b"", ""
+            return b"%d" % self._changed_at, ""
         if len(request) > self._max_request_bytes:
             return b"", f"a query is longer than {self._max_request_bytes} bytes"
         if not self._room:  # do not even run the query

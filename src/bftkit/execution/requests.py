@@ -59,7 +59,8 @@ class ReadRequest(ClientRequest, frozen=True, tag=2):
     nonce: bytes
     """16 random bytes, new for each read, which identify it."""
     request: bytes | None
-    """Argument for the application's `query`. None for a barrier: its answer is the height alone."""
+    """Argument for the application's `query`. None for a barrier: its answer is the last height at which a session
+    was used, in decimal digits. No later command has changed the state."""
     signature: bytes
 
 

@@ -157,9 +157,11 @@ class SessionTable:
         # By key and nonce of the request that opened the session.
         self._by_key: dict[tuple[bytes, bytes], SessionId] = {}
         self._digests: dict[SessionId, bytes] = {}
-        # None unless the application has a database of its own: only that needs to know which sessions changed.
+        # None unless the application has a database: only that needs to know which sessions changed.
         self._changed: dict[SessionId, None] | None = None
         self._eviction = EvictionOrder(limits.max_sessions)
+        self.last_height: int = 0
+        """The last height at which a session was opened or used."""
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -194,6 +196,7 @@ class SessionTable:
         self._sessions[session.id] = session
         self._by_key[(public_key, nonce)] = session.id
         self._eviction.add(session)
+        self.last_height = height
         self._touch(session.id)
         if len(self._sessions) > self._limits.max_sessions:
             self._evict(public_key)
@@ -236,7 +239,7 @@ class SessionTable:
         # `low` rises first, so that the bits above it never span more than the window.
         # A client cannot have the results of commands that it is only sending now.
         self._acknowledge(session, min(acknowledged, first - 1))
-        session.last_height = height
+        self.last_height = session.last_height = height
         session.executed |= ((1 << count) - 1) << (first - session.low - 1)
         self._touch(session.id)
 
@@ -343,6 +346,7 @@ class SessionTable:
         }
         self._by_key = {(session.public_key, session.nonce): session.id for session in sessions.values()}
         self._eviction = EvictionOrder(self._limits.max_sessions, sessions.values())
+        self.last_height = max((session.last_height for session in sessions.values()), default=0)
         self._sessions = sessions  # last and at once, because other threads call `owner_of`
 
 

@@ -30,8 +30,6 @@ class StateMachine(Protocol):
     - `check(command: bytes) -> None` raises `bftkit.Rejected` to refuse a command before it is ordered. The replica
       that receives the command from its client calls it, on another thread, while `apply` may be running. So it must
       look at the command alone, and read no state that changes. What depends on the state is decided in `apply`.
-    - `settle() -> None` is called at each checkpoint on every replica, before `state_root` and `snapshot`. A state that
-      does not survive a snapshot unchanged can be replaced here by what `restore` would make of it.
     - `digests()` returns pairs of bytes, in any order: the name of each part of the state, and a digest of its content.
       After a divergence, the node uses them to name the parts that differ.
 
@@ -147,6 +145,12 @@ def application_name(application: object) -> str:
     if isinstance(declared, str) and declared:
         return declared
     return (application if isinstance(application, type) else type(application)).__name__
+
+
+def application_class(machine: object) -> type:
+    """Return the class that the user has written: that of a state machine, or of the typed object in it."""
+    kind: type = getattr(machine, "__bftkit_class__", type(machine))
+    return kind
 
 
 def supported_version(application: StateMachine) -> int:

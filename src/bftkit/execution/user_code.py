@@ -17,6 +17,7 @@ from bftkit.core.batch import CommittedBatch
 from bftkit.errors import ApplicationError, Rejected
 from bftkit.execution.context import CommandContext, executing, set_context
 from bftkit.execution.requests import CommandFailure, Result
+from bftkit.state.rows import StateFailure
 
 P = ParamSpec("P")
 A = TypeVar("A")
@@ -85,7 +86,7 @@ class CommandRunner:
         self._machine = machine
         self._apply: Callable[[bytes], Any] = machine.apply
         self._apply_batch: Callable[[Sequence[bytes]], Iterator[Any]] | None = getattr(machine, "apply_batch", None)
-        self._skip = skip
+        self.skip = skip
         self._report = report
         self._progress: tuple[int, list[Result]] | None = None
         """Height and results so far of the batch that is being executed."""
@@ -122,7 +123,7 @@ class CommandRunner:
         return results
 
     def _run_each(self, commands: Sequence[bytes], height: int, results: list[Result]) -> None:
-        apply, skip = self._apply, self._skip
+        apply, skip = self._apply, self.skip
         for command in commands:
             if skip and (height, len(results)) in skip:
                 results.append(SKIPPED)
@@ -144,11 +145,11 @@ class CommandRunner:
     ) -> None:
         first, end = len(results), len(results) + len(commands)
         while (begin := len(results)) < end:
-            if (height, begin) in self._skip:
+            if (height, begin) in self.skip:
                 results.append(SKIPPED)
                 continue
             until = min(
-                [end, begin + MAX_PORTION, *(index for at, index in self._skip if at == height and index > begin)]
+                [end, begin + MAX_PORTION, *(index for at, index in self.skip if at == height and index > begin)]
             )
             try:
                 for result in apply_batch(commands[begin - first : until - first]):
@@ -168,7 +169,9 @@ class CommandRunner:
         return self._failure(TypeError(f"apply_batch() must yield bytes, not {type(result).__name__}"), height, index)
 
     def _failure(self, error: BaseException, height: int, index: int) -> CommandFailure:
-        """Return an exception as a result; raise ApplicationError if this node must stop."""
+        """Return an exception as a result; raise ApplicationError if this node must stop, or the database's error."""
+        if isinstance(error, StateFailure):
+            raise error.error
         if is_local(error):
             place = f"{height}/{index}"
             raise ApplicationError(
@@ -180,7 +183,7 @@ class CommandRunner:
         return failure_of(error)
 
     def query(self, request: bytes, height: int) -> Result:
-        """Return the machine's answer to a query about its present state, after `height`; never raises."""
+        """Return the answer to a query about the present state, after `height`; raises only errors of the database."""
         return at_fixed_depth(partial(self._query, height), request)
 
     def _query(self, height: int, request: bytes) -> Result:
@@ -193,6 +196,8 @@ class CommandRunner:
                 answer = query(request)
             if type(answer) is not bytes:
                 raise TypeError(f"query() must return bytes, not {type(answer).__name__}")
+        except StateFailure as failure:
+            raise failure.error from None
         except BaseException as error:
             if not isinstance(error, Rejected):
                 self._report(FailedCall(height, None, error))

@@ -4,12 +4,13 @@
 simulated disk calls `StorageFailpoints` from its hooks.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from bftkit.audit.file import first_sequence
 from bftkit.errors import StorageError
 from bftkit.failpoints.failpoints import Hit
 from bftkit.failpoints.registry import registered
+from bftkit.state.database import Database
 from bftkit.storage.atomic_write import TEMPORARY_SUFFIX, parent
 from bftkit.storage.interface import AppendFile, Buffer, Lock, Storage
 from bftkit.storage.snapshots.store import SUFFIX as SNAPSHOT_SUFFIX
@@ -17,6 +18,7 @@ from bftkit.storage.wal.recovery import MARK_NAME
 from bftkit.storage.wal.segment import SUFFIX as SEGMENT_SUFFIX
 
 _WAL, _SEGMENT, _MARK, _SNAPSHOT, _DIRECTORY, _AUDIT = "wal", "segment", "mark", "snapshot", "directory", "audit"
+_DATABASE = "database"
 
 _WORDS = {
     "write": "write",
@@ -26,13 +28,14 @@ _WORDS = {
     "sync_directory": "directory_fsync",
     "make_directory": "make",
     "read": "read",
+    "remove_database": "remove",
 }
 """Operations with failpoints, and the word for each in their names."""
 
 
 def _names(moment: str) -> dict[tuple[str, str], str]:
     """Return the names of the failpoints "before" or "after" an operation, by kind of file and operation."""
-    kinds = (_WAL, _SEGMENT, _MARK, _SNAPSHOT, _DIRECTORY, _AUDIT)
+    kinds = (_WAL, _SEGMENT, _MARK, _SNAPSHOT, _DIRECTORY, _AUDIT, _DATABASE)
     named = {(kind, operation): f"{kind}.{moment}_{word}" for kind in kinds for operation, word in _WORDS.items()}
     named[_DIRECTORY, "sync_directory"] = f"{_DIRECTORY}.{moment}_fsync"
     known = {failpoint.name for failpoint in registered()}
@@ -82,6 +85,8 @@ def _kind_of_file(path: str, *, changing: bool) -> str:
         return _MARK
     if first_sequence(whole) is not None:
         return _AUDIT
+    if whole.endswith(".sqlite"):
+        return _DATABASE
     if whole.endswith(SNAPSHOT_SUFFIX):
         return _SNAPSHOT
     if whole.endswith(SEGMENT_SUFFIX):
@@ -153,9 +158,48 @@ class FailpointStorage:
         """Lock the file at `path`."""
         return self.storage.lock(path)
 
+    def open_database(self, path: str) -> Database:
+        """Open a database."""
+        return _FailpointDatabase(self.storage.open_database(path), path, self._points)
+
+    def remove_database(self, path: str) -> None:
+        """Remove a database."""
+        self._points.before("remove_database", path)
+        self.storage.remove_database(path)
+        self._points.after("remove_database", path)
+
     def random_bytes(self, count: int) -> bytes:
         """Return random bytes that no peer can predict."""
         return self.storage.random_bytes(count)
+
+
+class _FailpointDatabase:
+    """An open database of a `FailpointStorage`."""
+
+    def __init__(self, database: Database, path: str, points: StorageFailpoints) -> None:
+        self._database = database
+        self._path = path
+        self._points = points
+        self.keys = database.keys
+        self.change_keys = database.change_keys
+        self.close = database.close
+
+    def blob(self, number: int) -> bytes | None:
+        """Return a blob, or None."""
+        self._points.before("read", self._path)
+        return self._database.blob(number)
+
+    def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
+        """Store and remove blobs, and commit."""
+        self._points.before("write", self._path)
+        self._database.commit(blobs, removed)
+        self._points.after("write", self._path)
+
+    def sync(self) -> None:
+        """Make all commits durable."""
+        self._points.before("sync", self._path)
+        self._database.sync()
+        self._points.after("sync", self._path)
 
 
 class _FailpointFile:

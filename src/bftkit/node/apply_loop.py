@@ -15,27 +15,20 @@ import anyio.to_thread
 
 from bftkit.clock import Clock
 from bftkit.core.batch import BatchRef, decode_header, most_commands
-from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
-from bftkit.core.ids import canonical
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import StorageError, StorageFull
 from bftkit.execution.executor import Executor
-from bftkit.execution.snapshot_codec import SnapshotStream
 from bftkit.execution.user_code import has_stack_room, near_fixed_depth
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.inline_work import BlockingWorker
-from bftkit.node.recovery import head_of
+from bftkit.node.state.keeper import ChunksDamaged, StateKeeper
 from bftkit.observability.stage_times import StageTimes
 from bftkit.reconfig.commands import Followed, decode_control
 from bftkit.replica.inputs import FURTHER_ALREADY, ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
-from bftkit.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
-from bftkit.replica.records import SnapshotManifest
-from bftkit.storage.snapshots.store import SnapshotStore
-
-SNAPSHOTS_KEPT = 2
-"""Snapshots that are kept: the newest, and the one before it, which a lagging replica may be downloading."""
+from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 
 MAX_TAKEN = 64
 """Most jobs in one call into the worker thread."""
@@ -46,6 +39,9 @@ clients should not wait until all commands are executed. Quick ones continue for
 
 BATCH_S = 0.005
 """How long the execution of one of this member's batches should take: no reply leaves before all of it is executed."""
+
+UPKEEP_S = 0.25
+"""Pause between two looks at whether the state needs upkeep."""
 
 FULL_DISK_RETRY_S = 0.5
 """Shortest pause before another attempt to write a snapshot to a full disk."""
@@ -64,6 +60,10 @@ class _SnapshotWritten(NamedTuple):
     head: MerkleRoot
 
 
+class _Upkeep:
+    """A job: see `StateKeeper.upkeep`."""
+
+
 class ApplyLoop:
     """Owns the executor. The event loop queues jobs, a worker thread does them, and `done` gets the results."""
 
@@ -71,7 +71,7 @@ class ApplyLoop:
         self,
         executor: Executor,
         payloads: BodyCache,
-        snapshots: SnapshotStore,
+        state: StateKeeper,
         clock: Clock,
         done: Callable[[ApplyResult], None],
         hit: Hit = pass_by,
@@ -81,7 +81,7 @@ class ApplyLoop:
         """`done` gets the results on the event loop; `may_block` lets short jobs run there, see `BlockingWorker`."""
         self.executor = executor
         self._payloads = payloads
-        self._snapshots = snapshots
+        self.state = state
         self._clock = clock
         self._done = done
         self._hit = hit
@@ -92,10 +92,6 @@ class ApplyLoop:
         self._saves: deque[SaveSnapshot] = deque()
         self._wake_saver: anyio.Event | None = None
         """None before `save_states` runs: snapshots are then written among the other jobs."""
-        self._kept: dict[int, SnapshotStream] = {}
-        """States by position that are in memory until a quorum certifies one of them."""
-        self._durable = 0
-        """Position of the newest snapshot written or installed since the start."""
         self._worker = BlockingWorker(may_block=may_block, progress=lambda: executor.applied)
         self._stopped = False
         self.is_replaying: bool = False
@@ -112,6 +108,8 @@ class ApplyLoop:
 
     def enqueue(self, job: Execute | SaveSnapshot | InstallSnapshot) -> None:
         """Queue a job; call `resume` after the last one. The replica bounds their number."""
+        if isinstance(job, SaveSnapshot):
+            self.state.hold(job.certificate.position)
         if isinstance(job, SaveSnapshot) and self._wake_saver is not None:
             self._saves.append(job)
             self._wake_saver.set()
@@ -129,7 +127,7 @@ class ApplyLoop:
     @property
     def kept(self) -> tuple[int, ...]:
         """Return the positions whose states are in memory, ascending."""
-        return tuple(sorted(self._kept))
+        return self.state.kept
 
     @property
     def depth(self) -> int:
@@ -200,6 +198,8 @@ class ApplyLoop:
 
     def _next_commands(self, jobs: Iterable[Any]) -> int:
         """Return how many commands the next call of `work` executes, at least 1; 0 if it has to handle a state, too."""
+        if self.state.is_commit_due:
+            return 0
         commands, executed = 0, self.executor.height
         for job in jobs:
             if type(job) is not Execute:
@@ -235,6 +235,14 @@ class ApplyLoop:
                 self._queue(written)
                 self._wake.set()
 
+    async def keep_up(self) -> None:
+        """Queue the upkeep of a typed state whenever it has some, until stopped."""
+        while self.executor.rows is not None and not self._stopped:
+            await anyio.sleep(UPKEEP_S)
+            if self.state.has_upkeep and not any(type(job) is _Upkeep for job in self._jobs):
+                self._queue(_Upkeep())
+                self._wake.set()
+
     def _queue(self, job: Any) -> None:
         if not self._jobs:
             self.times.first()
@@ -260,25 +268,9 @@ class ApplyLoop:
             if not is_done:
                 result.undone = jobs[number:]
                 break
-        if not result.undone or result.is_full:
-            self._commit()
+        if (not result.undone or result.is_full) and not self._stopped:
+            self.state.before_replies(self._payloads.sync)
         return result
-
-    def _commit(self) -> None:
-        """Commit the database of a state machine that has its own."""
-        durable = self.executor.durable
-        # While a state waits for its certificate, a restart must execute its position again to get the same state. So
-        # the database must not be past it.
-        if durable is None or self._kept or self._stopped or not durable.has_news:
-            return
-        # Sync the log first: the database must never be ahead of it.
-        self._hit("application.before_commit")
-        try:
-            self._payloads.sync()
-        except StorageFull:
-            return  # a later call commits
-        durable.commit()
-        self._hit("application.after_commit")
 
     def _do(self, job: Any, result: ApplyResult) -> bool:
         """Do a job; return False if a part of it is left."""
@@ -289,15 +281,15 @@ class ApplyLoop:
                 if (written := self._write(job)) is not None:
                     self._do(written, result)
             case _SnapshotWritten(certificate, head):
-                if certificate.position > self._durable:  # else a newer snapshot was installed meanwhile
-                    self._forget_states(certificate.position)
+                if self.state.saved(certificate.position):
                     result.events.append(SnapshotSaved(self._clock.now_ms(), certificate, head))
+            case _Upkeep():
+                self.state.upkeep()
             case InstallSnapshot():
-                manifest = SnapshotManifest(job.certificate, job.links)
                 # Until the roots are verified, `RequestHandler` must not trust the sessions in this state.
                 self.executor.is_unverified = True
                 try:
-                    result.events.append(self._install(manifest, job))
+                    result.events.append(self._install(job))
                 finally:
                     self.executor.is_unverified = False
         return True
@@ -316,10 +308,14 @@ class ApplyLoop:
                 continue
             if self._stopped:
                 return False
-            if self._must_answer(result.commands):
+            # Replies leave before a commit, and the next call makes it in the worker thread.
+            is_commit_due = self.state.is_commit_due
+            if self._must_answer(result.commands) or (is_commit_due and result.commands):
                 if offset:
                     result.begun.append(job)
                 return False
+            if is_commit_due:
+                self.state.commit()
             body = self._payloads.get(ref.digest)
             if body is None:
                 raise StorageError(f"the body of the batch at height {height} is missing")
@@ -329,6 +325,7 @@ class ApplyLoop:
             # A batch of an earlier epoch may have waited unverified: only a proposal's batches are fetched like that.
             is_verified = job.trusts_members and decode_header(body[0]).epoch == job.epoch
             result.answers.extend(self.executor.execute(ref, body[1], height, is_verified=is_verified))
+            self.state.after_batch()
             after = self.executor.changes.state
             if ref.control or after is not before:
                 command = decode_control(body[1]) if ref.control else None
@@ -336,23 +333,12 @@ class ApplyLoop:
             self._hit("application.after_apply")
             self.commands += most_commands(ref)
             result.commands += most_commands(ref)
-        durable = self.executor.durable
         if job.first_height + len(job.refs) - 1 < self.executor.height:
             # The state is past this position, so its roots can only be looked up.
-            if durable is not None:
-                self._report(result, job.position, durable.roots_at(job.position))
+            if self.executor.durable is not None or self.executor.rows is not None:
+                self._report(result, job.position, self.state.roots_at(job.position))
             return True
-        roots = None
-        if job.roots:
-            self.executor.settle()
-            roots = self.executor.roots()
-            if durable is not None:
-                durable.record_roots(job.position, *roots)
-            if job.snapshot and job.position > self._durable:
-                self._kept[job.position] = self.executor.snapshot()
-                if len(self._kept) > STATES_KEPT:
-                    self._kept.pop(min(self._kept))
-        self._report(result, job.position, roots)
+        self._report(result, job.position, self.state.checkpoint(job) if job.roots else None)
         result.executed.append(job)
         return True
 
@@ -366,50 +352,29 @@ class ApplyLoop:
         events.append(Executed(self._clock.now_ms(), position, state_root, sessions_root, quick_commands))
 
     def _write(self, job: SaveSnapshot) -> _SnapshotWritten | None:
-        """Write the state of a certified checkpoint to the disk; None if it is no longer in memory."""
-        certificate, height = job.certificate, job.certificate.checkpoint.height
-        state = self._kept.get(certificate.position)
-        if state is None:
-            return None
-        self._hit("application.before_snapshot")
-        with self._snapshots.adding(keep=SNAPSHOTS_KEPT):
-            self._snapshots.save(height, state, canonical(SnapshotManifest(certificate, job.links)))
-        self._hit("application.after_snapshot")
-        return _SnapshotWritten(certificate, head_of(self._snapshots, height))
+        """Make the state of a certified checkpoint a durable snapshot; None if it is no longer kept."""
+        head = self.state.save(job)
+        return None if head is None else _SnapshotWritten(job.certificate, head)
 
-    def _install(self, manifest: SnapshotManifest, job: InstallSnapshot) -> SnapshotInstalled | ChunksLost:
+    def _install(self, job: InstallSnapshot) -> SnapshotInstalled | ChunksLost:
         """Replace the state by a downloaded snapshot; the returned event says whether that succeeded."""
-        now, certificate, head = self._clock.now_ms(), manifest.certificate, job.head
-        checkpoint = certificate.checkpoint
-        incoming = self._snapshots.received(checkpoint.height, head)
+        now, certificate, head, snapshots = self._clock.now_ms(), job.certificate, job.head, self.state.snapshots
+        incoming = snapshots.received(certificate.checkpoint.height, head)
         if incoming is None:
             return ChunksLost(now, head)
-        if checkpoint.height < self.executor.height and not job.replaces_log:
-            self._snapshots.refuse(incoming)
+        if certificate.checkpoint.height < self.executor.height and not job.replaces_log:
+            snapshots.refuse(incoming)
             return SnapshotInstalled(now, certificate, head, FURTHER_ALREADY)
         self._hit("application.before_install")
-        before = self.executor.snapshot()
-        chunks = incoming.read()
-        problem = self._try(chunks, checkpoint)
-        # Read the remaining chunks: only a complete read shows whether our disk or the sender is to blame.
-        deque(chunks, maxlen=0)
-        is_sound = incoming.is_sound()
-        if problem or not is_sound:
-            self.executor.restore(before)
-            self._snapshots.refuse(incoming)
-            return SnapshotInstalled(now, certificate, head, problem) if is_sound else ChunksLost(now, head)
         try:
-            with self._snapshots.adding(keep=SNAPSHOTS_KEPT):
-                self._snapshots.adopt(incoming, canonical(manifest))
-        except StorageFull:
-            # The job is repeated. Until then the replica does not know the new state, so reads must not see it.
-            self.executor.restore(before)
-            raise
-        self._forget_states(certificate.position)
-        if job.replaces_log:
-            self._kept.clear()
-        if self.executor.durable is not None:
-            self.executor.durable.restored(checkpoint)
+            problem = self.state.install(job, incoming)
+        except ChunksDamaged:
+            snapshots.refuse(incoming)
+            return ChunksLost(now, head)
+        if problem:
+            snapshots.refuse(incoming)
+            return SnapshotInstalled(now, certificate, head, problem)
+        self._roots = None
         self._hit("application.after_install")
         executed = tuple(ref for ref in job.waiting if self._has_executed(ref, job.trusts_members))
         return SnapshotInstalled(now, certificate, head, "", self.executor.changes.state, executed)
@@ -417,25 +382,6 @@ class ApplyLoop:
     def _has_executed(self, ref: BatchRef, is_verified: bool) -> bool:
         body = self._payloads.get(ref.digest)
         return body is not None and self.executor.has_executed(ref, body[1], is_verified)
-
-    def _forget_states(self, position: int) -> None:
-        """Discard the states in memory at or below a position: a snapshot of it is durable."""
-        self._durable = position
-        self._kept = {kept: state for kept, state in self._kept.items() if kept > position}
-        if self.executor.durable is not None:
-            self.executor.durable.forget(below=position)
-
-    def _try(self, stream: Iterable[bytes], checkpoint: Checkpoint) -> str:
-        """Restore a state from another member; return why it does not match its checkpoint, or an empty string."""
-        try:
-            self.executor.restore(stream)
-            if self.executor.height != checkpoint.height:
-                return "its height differs from that of its certificate"
-            if self.executor.roots() != (checkpoint.state_root, checkpoint.sessions_root):
-                return "its roots differ from the certified ones"
-        except Exception as error:  # a Byzantine member may have crafted a state that the state machine fails on
-            return str(error) or repr(error)
-        return ""
 
     async def roots(self) -> tuple[int, bytes, bytes]:
         """Return height, state root and sessions root of the present state; waits for the current job."""

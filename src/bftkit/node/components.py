@@ -75,6 +75,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """The backup that the first members of a restored cluster start from."""
     skip: frozenset[tuple[int, int]] = frozenset()
     """Height and index of commands that fail without being executed; the same on every member."""
+    accept_other_results: bool = False
+    """Whether a typed application executes the log behind the stable checkpoint again, and may get other results."""
     lanes: int = 1
     """Number of inbound queues, a power of two."""
     workers: int = 0

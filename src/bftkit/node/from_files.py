@@ -180,6 +180,7 @@ def connected_parts(
         port=port,
         evidence=FileStorage(config.node.data),
         skip=config.node.skipped_commands(),
+        accept_other_results=config.node.accept_other_results,
         certificate=None if credentials is None else CertificateWatch(credentials, users, clock),
         failure_domain=config.node.failure_domain,
         metrics_address=config.metrics.address,

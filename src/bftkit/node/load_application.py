@@ -6,11 +6,13 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from bftkit.errors import ConfigurationError
 from bftkit.execution.machine_check import require_machine
 from bftkit.execution.state_machine import StateMachine, application_name
+from bftkit.typed.machine import state_machine_of
+from bftkit.typed.replicated import Replicated
 
 DEFAULT_APPLICATION = "bftkit.batteries.dictionary:Dict"
 """What a node runs where the genesis file names no application."""
@@ -19,20 +21,22 @@ DEFAULT_APPLICATION = "bftkit.batteries.dictionary:Dict"
 def load_application(name: str, data: Path | None = None) -> StateMachine:
     """Return a new state machine of the class "package.module:Class"; ConfigurationError if that fails.
 
-    An empty name stands for the key-value store. A class that stores files has a class method `in_folder`, which is
-    called with the data folder of the node.
+    An empty name stands for the key-value store. A state machine of bytes that stores files has a class method
+    `in_folder`, which is called with the data folder of the node.
     """
     name = name or DEFAULT_APPLICATION
     make = import_application(name)
     try:
-        if data is not None and hasattr(make, "in_folder"):
+        is_typed = isinstance(make, type) and issubclass(make, Replicated)
+        if data is not None and not is_typed and hasattr(make, "in_folder"):
             data.mkdir(mode=0o700, parents=True, exist_ok=True)
             make = partial(make.in_folder, data)
         application = make()
     except (Exception, SystemExit) as error:
         raise ConfigurationError(f"the application {name} cannot be made: {error!r}") from error
-    require_machine(application)
-    return cast(StateMachine, application)
+    machine = state_machine_of(application)
+    require_machine(machine)
+    return machine
 
 
 def name_at(path: str) -> str:

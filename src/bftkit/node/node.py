@@ -12,30 +12,33 @@ from bftkit.embedding.home import Home
 from bftkit.embedding.lifetime import Openable
 from bftkit.errors import NotReady
 from bftkit.execution.machine_check import require_machine
-from bftkit.execution.state_machine import StateMachine
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.from_files import node_parts
 from bftkit.node.monitoring.event_stream import EventStream
 from bftkit.node.runtime import NodeRuntime
 from bftkit.node.setup import NodeSetup
 from bftkit.observability.node_status import NodeStatus
-from bftkit.typed.calls import TypedCalls
+from bftkit.typed.calls import RowProofs, TypedCalls
+from bftkit.typed.machine import Application, state_machine_of
+from bftkit.typed.row_proof import RowEvidence
 
 
-class Node(Openable, TypedCalls):
+class Node(Openable, TypedCalls, RowProofs):
     """One member of a group; create it with `open`, and enter its context to run it.
 
     Any task may enter and leave the context. All calls belong into the event loop that has entered it; elsewhere they
     raise NotReady, which says what to use instead.
     """
 
-    def __init__(self, config: NodeSetup | NodeComponents, machine: StateMachine) -> None:
+    def __init__(self, config: NodeSetup | NodeComponents, machine: Application) -> None:
         """Prepare a node that is described in code; raises ConfigurationError with what is wrong."""
+        machine = state_machine_of(machine)
         require_machine(machine)
         parts = config.components() if isinstance(config, NodeSetup) else config
         self._runtime = NodeRuntime(machine, parts)
         self.name: str = parts.settings.name
         """The name of this member."""
+        self._first_genesis = parts.first_genesis
         self._home: Home | None = None
         self._task: BackgroundTask | None = None
 
@@ -43,7 +46,7 @@ class Node(Openable, TypedCalls):
     def open(
         cls,
         path: str | Path,
-        machine: StateMachine,
+        machine: Application,
         *,
         adapt: CustomizeComponents | None = None,
         clock: Clock | None = None,
@@ -121,6 +124,9 @@ class Node(Openable, TypedCalls):
         machine raises, `NotReady` if there is no answer within `timeout` seconds.
         """
         return await self.runtime.parts().local.query(request, timeout, stale_ok=stale_ok)
+
+    async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
+        return await self.runtime.parts().prover.own_proof(self._first_genesis, row, timeout)
 
     async def status(self) -> NodeStatus:
         """Return the state of this node; `mode` is "frozen" for a frozen one."""

@@ -103,7 +103,7 @@ class ReplicaLoop:
         self._made: OrderedDict[bytes, int] = OrderedDict()
         """Creation times of own batches."""
         self._key, self._codec = key, PeerCodec(replica.settings)
-        self._log, self._payloads, self._snapshots = disk.log, disk.bodies, disk.snapshots
+        self._log, self._payloads, self._state = disk.log, disk.bodies, disk.state
         self._chunks = ChunkWorker()
         self._transport, self._clock = transport, clock
         self.deferred: DeferredSends = DeferredSends(transport.flush)
@@ -439,10 +439,10 @@ class ReplicaLoop:
                 self._answer(output.to, chunk)
                 self._transport.flush()
 
-        self._chunks.put(partial(served_chunk, self._snapshots, held, output), send)
+        self._chunks.put(partial(served_chunk, self._state, held, output), send)
 
     def _keep_chunk(self, output: StoreChunk) -> None:
-        keep = partial(keep_chunk, self._snapshots, output, self._clock.now_ms())
+        keep = partial(keep_chunk, self._state.snapshots, output, self._clock.now_ms())
         self._chunks.put(keep, lambda lost: None if lost is None else self.handle(lost))
 
     def _enter(self, output: EnterEpoch) -> None:

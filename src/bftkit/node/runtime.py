@@ -49,12 +49,13 @@ from bftkit.node.monitoring.metrics import NodeMetrics
 from bftkit.node.monitoring.report_events import ReportEvents
 from bftkit.node.reconfig.epoch_history import epoch_notification
 from bftkit.node.reconfig.reconfigure import Changes
-from bftkit.node.recovery import recover_replica
+from bftkit.node.recovery import open_state, recover_replica
 from bftkit.node.replica_loop import ReplicaLoop
 from bftkit.node.safety.data_folder import damage_found
 from bftkit.node.safety.disk_space import measure_disk
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import NodeStatus
 from bftkit.replica.inputs import LinkDown, LinkUp, PauseBatches, Submission, Submitted
@@ -65,13 +66,12 @@ from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import ProgressMark
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.formats import check_formats
-from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
+from bftkit.typed.machine import typed_machine_in
 from bftkit.wire.auth import SignatureVerifier
 from bftkit.wire.framing import Frame
 
 LOG_DIRECTORY = "log"
-SNAPSHOT_DIRECTORY = "snapshots"
 
 
 class NodeRuntime:
@@ -89,6 +89,7 @@ class NodeRuntime:
         self._events = NodeEvents(self.name)
         self._reports = ReportEvents(parts.clock)
         self._tasks: TaskGroup | None = None
+        self._state: StateKeeper | None = None
         self._stopped = anyio.Event()
         self._reason = "its program has stopped it"
         """Why the node stops, unless it fails."""
@@ -115,12 +116,18 @@ class NodeRuntime:
 
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
         with closing(self._open_log()) as log:
-            self._build(log)
             try:
-                await self._guarded(self._live, task_status)
+                self._build(log)
+                try:
+                    await self._guarded(self._live, task_status)
+                finally:
+                    self.is_running, self._tasks = False, None
+                    self.audit.close(self.failure)
+            except Exception as error:
+                self._fail(error)
             finally:
-                self.is_running, self._tasks = False, None
-                self.audit.close(self.failure)
+                if self._state is not None:
+                    self._state.close(self.failure)
 
     async def _live(self, task_status: TaskStatus[None]) -> None:
         async with anyio.create_task_group() as tasks:
@@ -142,7 +149,6 @@ class NodeRuntime:
     def _recover(self, log: Log, verifier: SignatureVerifier) -> tuple[Executor, ReplicaDisk]:
         """Recover the replica and its state from snapshot and log."""
         parts, settings = self._parts, self._parts.settings
-        snapshots = SnapshotStore(parts.storage, SNAPSHOT_DIRECTORY, settings.tuning.snapshot_chunk_bytes)
         failures = FailureLog(self.name, parts.clock)
         executor = Executor(
             self._application,
@@ -152,19 +158,27 @@ class NodeRuntime:
             skip=parts.skip,
             report=failures.note,
         )
+        if (typed := typed_machine_in(self._application)) is not None:
+            typed.report_large_fields(failures.note_large_field)
+        chunk_bytes, accepts = settings.tuning.snapshot_chunk_bytes, parts.accept_other_results
+        if accepts:
+            failures.note_unchecked_results()
+        state = self._state = open_state(
+            executor, parts.storage, parts.clock, chunk_bytes, parts.hit, accepts_other_results=accepts
+        )
         payloads = BodyCache(log)
         records = (LoggedRecord(record.index, record.kind, record.epoch, record.payload) for record in log.records())
         recovered = recover_replica(
-            settings, executor, snapshots, records, log.next_index, parts.find_engine, parts.links, parts.start_file
+            settings, executor, state, records, log.next_index, parts.find_engine, parts.links, parts.start_file
         )
         self.replica: Replica = recovered.replica
         self._uncommitted = recovered.uncommitted
         refuse_rolled_back(self.replica)
         for digest, index in self.replica.bodies.indices():
             payloads.recovered(digest, index)
-        self.damage = damage_found(log, snapshots)
+        self.damage = damage_found(log, state)
         parts.hit("node.after_recovery")
-        return executor, ReplicaDisk(log, payloads, snapshots, parts.may_block)
+        return executor, ReplicaDisk(log, payloads, state, parts.may_block)
 
     def _build(self, log: Log) -> None:
         """Recover the replica from the disk, and create the parts around it."""
@@ -175,7 +189,7 @@ class NodeRuntime:
         self.metrics: NodeMetrics = NodeMetrics(settings.genesis.config.group, settings.spec.name)
         self.limits: RateLimiter = RateLimiter(clock, lambda: replica.settings, replica.bodies, self._backlog, verifier)
         self.apply_loop: ApplyLoop = ApplyLoop(
-            executor, disk.bodies, disk.snapshots, clock, self._on_applied, parts.hit, may_block=parts.may_block
+            executor, disk.bodies, disk.state, clock, self._on_applied, parts.hit, may_block=parts.may_block
         )
         callbacks = LoopCallbacks(
             on_output=self._on_output,
@@ -194,7 +208,6 @@ class NodeRuntime:
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
         handle = self.replica_loop.handle
         self.reads: LocalReads = LocalReads(self.apply_loop, clock, handle, self.replica_loop.readable_to)
-        self.prover: Prover = Prover(replica, disk.bodies)
         self.changes: Changes = Changes(parts, replica, handle, self.audit, verifier.verify)
         self.workers: SignatureWorkers = SignatureWorkers(verifier, parts.workers)
         self.request_handler: RequestHandler = RequestHandler(
@@ -228,6 +241,7 @@ class NodeRuntime:
             ),
         )
         self.local: LocalClient = LocalClient(replica, self.request_handler, self.reads)
+        self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local)
         self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view, self.metrics)
         if settings.epoch:
@@ -245,7 +259,7 @@ class NodeRuntime:
             reads=self.reads,
             local=self.local,
             prover=self.prover,
-            backups=BackupServer(self._parts, self.replica_loop, disk.snapshots, self.audit),
+            backups=BackupServer(self._parts, self.replica_loop, disk.state, self.audit),
             workers=self.workers,
             pipeline=self.pipeline,
             limits=self.limits,
@@ -268,6 +282,8 @@ class NodeRuntime:
         for run in (
             self.audit.run,
             loop.save_states,
+            loop.keep_up,
+            self.prover.run,
             self.reads.run,
             changes.run,
             changes.time_of_day.run,
@@ -284,6 +300,8 @@ class NodeRuntime:
         tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.replica_loop, parts.clock)
         self.pipeline.start(tasks)
         tasks.start_soon(self._guarded, self._limit_batches)
+        if loop.state.must_replay_first:
+            await loop.replay()
         # Before any peer connects: the epoch decides who the peers are.
         await changes.rejoin()
         parts.hit("node.before_listen")

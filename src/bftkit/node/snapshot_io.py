@@ -9,6 +9,7 @@ import anyio
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.node.inline_work import BlockingWorker
+from bftkit.node.state.keeper import StateKeeper
 from bftkit.replica.inputs import ChunksLost
 from bftkit.replica.messages import SnapshotChunk
 from bftkit.replica.outputs import SendSnapshotChunk, StoreChunk
@@ -21,13 +22,13 @@ MOST_WAITING = 32
 
 
 def served_chunk(
-    snapshots: SnapshotStore, held: tuple[CheckpointCertificate, MerkleRoot] | None, output: SendSnapshotChunk
+    state: StateKeeper, held: tuple[CheckpointCertificate, MerkleRoot] | None, output: SendSnapshotChunk
 ) -> SnapshotChunk | None:
     """Return a requested chunk; None if the snapshot was deleted or the chunk is damaged."""
     if held is None:
         return None
     certificate, head = held
-    chunk = snapshots.serve(certificate.checkpoint.height, output.number)
+    chunk = state.serve(certificate.checkpoint.height, output.number)
     return None if chunk is None else SnapshotChunk(output.position, head, output.number, *chunk)
 
 

@@ -9,7 +9,7 @@ from bftkit.replica.batching.dissemination import Dissemination
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.records import RecordKind
-from bftkit.replica.sync.checkpoints import PendingSnapshots
+from bftkit.replica.sync.checkpoints import Checkpoints, PendingSnapshots
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.log_budget import LogBudget
 
@@ -25,6 +25,7 @@ class Decisions:
     _epoch_end: EpochEnd
     _pending_snapshots: PendingSnapshots
     _budget: LogBudget
+    _checkpoints: Checkpoints
 
     def decide(self, entry: CommitEntry) -> None:
         """Log the next decided position, whether the engine decided it or a peer proved it, and execute it."""
@@ -45,7 +46,7 @@ class Decisions:
             position, epoch = commits.next_position, settings.epoch
             epoch = epoch if position > settings.start else epoch_at(self._context.transitions, position)
             trusted = self._context.trusts_members(epoch)
-            execute = commits.execute_next(self._budget.schedule(), epoch, trusted)
+            execute = commits.execute_next(self._budget.schedule(), epoch, trusted, self._checkpoints.stable.position)
             if execute.snapshot:
                 self._pending_snapshots.add(execute.position)
             self._context.emit(execute)

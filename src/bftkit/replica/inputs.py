@@ -67,6 +67,12 @@ class SnapshotWanted(msgspec.Struct, frozen=True, gc=False):
     height: int
 
 
+class SnapshotFetched(msgspec.Struct, frozen=True, gc=False):
+    """An operator fetches a chunk of a snapshot for a backup."""
+
+    now: int
+
+
 class ChunksLost(msgspec.Struct, frozen=True, gc=False):
     """The stored chunks of a snapshot that is being fetched are damaged or deleted. No peer is to blame."""
 
@@ -161,6 +167,7 @@ ReplicaInput = (
     | Executed
     | SnapshotSaved
     | SnapshotWanted
+    | SnapshotFetched
     | SnapshotInstalled
     | ChunksLost
     | OrderControlCommand

@@ -88,6 +88,12 @@ class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
     after: int
 
 
+class FetchState(ReplicaMessage, frozen=True, tag="fetch-state"):
+    """Request the offer of a snapshot at this position or a later one: the sender has no state."""
+
+    position: int
+
+
 class Commits(ReplicaMessage, frozen=True, tag="commits"):
     """Decided positions in order, each with its proof; the answer to `FetchCommits`."""
 
@@ -141,7 +147,8 @@ class SnapshotChunk(ReplicaMessage, frozen=True, tag="chunk"):
     number: int
     data: bytes
     path: tuple[bytes, ...]
-    """Merkle path, which proves that the chunk belongs to the snapshot."""
+    """Merkle path, which proves that the chunk belongs to the snapshot. For a typed state, the nodes before the chunk
+    and behind it: see `bftkit.state.stream`."""
 
 
 class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
@@ -209,6 +216,7 @@ AnyReplicaMessage = (
     | StableCheckpoint
     | PeerStatus
     | FetchCommits
+    | FetchState
     | Commits
     | SnapshotAvailable
     | FetchSnapshot
@@ -225,6 +233,7 @@ CROSS_EPOCH_MESSAGES = (
     FetchBodies,
     PeerStatus,
     FetchCommits,
+    FetchState,
     Commits,
     SnapshotAvailable,
     FetchSnapshot,
@@ -343,13 +352,14 @@ def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> s
             return next(
                 filter(None, (mark_problem(mark) for mark in (message.mark, message.receiver_mark) if mark)), None
             )
-        case FetchCommits():
-            if message.after < 0:
+        case FetchCommits(position) | FetchState(position):
+            if position < 0:
                 return "a negative position"
         case FetchSnapshot():
             if message.position < 1 or message.number < 0 or len(message.head.root) != DIGEST_BYTES:
                 return "a malformed request for a chunk"
         case SnapshotChunk():
-            if len(message.path) > MAX_PATH or any(len(digest) != DIGEST_BYTES for digest in message.path):
+            is_of_digests = len(message.path) <= MAX_PATH and all(len(each) == DIGEST_BYTES for each in message.path)
+            if not is_of_digests and len(message.path) != 2:
                 return "a chunk with a malformed path"
     return None

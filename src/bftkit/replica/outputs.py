@@ -57,6 +57,8 @@ class Execute(msgspec.Struct, frozen=True, gc=False):
     """Epoch to which the position belongs."""
     trusts_members: bool = False
     """Whether the members of this epoch trust each other. Then batches that one of them made in it are verified."""
+    stable: int = 0
+    """Position of the stable checkpoint. The states of earlier ones are needed only for snapshots."""
 
 
 class SendBody(msgspec.Struct, frozen=True, gc=False):

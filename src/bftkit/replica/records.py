@@ -51,6 +51,8 @@ class SnapshotManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unkn
     certificate: CheckpointCertificate
     links: tuple[EpochTransition, ...] = ()
     """Every epoch transition since the first epoch."""
+    database: str = ""
+    """Name of the database that holds the state of a typed application; empty if the file itself holds the state."""
 
 
 class SignedSlot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

@@ -59,7 +59,7 @@ _CROSS_EPOCH_KINDS = (RecordKind.BODY, RecordKind.EPOCH_TRANSITION, RecordKind.I
 
 def recover(
     settings: ReplicaSettings,
-    snapshot: tuple[CheckpointCertificate, MerkleRoot] | None,
+    snapshot: tuple[CheckpointCertificate, MerkleRoot | None] | None,
     records: Iterable[LoggedRecord],
     next_index: int,
     *,
@@ -73,7 +73,7 @@ def recover(
     - `settings` are those of this replica's first epoch. For a new member of a group that was reconfigured before, they
       are those of the epoch that it joins.
     - `snapshot` is the certificate of the newest durable snapshot, with the identity of its chunks. The caller restores
-      its state into the executor.
+      its state into the executor. Without that identity the state is lost, and the replica fetches another one.
     - `records` are the records behind the snapshot, in order; `next_index` is the index of the next one.
     - `changes` are the pending reconfigurations in the state of the snapshot.
     - `links` are the epoch transitions that lead to the epoch of the snapshot, or to that of `settings` for a new
@@ -97,6 +97,8 @@ def recover(
     history.payloads.renumber(len(settings.membership))
     history.payloads.enter(settings.own, len(settings.membership))
     stable = history.stable(settings)
+    if snapshot is not None and snapshot[1] is None:
+        history.commits.lose_state(stable.position)
     engine = settings.build_engine(stable, history.engine_records(settings.spec))
     guard = history.guard(settings.spec)
     # The previous run discarded the slots below this checkpoint, so nothing there may be signed again.
@@ -122,8 +124,8 @@ def recover(
         Checkpoints(settings, stable),
         ChangeStateMachine(changes),
     )
-    if snapshot is not None:
-        replica.checkpointing.note_snapshot(*snapshot)
+    if snapshot is not None and snapshot[1] is not None:
+        replica.checkpointing.note_snapshot(snapshot[0], snapshot[1])
     return RecoveredReplica(replica, uncommitted)
 
 

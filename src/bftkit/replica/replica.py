@@ -50,6 +50,7 @@ from bftkit.replica.messages import (
     EpochTransitions,
     FetchCommits,
     FetchSnapshot,
+    FetchState,
     NoProgress,
     PeerStatus,
     ReadyVote,
@@ -121,7 +122,7 @@ class Replica:
             context, host, commits, bodies, changes, self.readiness, self.dissemination, self.serving
         )
         self.decisions: Decisions = Decisions(
-            context, commits, bodies, self.dissemination, self.epoch_end, self.pending_snapshots, budget
+            context, commits, bodies, self.dissemination, self.epoch_end, self.pending_snapshots, budget, checkpoints
         )
         self.checkpointing: Checkpointing = Checkpointing(
             context, host, commits, checkpoints, self.pending_snapshots, self.peers, self.serving, self.dissemination
@@ -279,6 +280,7 @@ class Replica:
             SuspectLeader: self.host.queue,
             inputs.OrderControlCommand: self.readiness.on_control_command,
             inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),
+            inputs.SnapshotFetched: lambda event: self.commits.note_fetched(),
             inputs.ChainProvided: self.epoch_sync.on_chain_given,
             # results of earlier outputs
             inputs.Executed: self._on_executed,
@@ -294,6 +296,7 @@ class Replica:
         return {
             PeerStatus: self.detector.on_peer_status,
             FetchCommits: self.serving.on_fetch_commits,
+            FetchState: self.checkpointing.on_fetch_state,
             Commits: self.catch_up.on_commits,
             FetchSnapshot: self.serving.on_fetch_snapshot,
             SnapshotChunk: self.state_transfer.on_snapshot_chunk,

@@ -65,6 +65,9 @@ class InstalledApplication(NamedTuple):
     """The name that it declares, or else that of its class."""
     version: int
     """The newest version that it can run; it can run all earlier ones as well."""
+    is_typed: bool = False
+    """Whether its state is rows in a database. A snapshot then copies nothing, and a checkpoint's roots cover its
+    bytes."""
 
 
 def declare_name(name: str) -> str:
@@ -123,6 +126,11 @@ class ReplicaSettings:
     def name(self) -> str:
         """Return the name of this replica, which is the same in every epoch."""
         return self.membership.name(self.own)
+
+    @property
+    def is_typed(self) -> bool:
+        """Return whether the installed application is typed; see `InstalledApplication`."""
+        return self.application is not None and self.application.is_typed
 
     def _application_problem(self) -> str | None:
         """Return why the installed application cannot run this epoch, or None."""

@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from bftkit.embedding.forks import close_in_children, forget
 from bftkit.errors import StorageError, StorageFull, StorageLocked
+from bftkit.state.database import Database
 from bftkit.storage.interface import Buffer
 
 FILE_MODE = 0o600
@@ -137,6 +138,18 @@ class FileStorage:
                 raise StorageLocked(f"{path!r} beneath {self.root!r} is locked: another node uses it", path) from None
             raise
         return lock
+
+    def open_database(self, path: str) -> Database:
+        """Open an SQLite database."""
+        from bftkit.storage.sqlite import SqliteDatabase
+
+        return SqliteDatabase(self._resolve(path))
+
+    def remove_database(self, path: str) -> None:
+        """Remove the files of an SQLite database; its log first, which a new database of this name must not find."""
+        for name in (f"{path}-wal", f"{path}-shm", path):
+            if self.exists(name):
+                self.remove(name)
 
     def random_bytes(self, count: int) -> bytes:
         """Return bytes from the random number generator of the system."""

@@ -10,6 +10,8 @@ Every failure is raised as `StorageError` or a subclass of it, never as `OSError
 from collections.abc import Sequence
 from typing import Protocol
 
+from bftkit.state.database import Database
+
 Buffer = bytes | memoryview
 """Data to write: bytes, or a contiguous view of bytes that do not change until the write returns."""
 
@@ -92,6 +94,15 @@ class Storage(Protocol):
 
     def lock(self, path: str) -> Lock:
         """Lock the file at `path`, created if missing; `StorageLocked` at once if another process holds it."""
+
+    def open_database(self, path: str) -> Database:
+        """Open the database with this name in an existing directory, and create it if it is missing.
+
+        It may consist of several files, whose names begin with `path`. Crash: see `Database`.
+        """
+
+    def remove_database(self, path: str) -> None:
+        """Remove a closed database, if there is one. Crash: it may be back, or damaged, until `sync_directory`."""
 
     def random_bytes(self, count: int) -> bytes:
         """Return random bytes that no peer can predict, for salts. A simulated storage derives them from its seed."""

@@ -4,6 +4,7 @@ import secrets
 from collections.abc import Sequence
 
 from bftkit.errors import StorageError, StorageLocked
+from bftkit.state.database import Database, MemoryDatabase
 from bftkit.storage.atomic_write import parent
 from bftkit.storage.interface import Buffer
 
@@ -15,6 +16,7 @@ class MemoryStorage:
         self._files: dict[str, bytearray] = {}
         self._directories: set[str] = {""}
         self._locked: set[str] = set()
+        self._databases: dict[str, MemoryDatabase] = {}
 
     def open_append(self, path: str) -> "MemoryFile":
         """Open a file for appending, and create it if it is missing."""
@@ -82,6 +84,15 @@ class MemoryStorage:
             raise StorageLocked(f"{path} is in use", path)
         self._locked.add(path)
         return MemoryLock(self._locked, path)
+
+    def open_database(self, path: str) -> Database:
+        """Open a database in memory, and create it if it is missing."""
+        self._require_parent(path)
+        return self._databases.setdefault(path, MemoryDatabase())
+
+    def remove_database(self, path: str) -> None:
+        """Remove a database, if there is one."""
+        self._databases.pop(path, None)
 
     def random_bytes(self, count: int) -> bytes:
         """Return bytes from the random number generator of the system."""

@@ -14,7 +14,6 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
-from bftkit.execution.state_machine import StateMachine
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.reconfig_trace import TracingCheckers
 from bftkit.testing.checks.safety import Violation
@@ -23,6 +22,7 @@ from bftkit.testing.faults.profile import CALM, Profile
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Commands, Queries, Workload, small_numbers
 from bftkit.testing.sim.world import World
+from bftkit.typed.machine import Application, command_maker_of
 
 WIDE_LIMITS = Limits(max_command_bytes=4_096, max_batch_bytes=32_768, max_sessions=64)
 """Limits for state machines whose commands are longer than a counter's."""
@@ -175,7 +175,7 @@ def finish(world: World) -> Outcome:
 
 
 def simulate(
-    make_machine: Callable[[], StateMachine],
+    make_machine: Callable[[], Application],
     *,
     seed: int = 0,
     faults: str | Profile = "all",
@@ -189,15 +189,16 @@ def simulate(
     """Run your state machine through one simulated run. Check `ok` and `violations` of the outcome.
 
     `make_machine` is called for each start of each member, and for the reference that members are compared with: it
-    must return a new machine each time. `commands` makes a command from a random source; by default, the
-    static method `make_command` of the class does, or else commands are numbers. If these numbers never change the
+    must return a new machine each time. `commands` makes a command from a random source; by default, a
+    typed class gets random calls or those of its `@sample_command`, a state machine of bytes those of its static method
+    `make_command`, or else numbers. If these numbers never change the
     state, the run counts as failed, because it proves nothing. `raised` of the outcome shows commands that failed.
 
     `queries` makes queries likewise, for a machine with `query`; the profile's `reads` decides how often clients send
     them. A machine's `check` is called before commands are ordered, as in a node. `faults` is the name of a profile, or
     one of your own. `extra` is passed to `World`.
     """
-    make_command = commands or getattr(make_machine, "make_command", None)
+    make_command = commands or command_maker_of(make_machine)
     outcome = run_schedule(
         seed,
         engine=engine,

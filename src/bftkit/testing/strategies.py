@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from bftkit.errors import ConfigurationError
-from bftkit.execution.state_machine import StateMachine
 from bftkit.testing.faults.profile import PROFILES
 from bftkit.testing.simulation import Outcome, simulate
+from bftkit.typed.machine import Application
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
@@ -38,7 +38,7 @@ class Schedule(msgspec.Struct, frozen=True):
     profile: str
     commands: tuple[bytes, ...]
 
-    def run(self, make_machine: Callable[[], StateMachine], **how: Any) -> Outcome:
+    def run(self, make_machine: Callable[[], Application], **how: Any) -> Outcome:
         """Run a state machine through this schedule; `how` is passed to `simulate`."""
         return simulate(make_machine, seed=self.seed, faults=self.profile, commands=OneOf(self.commands), **how)
 

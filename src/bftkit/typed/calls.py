@@ -8,9 +8,12 @@ import msgspec
 
 from bftkit.errors import ApplicationError
 from bftkit.typed.procedures import Procedure, procedure_of
+from bftkit.typed.row_proof import RowEvidence, RowProof, table_field
+from bftkit.typed.table import Table
 
 P = ParamSpec("P")
 R = TypeVar("R")
+K = TypeVar("K")
 
 
 class HasResult(Protocol):
@@ -50,6 +53,28 @@ class TypedCalls(ABC):
         data = procedure.encode(args, kwargs)
         result = await self.query(data) if procedure.is_query else (await self.submit(data)).result
         return cast(R, value_in(procedure, result))
+
+
+class RowProofs(ABC):
+    """The method `prove`, for nodes and clients."""
+
+    @abstractmethod
+    async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
+        """Return the verified evidence for an encoded key."""
+
+    async def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
+        """Return a proof of the row of a key, or of its absence: ``await client.prove(Bank.accounts, "eve")``.
+
+        It reflects every command that was acknowledged before the call. Members sign their state at checkpoints only,
+        so this may wait for the next one; an idle cluster makes one on request, at most once a second for each member.
+
+        Raises:
+            TypeError: `table` is no table of a class, or the key has another type; nothing was sent.
+            Rejected: the application of the cluster is not typed, or the row is too large for a proof.
+            NotReady: there was no proof within `timeout` seconds.
+        """
+        field = table_field(table)
+        return RowProof(await self._prove_row(field.row_of(key), timeout), field)
 
 
 class _Within(TypedCalls):

@@ -7,20 +7,25 @@ annotations, so no bytes from a client or a peer can create an object that the a
 import inspect
 import re
 from collections.abc import Callable, Iterator
-from functools import cache
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, get_type_hints, overload
+from functools import cache, partial, wraps
+from random import Random
+from threading import get_ident
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
 import msgspec
-from msgspec import inspect as types
 
 from bftkit.errors import ConfigurationError
-from bftkit.typed.plain_values import convert, decode_extension, decode_plain, encode_plain
+from bftkit.state.rows import StateFailure
+from bftkit.typed.transaction import STATE, ObjectState
+from bftkit.typed.values import ValueCodec, may_hide_parts, require_encodable, type_hints
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
+S = TypeVar("S", bound=Callable[[Random], bytes])
 
 _encode = msgspec.msgpack.Encoder().encode
 _MARK = "__bftkit_operation__"
+_SAMPLES = "__bftkit_samples__"
 
 
 class _Mark(msgspec.Struct, frozen=True):
@@ -37,22 +42,63 @@ def command(*, since: int) -> Callable[[F], F]: ...
 def command(method: Callable[..., Any] | None = None, /, *, since: int = 1) -> Any:
     """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
 
-    It must be deterministic: no clock, no randomness, no I/O. What it raises reaches its caller, see `Rejected` and
-    `CommandFailed`. With `since=2` it exists from version 2 of the application on, see `bftkit cluster upgrade`.
+    It must be deterministic: no clock, no randomness, no I/O. If it raises, it has changed nothing, and its caller
+    gets `Rejected` or `CommandFailed`. With `since=2` it exists from version 2 of the application on, see `bftkit
+    cluster upgrade`.
     """
     mark = _Mark("command", since)
-
-    def decorate(method: F) -> F:
-        setattr(method, _MARK, mark)
-        return method
-
-    return decorate if method is None else decorate(method)
+    return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
 def query(method: F) -> F:
-    """Make a method of a `Replicated` class a query: a linearizable read, which must not change the state."""
-    setattr(method, _MARK, _Mark("query", 1))
-    return method
+    """Make a method of a `Replicated` class a query: a linearizable read, which cannot change the state."""
+    return _marked(_Mark("query", 1), method)
+
+
+def _marked(mark: _Mark, method: F) -> F:
+    """Return a method that is one transaction when it is called directly, as it is when the node calls it."""
+    is_command = mark.kind == "command"
+
+    @wraps(method)
+    def call(application: Any, /, *arguments: Any, **options: Any) -> Any:
+        state: ObjectState = application.__dict__[STATE]
+        if state.thread == get_ident():
+            return method(application, *arguments, **options)
+        if is_command and state.initial is not None:
+            raise RuntimeError(f"a node runs this object: write `await node.call({method.__qualname__}, ...)`")
+
+        def checked() -> Any:
+            result = method(application, *arguments, **options)
+            procedure_of(call).results.encode(result)  # a result that does not fit fails the call, as on a node
+            return result
+
+        try:
+            return state.run(checked, may_write=is_command)
+        except StateFailure as failure:
+            raise failure.error from None
+
+    setattr(call, _MARK, mark)
+    return cast(F, call)
+
+
+def sample_command(function: S) -> S:
+    """Mark a function in a `Replicated` class that makes commands for `simulate`, `check-app` and `bench run`.
+
+    It takes a `random.Random` and no `self`, and returns what `encode_call` does. Without one, these tools call all
+    commands with random arguments, which a class may refuse every time.
+    """
+    return _sampler("command", function)
+
+
+def sample_query(function: S) -> S:
+    """Mark a function in a `Replicated` class that makes queries for `check-app`, like `sample_command`."""
+    return _sampler("query", function)
+
+
+def _sampler(kind: str, function: S) -> S:
+    function = getattr(function, "__func__", function)  # type checkers want `@staticmethod` below the decorator
+    setattr(function, _SAMPLES, kind)
+    return cast(S, staticmethod(function))
 
 
 class Procedure:
@@ -78,8 +124,9 @@ class Procedure:
             field = parameter.name, hints.get(parameter.name, Any)
             fields.append(field if parameter.default is parameter.empty else (*field, parameter.default))
         self.result: Any = hints.get("return", Any)
-        for name, annotation in (*((field[0], field[1]) for field in fields), ("its result", self.result)):
+        for name, annotation, *_ in fields:
             require_encodable(annotation, f"{self._title}: {name}")
+        self.results: ValueCodec = ValueCodec(self.result, f"{self._title}: its result", is_stored=False)
         # Required fields come first, as only a keyword-only parameter may follow an optional one.
         fields.sort(key=len)
         try:
@@ -92,12 +139,6 @@ class Procedure:
         self.may_hide_parts: bool = any(may_hide_parts(field[1]) for field in fields)
         """Whether arguments may have parts that their types ignore, or of any type."""
         self.decode: Callable[[bytes], msgspec.Struct] = msgspec.msgpack.Decoder(self.arguments).decode
-        self._decode_result = msgspec.msgpack.Decoder(self.result, ext_hook=decode_extension).decode
-
-    def outline(self) -> tuple[str, int, tuple[str, ...]]:
-        """Return the name, how many arguments are required, and the names of all arguments."""
-        fields = msgspec.structs.fields(self.arguments)
-        return self.name, sum(field.required for field in fields), tuple(field.name for field in fields)
 
     def execute(self, machine: Any, arguments: msgspec.Struct) -> bytes:
         """Call the method with decoded arguments; return its encoded result."""
@@ -105,14 +146,11 @@ class Procedure:
             value = self.method(machine, **msgspec.structs.asdict(arguments))
         else:
             value = self.method(machine, *msgspec.structs.astuple(arguments))
-        return encode_plain(value, is_strict=True)
+        return self.results.encode(value)
 
     def decode_result(self, data: bytes) -> Any:
         """Decode the result of a call; raise msgspec.DecodeError if it does not fit the annotation."""
-        try:
-            return self._decode_result(data)
-        except msgspec.ValidationError:
-            return convert(decode_plain(data), self.result)  # an integer of more than 64 bits
+        return self.results.decode(data)
 
     def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:
         """Encode a call; raise TypeError if the arguments do not fit the method."""
@@ -151,7 +189,7 @@ def procedure_of(method: Callable[..., Any]) -> Procedure:
     if mark is None:
         name = getattr(method, "__qualname__", repr(method))
         raise TypeError(f"{name} is neither a @command nor a @query; call one as `call(Bank.deposit, ...)`")
-    return Procedure(method, mark)
+    return Procedure(method.__wrapped__, mark)  # type: ignore[attr-defined]  # see `_marked`
 
 
 def procedures_of(owner: type) -> Iterator[Procedure]:
@@ -162,66 +200,10 @@ def procedures_of(owner: type) -> Iterator[Procedure]:
             yield procedure_of(getattr(owner, name))
 
 
-def type_hints(owner: Any, title: str) -> dict[str, Any]:
-    """Return the annotations of a class or a method; raise ConfigurationError if a name in them is unknown."""
-    try:
-        return get_type_hints(owner, include_extras=True)
-    except NameError as error:
-        raise ConfigurationError(f"{title}: {error}; types in annotations must be defined in the module") from None
-
-
-def require_encodable(annotation: Any, title: str) -> None:
-    """Raise ConfigurationError, beginning with `title`, if values of a type cannot travel, or have no fixed order."""
-    try:
-        for part in _parts(annotation):
-            if isinstance(part, types.SetType | types.FrozenSetType):
-                raise ConfigurationError(
-                    f"{title} has a set, which every replica iterates in another order: use a dict with the values "
-                    "as keys, or a sorted list"
-                )
-            if part is _RECURSION:
-                raise ConfigurationError(
-                    f"{title} has a type that contains itself, but a snapshot keeps no references: use keys of a dict"
-                )
-            if isinstance(part, types.DictType) and isinstance(part.key_type, _NO_KEYS):
-                raise ConfigurationError(f"{title} has a dict whose keys are objects: use texts, numbers or tuples")
-            if isinstance(part, types.CustomType):
-                raise ConfigurationError(f"{title} has the type {part.cls.__name__}, which msgpack cannot hold")
-    except TypeError as error:
-        raise ConfigurationError(f"{title}: {error}") from None
-
-
-def may_hide_parts(annotation: Any) -> bool:
-    """Return whether decoding skips parts of an encoded value, or accepts parts of any type."""
-    for part in _parts(annotation):
-        if isinstance(part, types.AnyType | types.DataclassType | types.TypedDictType):
-            return True
-        if isinstance(part, types.StructType) and not part.forbid_unknown_fields:
-            return True
-    return False
-
-
-_RECURSION = types.NoneType()
-"""Stands for a type that contains itself."""
-
-_NO_KEYS = types.StructType | types.DataclassType | types.TypedDictType | types.DictType | types.ListType
-"""Types that are no keys in msgpack."""
-
-
-def _parts(annotation: Any) -> Iterator[types.Type]:
-    """Yield the description of a type and of all types in it."""
-    waiting: list[Any] = [(types.type_info(annotation), ())]
-    while waiting:
-        part, around = waiting.pop()
-        if isinstance(part, types.Type):
-            yield part
-            owner = getattr(part, "cls", None)
-            if owner is not None and owner in around:
-                yield _RECURSION
-                continue
-            around = (*around, owner)
-            waiting += [(getattr(part, name), around) for name in part.__struct_fields__]
-        elif isinstance(part, types.Field):
-            waiting.append((part.type, around))
-        elif isinstance(part, tuple):
-            waiting += [(item, around) for item in part]
+def sampler_of(owner: type, kind: str) -> Callable[[Random], bytes] | None:
+    """Return the function of a class that makes calls for tests, of the kind "command" or "query"; or None."""
+    for base in owner.__mro__:
+        for name, value in vars(base).items():
+            if getattr(getattr(value, "__func__", None), _SAMPLES, None) == kind:
+                return cast("Callable[[Random], bytes]", getattr(owner, name))
+    return None

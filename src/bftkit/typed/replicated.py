@@ -1,48 +1,44 @@
-"""`Replicated`, the base of typed state machines."""
+"""`Replicated`, the base of typed applications, and its fields.
+
+It has no methods of its own, and the node looks for none by name. So every name is free for the user's commands,
+queries and fields. `bftkit.typed.machine` turns an object of such a class into a state machine.
+"""
 
 import inspect
-from collections.abc import Iterator
-from functools import cache
-from random import Random
+import re
+import sys
+from collections.abc import Mapping
+from functools import cached_property
+from threading import get_ident
 from types import NoneType
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self, get_args, get_origin
 
 import msgspec
 
-from bftkit.errors import ConfigurationError, Rejected
-from bftkit.execution.context import application_version
-from bftkit.execution.user_code import is_local
-from bftkit.typed.plain_values import is_nested_too_deep
-from bftkit.typed.procedures import Procedure, procedures_of, require_encodable, type_hints
-from bftkit.typed.state_codec import StateCodec
+from bftkit.errors import ConfigurationError
+from bftkit.typed.keys import KeyCodec, field_key
+from bftkit.typed.table import Table
+from bftkit.typed.transaction import MISSING, STATE, ObjectState
+from bftkit.typed.values import ValueCodec, type_hints
 
 _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
 """Types of values that are meant to be fields."""
 
-
-class _Named(msgspec.StructMeta):
-    """Takes the class keyword `name`, which the metaclass of msgspec does not pass on to `__init_subclass__`."""
-
-    def __new__(
-        cls, title: str, bases: tuple[type, ...], body: dict[str, Any], /, *, name: str | None = None, **options: Any
-    ) -> "_Named":
-        if name is not None:
-            if type(name) is not str or not name:
-                raise TypeError(f'the name of {title} must be a text that is not empty, such as name="bank"')
-            body["__bftkit_name__"] = name
-        return super().__new__(cls, title, bases, body, **options)
+_CLASS_VARIABLE = re.compile(r"(ForwardRef\(')?(\w+\.)?ClassVar\b")
 
 
-class Replicated(msgspec.Struct, metaclass=_Named, forbid_unknown_fields=True):
-    """A state machine whose fields are the replicated state, and whose methods are commands and queries.
+class Replicated:
+    """An application whose fields are the replicated state, and whose methods are commands and queries.
 
     ::
 
         class Bank(Replicated):
-            accounts: dict[str, int] = {}
+            accounts: Table[str, int]
+            deposits: int = 0
 
             @command
             def deposit(self, name: str, amount: int) -> int:
+                self.deposits += 1
                 self.accounts[name] = self.accounts.get(name, 0) + amount
                 return self.accounts[name]
 
@@ -55,9 +51,9 @@ class Replicated(msgspec.Struct, metaclass=_Named, forbid_unknown_fields=True):
     dates, enums, dataclasses, Structs. Dictionaries keep their order. Sets are refused, as each replica would iterate
     over them in another order.
 
-    At each checkpoint, every replica replaces its state by what a snapshot of it contains: equal types everywhere, also
-    where a command has stored a value that does not fit its annotation. This takes time in proportion to the state, so
-    use `StateMachine` and `LargeStateMachine` for states of more than some 100,000 entries.
+    A `Table` holds what grows. Any other field is one row with a default, which costs its size when a command touches
+    it. Values are stored, not shared, and must fit their annotations. A command that raises has changed nothing, and a
+    query cannot change anything. The same holds where a test calls the methods of an object directly.
 
     ``class Bank(Replicated, name="bank")`` declares the name by which the cluster and its backups know the application.
     Subclasses inherit it. Without it, that is the name of the class.
@@ -65,139 +61,137 @@ class Replicated(msgspec.Struct, metaclass=_Named, forbid_unknown_fields=True):
 
     __bftkit_name__: ClassVar[str | None] = None
 
-    def __init_subclass__(cls, **options: Any) -> None:
+    def __init_subclass__(cls, *, name: str | None = None, **options: Any) -> None:
         super().__init_subclass__(**options)
-        own = {name for name in dir(Replicated) if not name.startswith("__")} - {"make_command"}
-        taken = sorted(own & {*cls.__dict__, *cls.__dict__.get("__slots__", ())})
-        if taken:
-            raise TypeError(f"{cls.__name__}.{taken[0]}: Replicated has a method of this name; choose another")
-        fields, annotations = cls.__dict__.get("__slots__", ()), inspect.get_annotations(cls)
-        for name, value in cls.__dict__.items():
-            if isinstance(value, _VALUES) and not name.startswith("__") and name not in {*fields, *annotations}:
+        if name is not None:
+            if type(name) is not str or not name:
+                raise TypeError(f'the name of {cls.__name__} must be a text that is not empty, such as name="bank"')
+            cls.__bftkit_name__ = name
+        annotations = _own_annotations(cls)
+        for attribute, value in cls.__dict__.items():
+            if (
+                isinstance(value, _VALUES)
+                and not attribute.startswith(("__", "_abc_"))
+                and attribute not in annotations
+            ):
                 raise TypeError(
-                    f"{cls.__name__}.{name} needs an annotation: write `{name}: {type(value).__name__} = ...`"
+                    f"{cls.__name__}.{attribute} needs an annotation: write `{attribute}: {type(value).__name__} = ...`"
                 )
+        for attribute, annotation in annotations.items():
+            if not _CLASS_VARIABLE.match(str(annotation)):
+                setattr(cls, attribute, StateField(cls, attribute, cls.__dict__.get(attribute, MISSING)))
 
-    def apply(self, data: bytes) -> bytes:
-        """Execute an encoded call of a command; return its encoded result."""
-        interface = interface_of(type(self))
-        procedure, arguments = interface.commands.decode(data)
-        version = application_version()
-        if procedure is None or (version is not None and procedure.since > version):
-            # A program that does not know the command yet must give the same answer as one that does.
-            problem = interface.commands.problem
-            raise Rejected(problem if version is None else f"version {version} of {problem}")
-        return procedure.execute(self, arguments)
+    def __new__(cls, /, *arguments: Any, **options: Any) -> Self:
+        """Return an object with an empty state, also if its class has an `__init__` of its own."""
+        application = super().__new__(cls)
+        application.__dict__[STATE] = ObjectState()
+        return application
 
-    def query(self, data: bytes) -> bytes:
-        """Answer an encoded call of a query."""
-        queries = interface_of(type(self)).queries
-        procedure, arguments = queries.decode(data)
-        if procedure is None:
-            raise Rejected(queries.problem)
-        return procedure.execute(self, arguments)
+    def __init__(self, /, **fields: Any) -> None:
+        """Give fields other values than their defaults. A new cluster starts from them, equal on all members."""
+        for name, value in fields.items():
+            setattr(self, name, value)
 
-    def snapshot(self) -> bytes:
-        """Return the fields as bytes."""
-        return interface_of(type(self)).state.encode(self)
-
-    def restore(self, data: bytes) -> None:
-        """Replace the fields by those of a snapshot; raise msgspec.DecodeError if it is malformed."""
-        interface_of(type(self)).state.restore(self, data)
-
-    def settle(self) -> None:
-        """Replace the fields by what a snapshot of them contains."""
-        interface_of(type(self)).state.settle(self)
-
-    def digests(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the name of each part of the state, such as ``accounts['eve']``, with the digest of its value."""
-        return interface_of(type(self)).state.digests(self)
-
-    @property
-    def application_version(self) -> int:
-        """Return the highest version of the application that this program can run."""
-        return interface_of(type(self)).version
-
-    def describe_commands(self, version: int) -> tuple[tuple[str, int, tuple[str, ...]], ...]:
-        """Return the commands that exist in a version: names, numbers of required arguments, and their names."""
-        procedures = interface_of(type(self)).procedures.values()
-        return tuple(each.outline() for each in procedures if not each.is_query and each.since <= version)
-
-    @classmethod
-    def make_command(cls, random: Random) -> bytes:
-        """Return an encoded call of a random command, for `simulate` and `bftkit check-app`.
-
-        A class may have one of its own, with `encode_call`, where random arguments would all be refused.
-        """
-        from bftkit.typed.samples import random_command
-
-        return random_command(interface_of(cls), random)
-
-    @classmethod
-    def make_query(cls, random: Random) -> bytes:
-        """Return an encoded call of a random query, for `bftkit check-app`; empty if the class has none."""
-        from bftkit.typed.samples import random_query
-
-        return random_query(interface_of(cls), random)
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not hasattr(getattr(type(self), name, None), "__set__"):
+            raise AttributeError(f"{type(self).__name__} has no field {name}: only annotated fields are replicated")
+        super().__setattr__(name, value)
 
 
-class _Calls:
-    """Decodes calls of some procedures of a class."""
+def _own_annotations(owner: type) -> dict[str, Any]:
+    """Return the annotations in the body of a class, which may name types that are defined later."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
 
-    def __init__(self, owner: type, procedures: list[Procedure], kind: str) -> None:
-        self.problem: str = f"{owner.__name__} has no such {kind}, or it takes other arguments"
-        """Why a call is refused. Every replica gives the same reason, with any version of Python and msgspec."""
-        self._procedures = {procedure.arguments: procedure for procedure in procedures}
-        union: Any = None
-        for arguments in self._procedures:
-            union = arguments if union is None else union | arguments
-        self._decode = None if union is None else msgspec.msgpack.Decoder(union).decode
+        return inspect.get_annotations(owner, format=Format.FORWARDREF)
+    return inspect.get_annotations(owner)
 
-    def decode(self, data: bytes) -> tuple[Procedure | None, Any]:
-        """Return the procedure that is called, and its arguments; None if the call is malformed."""
-        if self._decode is None:
-            return None, None
+
+class StateField:
+    """A field of a typed class: `Bank.accounts` is this descriptor, and `bank.accounts` the table or the value.
+
+    Its type is looked at on first use. All attributes but `name` then raise ConfigurationError if it is not usable.
+    """
+
+    def __init__(self, owner: type, name: str, default: Any) -> None:
+        self.name = name
+        self._owner = owner
+        self._title = f"{owner.__name__}.{name}"
+        self._default = default
+        self.row: bytes = field_key(name)
+        """Key of its own row."""
+
+    @cached_property
+    def annotation(self) -> Any:
+        """Return its type."""
+        # Without methods and fields, so that a command named `list` does not hide that type.
+        members = (member for base in reversed(self._owner.__mro__) for member in vars(base).items())
+        names = {name: value for name, value in members if not hasattr(type(value), "__get__")}
+        return type_hints(self._owner, self._owner.__name__, names)[self.name]
+
+    @cached_property
+    def keys(self) -> KeyCodec | None:
+        """Return the codec of the keys of a table; None for a plain field."""
+        if self.annotation is Table:
+            raise ConfigurationError(f"{self._title} needs the types of keys and rows: write `Table[str, int]`")
+        if get_origin(self.annotation) is not Table:
+            return None
+        if self._default is not MISSING and self._default != {}:
+            raise ConfigurationError(f"{self._title} is a Table, which starts empty: give it no default")
+        return KeyCodec(self.name, get_args(self.annotation)[0], self._title)
+
+    @cached_property
+    def values(self) -> ValueCodec:
+        """Return the codec of the value, or of the rows of a table."""
+        return ValueCodec(self.annotation if self.keys is None else get_args(self.annotation)[1], self._title)
+
+    @cached_property
+    def default(self) -> bytes | None:
+        """Return the encoded default; None for a table."""
+        if self.keys is not None:
+            return None
+        values, default = self.values, self._default
+        factory = getattr(default, "default_factory", None)
+        if type(default).__name__ == "Field":  # of msgspec or of dataclasses
+            default = default.default
+        if not callable(factory) and (default is MISSING or default is msgspec.NODEFAULT):
+            raise ConfigurationError(f"{self._title} needs a default, or the type Table if it grows")
         try:
-            arguments = self._decode(data)
-        except Exception as error:
-            if is_local(error):
-                raise
-            return None, None
-        procedure = self._procedures[type(arguments)]
-        if procedure.may_hide_parts and is_nested_too_deep(data):
-            return None, None
-        return procedure, arguments
+            first, second = (values.encode(factory() if callable(factory) else default) for _ in range(2))
+        except TypeError as error:
+            raise ConfigurationError(f"the default of {error}") from None
+        if first != second:
+            raise ConfigurationError(f"{self._title} has a default that differs from call to call")
+        return first
 
+    def row_of(self, key: Any) -> bytes:
+        """Return the encoded key of a row of this table; TypeError if it is none, or the key has another type."""
+        if self.keys is None:
+            raise TypeError(f"{self._title} is no Table")
+        return self.keys.encode(key)
 
-class Interface:
-    """What clients can call of a typed class, and how its state is encoded."""
+    def __get__(self, application: Replicated | None, owner: type | None = None) -> Any:
+        if application is None:
+            return self
+        state: ObjectState = application.__dict__[STATE]
+        if self.keys is not None:
+            return Table(state, self.name, self.keys, self.values)
+        if state.thread != get_ident():
+            return state.run_outside(self.__get__, application)
+        return state.load(self.row, self.values, self.default)
 
-    def __init__(self, owner: type[Replicated]) -> None:
-        """Raise ConfigurationError, with one clear sentence, if the class cannot be replicated."""
-        name = owner.__name__
-        if owner.__struct_config__.frozen:
-            raise ConfigurationError(f"{name} is frozen, so no command could change it")
-        hints = type_hints(owner, name)
-        for field in owner.__struct_fields__:
-            require_encodable(hints[field], f"{name}.{field}")
-        procedures = list(procedures_of(owner))
-        self.procedures: dict[str, Procedure] = {procedure.name: procedure for procedure in procedures}
-        """Commands and queries by name."""
-        commands = [procedure for procedure in procedures if not procedure.is_query]
-        if not commands:
-            raise ConfigurationError(f"{name} has no @command, so its state could never change")
-        self.commands: _Calls = _Calls(owner, commands, "command")
-        self.queries: _Calls = _Calls(owner, [procedure for procedure in procedures if procedure.is_query], "query")
-        self.version: int = max(procedure.since for procedure in commands)
-        self.state: StateCodec = StateCodec(owner, hints)
+    def __set__(self, application: Replicated, value: Any) -> None:
+        state: ObjectState = application.__dict__[STATE]
+        if state.thread != get_ident():
+            state.run_outside(self.__set__, application, value)
+        elif self.keys is None:
+            state.store(self.row, self.values, value, self.default)
+        elif isinstance(value, Mapping):
+            rows, table = list(value.items()), self.__get__(application)
+            table.clear()
+            table.update(rows)
+        else:
+            raise TypeError(f"{self._title} is a Table, and cannot hold {type(value).__name__}")
 
-    def returns_nothing(self, call: bytes) -> bool:
-        """Return whether a call has no result by its annotation."""
-        procedure = self.commands.decode(call)[0] or self.queries.decode(call)[0]
-        return procedure is not None and procedure.result is NoneType
-
-
-@cache
-def interface_of(owner: type[Replicated]) -> Interface:
-    """Return the interface of a typed class; raise ConfigurationError if it cannot be replicated."""
-    return Interface(owner)
+    def __repr__(self) -> str:
+        return f"<field {self._title}>"

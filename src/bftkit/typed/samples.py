@@ -1,10 +1,10 @@
 """Calls of a typed class from random values, for tests, and from words that a user has typed."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from random import Random
-from typing import Any
+from typing import Any, get_args, get_origin
 from uuid import UUID
 
 import msgspec
@@ -12,24 +12,11 @@ from msgspec import inspect as types
 
 from bftkit.errors import Rejected
 from bftkit.typed.procedures import Procedure
-from bftkit.typed.replicated import Interface
 
 NAMES = ("eve", "bob", "ann", "")
 """Texts in random calls: few, so that calls meet the same entries."""
 LARGEST = 3
 """Most items in a random list or dictionary."""
-
-
-def random_command(interface: Interface, random: Random) -> bytes:
-    """Return a call of a random command, with random arguments that fit it."""
-    commands = [procedure for procedure in interface.procedures.values() if not procedure.is_query]
-    return random_call(random.choice(commands), random)
-
-
-def random_query(interface: Interface, random: Random) -> bytes:
-    """Return a call of a random query, with random arguments that fit it; empty if there is no query."""
-    queries = [procedure for procedure in interface.procedures.values() if procedure.is_query]
-    return random_call(random.choice(queries), random) if queries else b""
 
 
 def random_call(procedure: Procedure, random: Random) -> bytes:
@@ -91,15 +78,15 @@ def _random_object(kind: Any, random: Random) -> Any:
     return values
 
 
-def call_from_words(interface: Interface, words: Sequence[str]) -> tuple[Procedure, bytes]:
+def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -> tuple[Procedure, bytes]:
     """Return the procedure that a user has typed, "deposit eve 5" for example, and the encoded call.
 
     Words become numbers where the method takes numbers; lists and dictionaries are written as JSON. Raise Rejected,
     with the methods that there are, if the words fit none.
     """
-    procedure = interface.procedures.get(words[0]) if words else None
+    procedure = procedures.get(words[0]) if words else None
     if procedure is None:
-        raise Rejected(f"write one of: {', '.join(map(usage, interface.procedures.values()))}")
+        raise Rejected(f"write one of: {', '.join(map(usage, procedures.values()))}")
     parameters = list(procedure.signature.parameters.values())[1:]
     if len(words) - 1 > len(parameters):
         raise Rejected(f"write: {usage(procedure)}")
@@ -112,6 +99,16 @@ def call_from_words(interface: Interface, words: Sequence[str]) -> tuple[Procedu
         return procedure, procedure.encode((), arguments)
     except TypeError:
         raise Rejected(f"write: {usage(procedure)}") from None
+
+
+def key_from_words(annotation: Any, words: Sequence[str]) -> Any:
+    """Return the key of a table that a user has typed, with a word for each part of a tuple; Rejected if it is none."""
+    is_tuple, parts = get_origin(annotation) is tuple, get_args(annotation)
+    kinds = (annotation,) if not is_tuple else parts[:1] * len(words) if Ellipsis in parts else parts
+    if len(words) != len(kinds):
+        raise Rejected(f"write {len(kinds)} word{'s' * (len(kinds) != 1)} for a key of this table")
+    values = tuple(_value(word, kind, "key") for word, kind in zip(words, kinds, strict=True))
+    return values if is_tuple else values[0]
 
 
 def usage(procedure: Procedure) -> str:

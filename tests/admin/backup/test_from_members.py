@@ -57,7 +57,7 @@ def forge_state(node: Node) -> None:
     honest = server._list
 
     def forged(height: int) -> tuple[bytes, MerkleTree]:
-        data = b"".join(server._snapshots.parts(height)).replace(b"\xc4\x01n\xc4\x011", b"\xc4\x01n\xc4\x019")
+        data = b"".join(server._state.parts(height)).replace(b"\xc4\x01n\xc4\x011", b"\xc4\x01n\xc4\x019")
         return data, MerkleTree(len(data), 1 << 18, [sha256(data).digest()])
 
     def listed(height: int) -> SnapshotList:
@@ -75,7 +75,7 @@ def forge_state(node: Node) -> None:
 
 def forge_chunks(node: Node) -> None:
     async def chunk(height: int, number: int) -> ServedChunk:
-        return ServedChunk(b"".join(node.runtime.parts().backups._snapshots.parts(height))[:-1] + b"?", ())
+        return ServedChunk(b"".join(node.runtime.parts().backups._state.parts(height))[:-1] + b"?", ())
 
     node.runtime.parts().backups._chunk = chunk  # type: ignore[method-assign]
 

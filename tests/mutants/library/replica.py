@@ -12,6 +12,8 @@ from bftkit.core.merkle import MerkleTree
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
+from bftkit.node.body_cache import BodyCache
+from bftkit.node.state.in_files import StateInFiles
 from bftkit.replica.batching.mempool import Mempool
 from bftkit.replica.inputs import Submission
 from bftkit.replica.outputs import Append, InstallSnapshot, SaveSnapshot
@@ -19,6 +21,7 @@ from bftkit.replica.records import RecordKind
 from bftkit.storage.memory import MemoryStorage
 from bftkit.storage.snapshots.file import CHUNK_BYTES
 from bftkit.storage.snapshots.store import SnapshotStore
+from bftkit.storage.wal.log import Log
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Sum
 from bftkit.testing.simulation import finish, seeded_world
@@ -121,7 +124,7 @@ def _no_oldest(original: Any) -> Any:
 
 def _any_state(original: Any) -> Any:
     def restore(self: Any, stream: Any, checkpoint: Any) -> str:
-        self.executor.restore(stream)
+        self._executor.restore(stream)
         return ""
 
     return restore
@@ -136,8 +139,9 @@ def _look_at_another_state() -> str | None:
     head = MerkleTree(len(data), CHUNK_BYTES, [sha256(data).digest()]).head
     snapshots.receive(8, head, 0, data)
     certified = CheckpointCertificate(Checkpoint(8, 8, ZERO_DIGEST, ZERO_DIGEST, ZERO_DIGEST), None)
-    payloads: Any = None
-    stage = ApplyLoop(Executor(Sum(), genesis, verify), payloads, snapshots, SystemClock(), lambda outcome: None)
+    payloads = BodyCache(Log.open(MemoryStorage(), "log", ZERO_DIGEST))
+    executor = Executor(Sum(), genesis, verify)
+    stage = ApplyLoop(executor, payloads, StateInFiles(executor, snapshots), SystemClock(), lambda outcome: None)
     (event,) = stage.work([InstallSnapshot(certified, head)]).events
     return None if event.problem else "a state without a certificate is installed"
 
@@ -218,7 +222,7 @@ MUTANTS = (
     Mutant(
         "replica: the roots of a transferred state are not looked at",
         "A state is taken from a peer though its digest is not the certified one.",
-        "bftkit.node.apply_loop:ApplyLoop._try",
+        "bftkit.node.state.in_files:StateInFiles._try",
         _any_state,
         (DirectCheck(_look_at_another_state),),
     ),

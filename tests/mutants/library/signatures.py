@@ -109,7 +109,7 @@ def _without_flaw(original: Any) -> Any:
 
 
 def _trusting(original: Any) -> Any:
-    return lambda self, schedule, epoch, trusted: original(self, schedule, epoch, True)
+    return lambda self, schedule, epoch, trusted, stable: original(self, schedule, epoch, True, stable)
 
 
 def _to_the_end(original: Any) -> Any:

@@ -242,7 +242,7 @@ MUTANTS = (
     Mutant(
         "states: what is kept is never let go",
         "States stay in memory though a newer one is durable.",
-        "bftkit.node.apply_loop:ApplyLoop._forget_states",
+        "bftkit.node.state.in_files:StateInFiles._forget_states",
         doing_nothing,
         (Schedules(profile=BUSY),),
     ),

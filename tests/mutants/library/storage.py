@@ -103,8 +103,8 @@ def _mark_in_memory(original: Any) -> Any:
 
 def _unverified_chunk(original: Any) -> Any:
     def chunk(self: Any, info: Any, number: int) -> Any:
-        start = number * self._chunk_bytes
-        length = min(self._chunk_bytes, info.total_bytes - start)
+        start = number * self.chunk_bytes
+        length = min(self.chunk_bytes, info.total_bytes - start)
         return self._storage.read(self._path(info.height), PREAMBLE_BYTES + start, length)
 
     return chunk

@@ -7,14 +7,14 @@ from typing import NamedTuple
 from bftkit.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
-from bftkit.node.recovery import recover_replica
-from bftkit.node.runtime import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from bftkit.node.recovery import open_state, recover_replica
+from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of
+from bftkit.node.state.keeper import StateKeeper
 from bftkit.replica.outputs import Append, Execute
 from bftkit.replica.records import RecordKind, SignedSlot
 from bftkit.replica.recovery import LoggedRecord, recover
 from bftkit.replica.replica import Replica
-from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.faults.disk import SimulatedDisk
@@ -110,22 +110,22 @@ class WatchedMember:
         durable = log.durable_index
         assert durable >= promised
         assert found == self.appended[log.first_index - 1 : durable]
-        snapshots = SnapshotStore(disk, SNAPSHOT_DIRECTORY, node.first.tuning.snapshot_chunk_bytes)
         executor = self._executor()
+        state = open_state(executor, disk, node.clock, node.first.tuning.snapshot_chunk_bytes)
         find = self.node.find_engine
-        replica = recover_replica(node.first, executor, snapshots, found, log.next_index, find).replica
-        assert not snapshots.damaged
+        replica = recover_replica(node.first, executor, state, found, log.next_index, find).replica
+        assert not state.snapshots.damaged
         assert not replica.commits.lacks_state, "it can go on without the others"
         assert Standing.of(replica) == self.standing(durable)
-        self._execute(replica, executor, log, snapshots)
+        self._execute(replica, executor, log, state)
         return durable
 
-    def _execute(self, replica: Replica, executor: Executor, log: Log, snapshots: SnapshotStore) -> None:
+    def _execute(self, replica: Replica, executor: Executor, log: Log, state: StateKeeper) -> None:
         """Execute what the snapshot does not hold; the states must be those that others came to."""
         payloads = BodyCache(log)
         for digest, index in replica.bodies.indices():
             payloads.recovered(digest, index)
-        stage = ApplyLoop(executor, payloads, snapshots, self.node.clock, lambda outcome: None)
+        stage = ApplyLoop(executor, payloads, state, self.node.clock, lambda outcome: None)
         self._compare(executor)
         for output in replica.start(self.node.clock.now_ms()):
             if type(output) is Execute:

@@ -7,6 +7,7 @@ from itertools import count
 from typing import TypeVar
 
 import anyio
+import msgspec
 import pytest
 
 from bftkit.admin import swap_engine
@@ -78,6 +79,12 @@ def group(machine: list[type[Clock]], engine: str, interval: int = INTERVAL) -> 
     return cluster
 
 
+def mend(cluster: Cluster, machine: list[type[Clock]]) -> None:
+    """Let nodes start with the corrected program, which gives other results for the log than the wrong one."""
+    machine[0] = Mended
+    cluster.adapt = lambda parts: msgspec.structs.replace(parts, accept_other_results=True)
+
+
 @pytest.mark.parametrize(
     ("anyio_backend", "engine"),
     [("asyncio", "pbft"), ("asyncio", "raft"), ("asyncio", "hotstuff"), ("trio", "pbft")],
@@ -101,7 +108,7 @@ async def test_members_with_different_states_say_so_until_the_program_is_correct
         with pytest.raises(Rejected, match=ADVICE):
             await swap_engine(cluster.nodes[0], "hotstuff" if engine == "pbft" else "pbft")
 
-        machine[0] = Mended
+        mend(cluster, machine)
         for name in ("n0", "n1", "n2", "n3"):
             await cluster.stop(name)
         for name in ("n0", "n1", "n2", "n3"):
@@ -118,7 +125,7 @@ async def test_nodes_that_restart_one_by_one_with_the_corrected_program_agree_ag
     machine = [Clock]
     async with group(machine, "pbft") as cluster:
         await call_until_refused(cluster.nodes[0])
-        machine[0] = Mended
+        mend(cluster, machine)
         for name in ("n0", "n1", "n2", "n3"):
             await cluster.stop(name)
             await cluster.start(name)

@@ -18,7 +18,15 @@ from bftkit.core.quorum import Quorum
 from bftkit.core.statement import Statement
 from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
-from bftkit.replica.messages import CheckpointVote, Commits, FetchCommits, OfferBodies, PeerStatus, StableCheckpoint
+from bftkit.replica.messages import (
+    CheckpointVote,
+    Commits,
+    FetchCommits,
+    FetchState,
+    OfferBodies,
+    PeerStatus,
+    StableCheckpoint,
+)
 from bftkit.testing.byzantine.behaviours import (
     BEHAVIOURS,
     EVERYTHING,
@@ -141,7 +149,7 @@ def test_message_kinds_are_distinguished():
     assert found["proposal"] is PrePrepare
     assert Suspect in {type(message) for message in said if kind_of(message) == "talk"}
     assert found["checkpoint"] is CheckpointVote
-    assert kind_of(FetchCommits(3)) == "question"
+    assert kind_of(FetchCommits(3)) == kind_of(FetchState(3)) == "question"
     assert kind_of(Prepare(0, 1, bytes(32))) == kind_of(CommitVote(0, 1, bytes(32))) == "vote"
 
 

@@ -137,7 +137,7 @@ def keep_roots(node) -> None:
 
 
 def keep_states(node) -> None:
-    node.application._stage._kept.update(dict.fromkeys(range(4)))
+    node.application._stage.state._kept.update(dict.fromkeys(range(4)))
 
 
 def keep_longer(node) -> None:

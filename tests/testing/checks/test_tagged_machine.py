@@ -29,11 +29,10 @@ class Notes:
 class Shelf(Notes):
     """Has the optional methods."""
 
+    application_version = 2
+
     def apply_batch(self, commands):
         return map(self.apply, commands)
-
-    def settle(self) -> None:
-        self.seen.sort()
 
 
 @given(st.binary(max_size=4), st.binary(max_size=4), st.integers(0, 9), st.integers(0, 9))
@@ -54,11 +53,11 @@ def test_the_machine_receives_commands_without_tags():
 
 def test_optional_methods_are_those_of_the_machine():
     """Without `state_root` the executor digests the snapshot, so the wrapper must not add one."""
-    for optional in ("apply_batch", "settle", "state_root", "check"):
+    for optional in ("apply_batch", "application_version", "state_root", "check"):
         assert not hasattr(TaggedMachine(Notes()), optional)
     tally, shelf = Tally(), Shelf()
     assert TaggedMachine(tally).state_root() == tally.state_root()
     machine = TaggedMachine(shelf)
     assert list(machine.apply_batch([tagged(1, b"b"), tagged(2, b"a")])) == [b"B", b"A"]
-    machine.settle()
-    assert shelf.seen == [b"a", b"b"]
+    assert shelf.seen == [b"b", b"a"]
+    assert machine.application_version == 2

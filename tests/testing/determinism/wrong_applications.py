@@ -13,8 +13,6 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from bftkit import Replicated, command, query
-
 
 class Words:
     """Counts words; each subclass adds one mistake."""
@@ -173,17 +171,12 @@ class Leaving(Words):
         os._exit(3)
 
 
-class CountingQueries(Replicated):
-    """Counts its queries, on the replica that answers them."""
+class CountingQueries(Words):
+    """Counts its queries, on the replica that answers them. A typed class could not: its queries change nothing."""
 
-    value: int = 0
-    queries: int = 0
+    def query(self, request: bytes) -> bytes:
+        return super().execute("queries")
 
-    @command
-    def add(self) -> None:
-        self.value += 1
-
-    @query
-    def get(self) -> int:
-        self.queries += 1
-        return self.value
+    @staticmethod
+    def make_query(source: random.Random) -> bytes:
+        return b"how many"

@@ -158,30 +158,5 @@ def test_a_run_whose_commands_the_machine_does_not_know_fails():
     assert (chosen.ok, chosen.changed_state) == (True, False), "the user knows his commands"
 
 
-class Rounded(Plain):
-    """Keeps fractions that its snapshot lacks, and gives them up at each checkpoint."""
-
-    def apply(self, command):
-        self.total += int(command) / 4
-        return b"%f" % self.total
-
-    def settle(self):
-        self.restore(self.snapshot())
-
-    def query(self, request):
-        return b"%f" % self.total
-
-    def state_root(self):
-        return b"%032f" % self.total
-
-
-@pytest.mark.parametrize("engine", ["pbft", "raft"])
-def test_a_state_that_a_snapshot_changes_is_settled_everywhere(engine):
-    storm = Profile(clients=2, envelopes=20, reads=0.5, crashes=3, checkpoint_interval=2, snapshot_positions=4, swaps=1)
-    for seed in range(3):
-        outcome = simulate(Rounded, seed=seed, faults=storm, engine=engine)
-        assert outcome.ok, outcome.violations
-
-
 def test_the_commands_of_the_class_are_the_default():
     assert simulate(Dict, faults=READS, engine="solo", replicas=1).changed_state

@@ -1,7 +1,7 @@
 """Save a backup from the folder of one node, without a network and without a quorum. The folder is only read."""
 
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,9 +14,10 @@ from bftkit.config.loader import NODE_FILE, NodeConfig, first_genesis, load_gene
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ZERO_DIGEST
-from bftkit.core.merkle import MerkleTree
-from bftkit.errors import ConfigurationError, Rejected
+from bftkit.core.merkle import MerkleRoot, MerkleTree
+from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.execution.executor import Executor
+from bftkit.execution.state_machine import application_name
 from bftkit.network.credentials import read_signing_key
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.file import BackupManifest
@@ -24,9 +25,11 @@ from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.from_files import FIRST_GENESIS_FILE, links_until_joined
 from bftkit.node.load_application import load_application
-from bftkit.node.recovery import head_of, recover_replica
-from bftkit.node.runtime import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from bftkit.node.recovery import open_state, recover_replica
+from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of
+from bftkit.node.state.in_database import DATABASES, STATE_DIRECTORY
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.plugins import load_engine, load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.inputs import Executed
@@ -35,13 +38,17 @@ from bftkit.replica.records import RecordKind, SnapshotManifest
 from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.state.nodes import NodeStore
+from bftkit.state.stream import whole_stream
+from bftkit.state.versions import stored_versions
 from bftkit.storage.atomic_write import join, make_durable_directory, replace_file
 from bftkit.storage.existing import open_existing
 from bftkit.storage.file_header import PREAMBLE_BYTES
 from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage
 from bftkit.storage.snapshots.file import CHUNK_BYTES, read_snapshot
-from bftkit.storage.snapshots.store import SUFFIX, SnapshotStore
+from bftkit.storage.snapshots.store import SUFFIX
+from bftkit.storage.sqlite import SqliteDatabase
 from bftkit.storage.wal.log import Log
 from bftkit.wire.auth import verify
 
@@ -50,6 +57,7 @@ class _Survivor(NamedTuple):
     """What is left of a node."""
 
     storage: Storage
+    data: Path
     first: Genesis
     """Genesis of the first epoch of its cluster."""
     application: str
@@ -86,15 +94,37 @@ def _save_snapshot(node: _Survivor, name: str, path: Path, application: str, sou
         stored = msgspec.msgpack.decode(info.manifest, type=SnapshotManifest)
     except msgspec.DecodeError as error:
         raise UnusableSnapshot(f"its manifest cannot be read: {error}") from error
-    head = MerkleTree(info.total_bytes, CHUNK_BYTES, info.chunk_digests).head
-    manifest = BackupManifest(node.first, stored.links, stored.certificate, head, SystemClock().wall_time())
-    problem = manifest.chain_problem() or manifest.snapshot_problem()
-    if problem is not None:
-        raise UnusableSnapshot(problem)
-    with writing_backup(path, manifest) as writer:
-        writer.add(_chunks(node.storage, file, PREAMBLE_BYTES, info.total_bytes))
-        check = writer.check(application, is_confirmed=trusts_one_member(manifest))
+    with ExitStack() as opened:
+        if stored.database:
+            head, stream = opened.enter_context(_version_in_database(node.data, stored))
+        else:
+            head = MerkleTree(info.total_bytes, CHUNK_BYTES, info.chunk_digests).head
+            stream = _chunks(node.storage, file, PREAMBLE_BYTES, info.total_bytes)
+        manifest = BackupManifest(node.first, stored.links, stored.certificate, head, SystemClock().wall_time())
+        problem = manifest.chain_problem() or manifest.snapshot_problem()
+        if problem is not None:
+            raise UnusableSnapshot(problem)
+        with writing_backup(path, manifest) as writer:
+            writer.add(stream)
+            check = writer.check(application, is_confirmed=trusts_one_member(manifest))
     return SavedBackup.of(path, manifest, source, check)
+
+
+@contextmanager
+def _version_in_database(data: Path, snapshot: SnapshotManifest) -> Iterator[tuple[MerkleRoot, Iterator[bytes]]]:
+    """Yield identity and stream of the typed state that a snapshot names; raises UnusableSnapshot."""
+    if snapshot.database not in DATABASES:
+        raise UnusableSnapshot("it names no database of a node")
+    try:
+        file = data.absolute() / STATE_DIRECTORY / snapshot.database
+        with closing(SqliteDatabase(str(file), read_only=True)) as database:
+            checkpoint = snapshot.certificate.checkpoint
+            trees = next((each.trees for each in stored_versions(database) if each.trees.are_of(checkpoint)), None)
+            if trees is None:
+                raise UnusableSnapshot("its state is no longer in the database")
+            yield trees.head(CHUNK_BYTES), whole_stream(NodeStore(database), trees)
+    except StorageError as error:
+        raise UnusableSnapshot(str(error)) from error
 
 
 def replay_folder(folder: Path, path: Path, application: str = "") -> tuple[SavedBackup, Genesis]:
@@ -112,33 +142,39 @@ def replay_folder(folder: Path, path: Path, application: str = "") -> tuple[Save
         settings = ReplicaSettings.of(config.node.name, genesis, load_engine(genesis.config.engine))
     except ValueError as error:
         raise ConfigurationError(f"{config.path}: {error}") from error
-    with scratch_folder(path) as scratch:
+    with scratch_folder(path) as scratch, ExitStack() as opened:
         copy = _copy(node.storage, FileStorage(scratch / "data"))
-        snapshots = SnapshotStore(copy, SNAPSHOT_DIRECTORY)
         machine = load_application(application or node.application, scratch / "application")
         executor = Executor(machine, genesis, verify, first=node.first, skip=config.node.skipped_commands())
+        state = opened.enter_context(closing(open_state(executor, copy, SystemClock())))
         bodies, identity = (RecordKind.BODY,), identity_of(genesis, config.node.name)
         log = Log.open(copy, LOG_DIRECTORY, identity, indexed_kinds=bodies, replaceable_kinds=bodies, create=False)
         with closing(log):
             records = (LoggedRecord(each.index, each.kind, each.epoch, each.payload) for each in log.records())
             start_file = Path(config.node.genesis).with_name(START_FILE)
             replica = recover_replica(
-                settings, executor, snapshots, records, log.next_index, load_engine, node.links, start_file
+                settings, executor, state, records, log.next_index, load_engine, node.links, start_file
             ).replica
-            position = _execute_log(replica, executor, log, snapshots)
+            position = _execute_log(replica, executor, log, state)
         if not executor.height:
             raise Rejected(f"{folder} holds neither a snapshot nor a command that can be executed")
-        executor.settle()
         end = CheckpointCertificate(Checkpoint(position, executor.height, ZERO_DIGEST, *executor.roots()), None)
-        snapshots.save(executor.height, executor.snapshot(), b"")
-        head, now = head_of(snapshots, executor.height), SystemClock().wall_time()
-        manifest = BackupManifest(node.first, replica.transitions, end, head, now, is_certified=False)
+        head, stream = _present_state(executor, state)
+        manifest = BackupManifest(node.first, replica.transitions, end, head, SystemClock().wall_time(), False)
         with writing_backup(path, manifest) as writer:
-            writer.add(snapshots.parts(executor.height))
+            writer.add(stream)
     return SavedBackup.of(path, manifest, str(folder), "application"), node.first
 
 
-def _execute_log(replica: Replica, executor: Executor, log: Log, snapshots: SnapshotStore) -> int:
+def _present_state(executor: Executor, state: StateKeeper) -> tuple[MerkleRoot, Iterable[bytes]]:
+    """Return the identity and the bytes of the executor's state."""
+    if executor.rows is not None:
+        return executor.flush().head(CHUNK_BYTES), executor.snapshot()
+    info = state.snapshots.save(executor.height, executor.snapshot(), b"")
+    return MerkleTree(info.total_bytes, CHUNK_BYTES, info.chunk_digests).head, state.parts(executor.height)
+
+
+def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKeeper) -> int:
     """Execute the decided batches up to the first missing one; return the last position.
 
     Raises Rejected if the state differs from the newest checkpoint that a quorum has certified.
@@ -146,18 +182,20 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, snapshots: Snap
     bodies, stable = BodyCache(log), replica.checkpoints.stable.checkpoint
     for digest, index in replica.bodies.indices():
         bodies.recovered(digest, index)
-    loop = ApplyLoop(executor, bodies, snapshots, SystemClock(), lambda result: None)
+    loop = ApplyLoop(executor, bodies, state, SystemClock(), lambda result: None)
     # All other outputs are dropped: this copy of the replica must neither send nor sign.
     outputs = replica.start(0)
     jobs = [msgspec.structs.replace(output, snapshot=False) for output in outputs if isinstance(output, Execute)]
     while jobs:
         result = loop.work(jobs)
+        if result.is_full:
+            raise ConfigurationError("the disk of the backup has no room for a copy of the state")
         jobs = result.undone
         roots = {event.position: event.state_root for event in result.events if isinstance(event, Executed)}
         if roots.get(stable.position) not in (None, stable.state_root):
             raise Rejected(
                 f"at height {stable.height} the log leads to another state than a quorum has certified: "
-                f"{type(executor.application).__name__} is not the cluster's application, or is not deterministic"
+                f"{application_name(executor.application)} is not the cluster's application, or is not deterministic"
             )
     return replica.commits.executing
 
@@ -174,7 +212,7 @@ def _survivor(folder: Path, config: NodeConfig | None) -> _Survivor:
     if config is not None and config.node.chain:
         chain = read_proved_chain(Path(config.node.chain), Path(config.node.genesis))
         links = links_until_joined(chain, config, read_signing_key(Path(config.keys.consensus)))
-        return _Survivor(storage, chain.genesis, config.genesis.cluster.application, links)
+        return _Survivor(storage, data, chain.genesis, config.genesis.cluster.application, links)
     # Operators may have written the next engine into the genesis file, so the copy from the first start comes first.
     if (data / FIRST_GENESIS_FILE).is_file():
         genesis = load_genesis(data / FIRST_GENESIS_FILE, load_engines())
@@ -182,12 +220,14 @@ def _survivor(folder: Path, config: NodeConfig | None) -> _Survivor:
         genesis = config.genesis
     else:
         raise ConfigurationError(f"{folder} has no {FIRST_GENESIS_FILE}: name the folder with the node's {NODE_FILE}")
-    return _Survivor(storage, first_genesis(genesis, load_engine(genesis.cluster.engine)), genesis.cluster.application)
+    return _Survivor(
+        storage, data, first_genesis(genesis, load_engine(genesis.cluster.engine)), genesis.cluster.application
+    )
 
 
 def _copy(source: Storage, target: Storage) -> Storage:
-    """Copy log and snapshots, and return the target: opening a log repairs it, and the original must not change."""
-    for directory in filter(source.exists, (LOG_DIRECTORY, SNAPSHOT_DIRECTORY)):
+    """Copy a node's data, and return the target: opening a log repairs it, and the original must not change."""
+    for directory in filter(source.exists, (LOG_DIRECTORY, SNAPSHOT_DIRECTORY, STATE_DIRECTORY)):
         make_durable_directory(target, directory)
         for name in source.list(directory):
             file = join(directory, name)

@@ -3,6 +3,7 @@
 A barrier in the log gives a height above every acknowledged command. The members are asked for a snapshot of at least
 that height, which they take at their next checkpoint; further barriers move an idle log there. The certificate proves
 the roots of a state but not its bytes, so the bytes are those that f + 1 members offer, verified chunk by chunk.
+For a typed application the roots cover the bytes too.
 """
 
 from collections.abc import AsyncIterator, Container, Sequence
@@ -33,6 +34,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import BftkitError, ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.server import BACKUP_CHUNKS, BACKUP_REQUESTS, SNAPSHOT_LISTS, BackupRequest, SnapshotList
+from bftkit.state.stream import verify_chunk
 from bftkit.wire.sanitize import printable
 
 POLL_S = 0.05
@@ -158,7 +160,9 @@ class _Members:
             # first: an invented one then costs no more than a true one.
             for offer in sorted(offers, key=lambda offer: (len(offer.members) < needed, offer.manifest.head.size)):
                 is_confirmed, key = len(offer.members) >= needed, offer.key
-                is_due = anyio.current_time() >= unconfirmed_from and not failed.issuperset(offer.members)
+                # A typed state needs no confirmation: each chunk is verified against the certificate.
+                has_waited = offer.manifest.is_typed or anyio.current_time() >= unconfirmed_from
+                is_due = has_waited and not failed.issuperset(offer.members)
                 if key not in tried and (is_confirmed or is_due):
                     tried.add(key)
                     if is_confirmed:
@@ -337,7 +341,7 @@ class _Members:
             if answer is None:
                 return None
             chunk = BACKUP_CHUNKS.decode(_body_of(answer))
-            if not manifest.head.verify_chunk(number, chunk.data, chunk.path):
+            if not verify_chunk(manifest.checkpoint, manifest.head, number, chunk.data, chunk.path):
                 raise UnusableSnapshot(f"chunk {number} does not belong to its snapshot")
             chunks.append(chunk.data)
         return chunks

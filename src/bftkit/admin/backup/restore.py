@@ -10,7 +10,6 @@ from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis, load_node_config
 from bftkit.config.render import render_start
 from bftkit.errors import ConfigurationError
-from bftkit.execution.executor import sessions_root_of
 from bftkit.execution.state_machine import supported_version
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.backup.start_state import START_FILE
@@ -75,7 +74,7 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
         origin=backup.manifest.first.config.cluster,
         origin_genesis=backup.manifest.first.digest().hex(),
         is_certified=backup.manifest.is_certified,
-        has_dropped_change=backup.header.changes.open is not None,
+        has_dropped_change=backup.changes.open is not None,
     )
 
 
@@ -93,13 +92,13 @@ def _genesis_of_unused(folder: Path) -> Path:
 
 
 def _start_of(backup: BackupFile) -> StartSection:
-    checkpoint, version = backup.manifest.checkpoint, backup.header.changes.application_version
+    checkpoint, version = backup.manifest.checkpoint, backup.changes.application_version
     return StartSection(
         height=checkpoint.height,
         position=checkpoint.position,
         state_root=checkpoint.state_root.hex(),
         # This root also covers the epoch and pending reconfigurations. The new cluster has epoch 0, and none.
-        sessions_root=sessions_root_of(backup.sessions, ChangeState(application_version=version)).hex(),
+        sessions_root=backup.sessions_root_with(ChangeState(application_version=version)).hex(),
         application_version=version,
         origin=backup.manifest.genesis.digest().hex(),
     )
@@ -125,7 +124,7 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
             f"{backup.path} holds a state of {old}, and the cluster in {directory} runs {new}: write the new cluster "
             f"with the --application of the old one. {declare_name(old)}"
         )
-    needed = backup.header.changes.application_version
+    needed = backup.changes.application_version
     if needed == 1 or not genesis.cluster.application:
         return
     with scratch_folder(directory / START_FILE) as folder:

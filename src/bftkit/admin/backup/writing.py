@@ -15,15 +15,16 @@ from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.executor import Executor
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.load_application import load_application
+from bftkit.state.stream import verify_stream
 from bftkit.storage.plain_file import write_json, writing_private_file
 from bftkit.wire.auth import verify
 
 LAST_BACKUP_FILE = "last-backup.json"
 """Name of the record of the last backup, in the folder of a cluster."""
 
-StateCheck = Literal["members", "application", "none"]
-"""What shows that the bytes are the certified state: the word of members of which one is correct; the root that the
-application computes from them here; or nothing yet."""
+StateCheck = Literal["root", "members", "application", "none"]
+"""What shows that the bytes are the certified state: the state root, which covers them for a typed application; the
+word of members of which one is correct; the root that the application computes from them here; or nothing yet."""
 
 
 class SavedBackup(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,6 +102,9 @@ class BackupWriter:
         """
         manifest = self._manifest
         try:
+            if manifest.is_typed:
+                verify_stream(self._read_back(), manifest.checkpoint)
+                return "root"
             manifest.library_state(self._read_back())
         except StorageError as error:
             raise UnusableSnapshot(str(error)) from error

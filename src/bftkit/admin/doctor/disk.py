@@ -11,11 +11,14 @@ from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judg
 from bftkit.admin.doctor.site import LocalNode
 from bftkit.admin.wal_inspect import TORN, inspect_folder
 from bftkit.errors import ConfigurationError, StorageError, UnsupportedFormat
-from bftkit.node.runtime import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.data_folder import folder_problem
 from bftkit.node.safety.disk_space import free_bytes_in
+from bftkit.node.state.in_database import STATE_DIRECTORY
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 from bftkit.observability.machine_report import DiskUse
 from bftkit.replica.settings import ReplicaTuning
+from bftkit.replica.sync.log_budget import STATES_ON_DISK
 from bftkit.storage.existing import open_existing
 from bftkit.storage.file_system import IN_MEMORY, UNKNOWN, file_system
 from bftkit.storage.files import sync_file
@@ -44,7 +47,10 @@ def disk_space(node: LocalNode) -> Iterator[Observation]:
     """The disk has room for the log at its limit and for three snapshots."""
     storage = open_existing(node.data)
     log, snapshots = _sizes(storage, LOG_DIRECTORY), _sizes(storage, SNAPSHOT_DIRECTORY)
-    used, state = sum(log.values()) + sum(snapshots.values()), max(snapshots.values(), default=0)
+    database = sum(_sizes(storage, STATE_DIRECTORY).values())
+    used = sum(log.values()) + sum(snapshots.values()) + database
+    # A database holds the versions of its snapshots itself, so its size says little about that of one state.
+    state = max([database // STATES_ON_DISK, *snapshots.values()])
     disk = DiskUse(free_bytes=free_bytes_in(node.disk), used_bytes=used, state_bytes=state)
     yield judge_space(disk, node.config.storage.log_limit())
 

@@ -5,7 +5,7 @@
     preamble 16 | length 8 | manifest | SHA-256 of the manifest 32 | state
 
 The manifest holds the chain of epochs, the certified checkpoint, and the Merkle root of the state. The state is a
-stream of `bftkit.execution.snapshot_codec`, and is never in memory as a whole.
+stream of `bftkit.state.stream` or, for bytes, of `bftkit.execution.snapshot_codec`. It is never in memory as a whole.
 """
 
 import os
@@ -23,10 +23,13 @@ from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, StorageError
 from bftkit.execution.executor import sessions_root_of
+from bftkit.execution.library_rows import LibraryRows
 from bftkit.execution.sessions import SessionTable
-from bftkit.execution.snapshot_codec import SnapshotHeader, open_image
+from bftkit.execution.snapshot_codec import open_image
+from bftkit.reconfig.commands import ChangeState
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
+from bftkit.state.stream import is_stream_of, verify_stream
 from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
 from bftkit.wire.auth import verify
 
@@ -63,6 +66,11 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the genesis of the epoch that the state belongs to."""
         return genesis_for_checkpoint(self.first, self.links, self.certificate)
 
+    @property
+    def is_typed(self) -> bool:
+        """Return whether the state is that of a typed application, whose bytes the checkpoint covers."""
+        return is_stream_of(self.checkpoint, self.head)
+
     def chain_problem(self) -> str | None:
         """Return why the transitions do not follow from the first genesis, or None."""
         problem = self.first.first_epoch_problem()
@@ -79,10 +87,14 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return "its size is impossible"
         return certification_problem(self.genesis, self.certificate, verify) if self.is_certified else None
 
-    def library_state(self, chunks: Iterable[bytes]) -> tuple[SnapshotHeader, SessionTable]:
-        """Return header and sessions from the first chunks; StorageError if they are not those of the checkpoint."""
-        header, _ = open_image(chunks)
+    def library_state(self, chunks: Iterable[bytes]) -> tuple[ChangeState, SessionTable]:
+        """Return pending reconfigurations and sessions from the first chunks; StorageError unless certified."""
         sessions = SessionTable(self.first.config.limits)
+        if self.is_typed:
+            library = LibraryRows.from_stream(chunks, self.checkpoint)
+            sessions.load_each(library.sessions.values())
+            return library.changes, sessions
+        header, _ = open_image(chunks)
         try:
             sessions.load(header.sessions)
         except msgspec.DecodeError as error:
@@ -90,7 +102,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         found = header.height, sessions_root_of(sessions, header.changes)
         if found != (self.checkpoint.height, self.checkpoint.sessions_root):
             raise StorageError("its height or its client sessions differ from the certified ones")
-        return header, sessions
+        return header.changes, sessions
 
     def encode(self) -> bytes:
         """Return the beginning of the file, up to the state."""
@@ -101,7 +113,8 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class BackupFile:
     """A backup on the disk whose bytes and signatures are verified.
 
-    Only the application can compute the root of its own part, so the caller compares that one with the checkpoint.
+    Only a state machine of bytes can compute the root of its own part, so the caller compares that one with the
+    checkpoint.
     """
 
     def __init__(self, path: Path) -> None:
@@ -122,11 +135,21 @@ class BackupFile:
         if problem is not None:
             raise self._unusable(problem)
         try:
-            self.header: SnapshotHeader
+            self.changes: ChangeState
             self.sessions: SessionTable
-            self.header, self.sessions = self.manifest.library_state(self.chunks())
+            self.changes, self.sessions = self.manifest.library_state(self.chunks())
+            if self.manifest.is_typed:
+                verify_stream(self.chunks(), self.manifest.checkpoint)
         except StorageError as error:
             raise self._unusable(str(error)) from error
+
+    def sessions_root_with(self, changes: ChangeState) -> bytes:
+        """Return the sessions root that the state has with other pending reconfigurations."""
+        if not self.manifest.is_typed:
+            return sessions_root_of(self.sessions, changes)
+        return (
+            LibraryRows.from_stream(self.chunks(), self.manifest.checkpoint)._replace(changes=changes).sessions_root()
+        )
 
     def _read_manifest(self) -> tuple[BackupManifest, int]:
         """Return the manifest, and the offset of the state."""
@@ -152,14 +175,17 @@ class BackupFile:
         return manifest, state_at
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the state; raise ConfigurationError after the last chunk if one of them is damaged."""
+        """Yield the state; raise ConfigurationError after the last chunk if one of them is damaged.
+
+        The reader of a typed state verifies each node itself.
+        """
         head, digests = self.manifest.head, list[bytes]()
         with self.path.open("rb") as file:
             file.seek(self._state_at)
             while chunk := file.read(min(head.chunk_bytes, LONGEST_CHUNK_BYTES)):
                 digests.append(sha256(chunk).digest())
                 yield chunk
-        if MerkleTree(head.size, head.chunk_bytes, digests).head != head:
+        if not self.manifest.is_typed and MerkleTree(head.size, head.chunk_bytes, digests).head != head:
             raise self._unusable("its state is damaged")
 
     def _unusable(self, problem: str) -> ConfigurationError:

@@ -20,8 +20,9 @@ from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.replica_loop import ReplicaLoop
-from bftkit.replica.inputs import SnapshotWanted
-from bftkit.storage.snapshots.store import ServedChunk, SnapshotStore
+from bftkit.node.state.keeper import StateKeeper
+from bftkit.replica.inputs import SnapshotFetched, SnapshotWanted
+from bftkit.storage.snapshots.store import ServedChunk
 from bftkit.wire.auth import SigningKey, verify
 from bftkit.wire.codec import Codec
 
@@ -68,13 +69,11 @@ BACKUP_CHUNKS: Codec[ServedChunk] = Codec(ServedChunk)
 class BackupServer:
     """Answers the requests of operators for the snapshots of one node."""
 
-    def __init__(
-        self, parts: NodeComponents, loop: ReplicaLoop, snapshots: SnapshotStore, audit: AuditRecorder
-    ) -> None:
+    def __init__(self, parts: NodeComponents, loop: ReplicaLoop, state: StateKeeper, audit: AuditRecorder) -> None:
         self._first = parts.first_genesis
         self._clock = parts.clock
         self._loop = loop
-        self._snapshots = snapshots
+        self._state = state
         self._audit = audit
         self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
         """Client, operator and height of the latest downloads that the audit log has."""
@@ -122,8 +121,9 @@ class BackupServer:
     async def _chunk(self, height: int, number: int) -> ServedChunk:
         chunk = None
         if any(certificate.checkpoint.height == height for certificate, _ in self._held()):
+            self._loop.handle(SnapshotFetched(self._clock.now_ms()))
             try:
-                chunk = await anyio.to_thread.run_sync(self._snapshots.serve, height, number)
+                chunk = await anyio.to_thread.run_sync(self._state.serve, height, number)
             except StorageError as error:
                 raise Rejected(f"its snapshot cannot be read: {error}") from error
         if chunk is None:

@@ -10,10 +10,12 @@ from bftkit.client.admin_messages import (
     EPOCH_HISTORIES,
     PROOFS,
     READS_ARE_ORDERED,
+    ROW_ANSWERS,
+    ROW_REQUESTS,
     AdminRequest,
     AdminResponse,
 )
-from bftkit.errors import MalformedMessage, NotReady, Rejected
+from bftkit.errors import BftkitError, MalformedMessage, NotReady, Rejected
 from bftkit.execution.state_machine import application_name
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, ReadOutcome, query_state
@@ -79,7 +81,10 @@ class AdminHandler:
         if ask.verb == "query" and node.apply_loop.is_replaying:
             return AdminResponse(ask.id, False, REPLAYING.encode(), height, retry=True)
         if ask.verb == "query":
-            outcome: ReadOutcome = await node.apply_loop.call(query_state, node.apply_loop.executor, ask.body)
+            try:
+                outcome: ReadOutcome = await node.apply_loop.call(query_state, node.apply_loop.executor, ask.body)
+            except BftkitError as error:  # of the database: the apply loop stops the node
+                return AdminResponse(ask.id, False, str(error).encode(), height, retry=True)
             return outcome.answer(ask)
         return await self._answer_about_log(ask, asker, height)
 
@@ -93,6 +98,9 @@ class AdminHandler:
                 return AdminResponse(
                     ask.id, True, PROOFS.encode(node.prover.prove(_number_in("a height", ask))), height
                 )
+            if ask.verb == "prove-row":
+                answer = await node.prover.prove_row(ROW_REQUESTS.decode(ask.body))
+                return AdminResponse(ask.id, True, ROW_ANSWERS.encode(answer), height)
             if ask.verb == "backup":
                 return AdminResponse(ask.id, True, await node.backups.answer(ask.body, asker), height)
             if ask.verb == "over":

@@ -69,6 +69,12 @@ class LocalClient:
             client, timeout = await self._open(timeout)
             return await client.query(request, timeout=timeout)
 
+    async def barrier(self, timeout: float) -> int:
+        """Order a request without any effect; see `ClientAdmin.changed_height`."""
+        with self._explained():
+            client, timeout = await self._open(timeout)
+            return await client.admin.changed_height(timeout=timeout)
+
     async def ready(self) -> None:
         """Wait until the node has executed the command that opens the client's session."""
         await self._open(math.inf)

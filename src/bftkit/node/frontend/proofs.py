@@ -1,22 +1,44 @@
-"""Inclusion proofs for light clients, which hold no log: one batch and its height."""
+"""Proofs for light clients, which hold neither log nor state: of one batch and its height, or of one row."""
 
+from contextlib import suppress
+
+import anyio
+
+from bftkit.client.admin_messages import RowAnswer, RowRequest
+from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES
-from bftkit.errors import NotReady, Rejected, StorageError
+from bftkit.errors import ClientError, NotReady, Rejected, StorageError
+from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
+from bftkit.node.frontend.local_client import LocalClient
+from bftkit.node.state.in_database import StateInDatabase
 from bftkit.reconfig.inclusion_proof import InclusionProof
 from bftkit.replica.replica import Replica
+from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.framing import CAPS, FrameType
 
 MOST_BYTES = CAPS[FrameType.ADMIN_REPLY] - 64 * 1024
 """Largest batch with the digests after it; the rest of a frame is for the certificate."""
 
+CHECKPOINT_PAUSE_S = 1.0
+"""Shortest pause between two checkpoints that this node brings about for proofs: each takes an interval of
+positions."""
+BARRIER_S = 5.0
+POLL_S = 0.02
+"""Pause between two looks at the stable checkpoint, for the node's own program."""
+
 
 class Prover:
-    """Proves what one node has in its log."""
+    """Proves what one node has in its log and in its state."""
 
-    def __init__(self, replica: Replica, payloads: BodyCache) -> None:
+    def __init__(self, replica: Replica, payloads: BodyCache, apply_loop: ApplyLoop, local: LocalClient) -> None:
         self._replica = replica
         self._payloads = payloads
+        self._apply_loop = apply_loop
+        self._local = local
+        self._wanted_height = 0
+        self._wanted = anyio.Event()
+        """Set when a proof of a row waits for a checkpoint."""
 
     def prove(self, height: int) -> InclusionProof:
         """Return a proof that a batch is in the log at a height; `inclusion_problem` verifies it.
@@ -43,3 +65,54 @@ class Prover:
         if size > MOST_BYTES:
             raise Rejected(f"the proof of height {height} has {size} bytes, and an answer at most {MOST_BYTES}")
         return InclusionProof(path, stable, body[0], bytes(body[1]))
+
+    async def prove_row(self, request: RowRequest) -> RowAnswer:
+        """Return the proof of a row at the stable checkpoint.
+
+        Raises NotReady if that is older than the request allows, and Rejected if the application is not typed or the
+        proof is too large to be sent.
+        """
+        state, stable, height = self._apply_loop.state, self._replica.checkpoints.stable, max(1, request.height)
+        if not isinstance(state, StateInDatabase):
+            raise Rejected("the application of this cluster is no typed class, so it has no rows")
+        if stable.checkpoint.height < height:
+            if height <= self._replica.commits.height:
+                self._wanted_height = max(self._wanted_height, height)
+                self._wanted.set()
+            raise NotReady(f"no certified checkpoint covers height {height} yet")
+        try:
+            steps = await self._apply_loop.call(state.prove, stable.checkpoint, request.row)
+        except StorageError as error:
+            raise NotReady(f"its state cannot be read: {error}") from error
+        if steps is None:
+            raise NotReady("it does not have the state of its stable checkpoint")
+        if (size := sum(map(len, steps))) > MOST_BYTES:
+            raise Rejected(f"the proof of this row has {size:,} bytes, and an answer at most {MOST_BYTES:,}")
+        return RowAnswer(stable, tuple(steps))
+
+    async def own_proof(self, first: Genesis, row: bytes, timeout: float) -> RowEvidence:
+        """Return the evidence for a row, for the node's own program; raises as `Node.prove`."""
+        deadline = anyio.current_time() + timeout
+        request = RowRequest(row, await self._local.barrier(timeout))
+        while True:
+            try:
+                answer = await self.prove_row(request)
+                return RowEvidence(row, first, self._replica.transitions, answer.checkpoint, answer.steps)
+            except NotReady:
+                if anyio.current_time() >= deadline:
+                    raise
+            await anyio.sleep(POLL_S)
+
+    async def run(self) -> None:
+        """Move the log to its next checkpoint whenever a proof waits for one, until cancelled."""
+        commits = self._replica.commits
+        while True:
+            await self._wanted.wait()
+            last = commits.position - commits.position % commits.interval
+            height, _ = commits.roots_at(last) or (0, b"")
+            if max(height, self._replica.checkpoints.stable.checkpoint.height) < self._wanted_height:
+                with suppress(ClientError):  # the client of the proof asks again, and learns why there is none
+                    while commits.position < last + commits.interval:
+                        await self._local.barrier(BARRIER_S)
+                await anyio.sleep(CHECKPOINT_PAUSE_S)
+            self._wanted = anyio.Event()

@@ -6,6 +6,7 @@ import traceback
 from bftkit.clock import Clock
 from bftkit.execution.user_code import FailedCall
 from bftkit.observability.log_lines import log_event
+from bftkit.typed.transaction import large_field_warning
 
 PAUSE_MS = 60_000
 """Shortest time between two tracebacks of the same kind of exception: clients may cause any number of them."""
@@ -35,6 +36,16 @@ class FailureLog:
         text = f"{which} has raised {kind}{f'; {more} more since the last message' if more else ''}"
         about = {"height": failed.height, "index": failed.index, "kind": kind}
         log_event(_logger, logging.WARNING, self._node, "command_failed", text, failed.error, **about)
+
+    def note_large_field(self, field: str, size: int) -> None:
+        """Log that a plain field of a typed class has become large."""
+        text = large_field_warning(field, size)
+        log_event(_logger, logging.WARNING, self._node, "large_field", text, field=field, bytes=size)
+
+    def note_unchecked_results(self) -> None:
+        """Log that the node would not notice a changed program."""
+        text = "accepts other results than before: remove `accept_other_results` once the members agree again"
+        log_event(_logger, logging.WARNING, self._node, "accepts_other_results", text)
 
 
 def _place(error: BaseException) -> str:

@@ -70,7 +70,7 @@ def _build_problem(replica: Replica, change: Change, engines: Mapping[str, Engin
 
 
 def _state_bytes(executor: Executor) -> int:
-    return sum(map(len, executor.snapshot()))
+    return executor.flush().size if executor.rows is not None else sum(map(len, executor.snapshot()))
 
 
 def _time_roots(executor: Executor) -> float:

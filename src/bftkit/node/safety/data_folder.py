@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Final
 
 from bftkit.errors import ConfigurationError
+from bftkit.node.state.keeper import StateKeeper
 from bftkit.storage.existing import check_folder
 from bftkit.storage.files import DIRECTORY_MODE, FileStorage
 from bftkit.storage.interface import Storage
-from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
 
 
@@ -50,13 +50,15 @@ def folder_problem(path: Path) -> str | None:
     return f"user {os.geteuid()}, who runs this, may not read and write there; it is user {owner}'s, with mode {mode:o}"
 
 
-def damage_found(log: Log, snapshots: SnapshotStore) -> str:
+def damage_found(log: Log, state: StateKeeper) -> str:
     """Describe the damage that recovery has found on the disk, and how the node repairs it; empty without damage."""
     damages = [
         f"the snapshot at height {damaged.height} cannot be used ({damaged.reason}): "
         "the node starts from an older one and the log"
-        for damaged in snapshots.damaged.values()
+        for damaged in state.snapshots.damaged.values()
     ]
+    if state.damage:
+        damages.append(state.damage)
     if log.damaged:
         first = min(log.damaged)
         damages.append(

@@ -38,7 +38,7 @@ async def measure_disk(
         # The last measurement stays valid if a snapshot is removed meanwhile. The log reports a disk that fails.
         with suppress(OSError, StorageError):
             free, snapshots = await anyio.to_thread.run_sync(
-                lambda: (free_bytes(), disk.snapshots.total_bytes()), abandon_on_cancel=True, limiter=limiter
+                lambda: (free_bytes(), disk.state.total_bytes()), abandon_on_cancel=True, limiter=limiter
             )
             measured = DiskMeasured(clock.now_ms(), free, disk.log.total_bytes, snapshots)
             loop.handle(measured)

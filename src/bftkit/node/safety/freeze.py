@@ -14,6 +14,7 @@ import msgspec
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import canonical
 from bftkit.errors import ApplicationError, BftkitError, DiskRolledBack, StateDiverged, StorageError
+from bftkit.execution.state_machine import application_class
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
@@ -146,7 +147,7 @@ class Freezer:
     def _report(self, states: DivergedState, base: Checkpoint) -> DivergenceReport:
         settings, checkpoints = self._replica.settings, self._replica.checkpoints
         stable = checkpoints.stable.checkpoint
-        application = type(self._apply_loop.executor.application)
+        application = application_class(self._apply_loop.executor.application)
         return DivergenceReport(
             node=settings.name,
             cluster=settings.genesis.config.cluster,
@@ -173,7 +174,7 @@ class Freezer:
         if digests is not None:
             contents["digests"] = _in_blocks(digests)
         if base.height:
-            contents["state"] = self._disk.snapshots.parts(base.height)
+            contents["state"] = self._disk.state.parts(base.height)
         return keep_bundle(self._storage, msgspec.structs.replace(report, height=executor.height), contents)
 
     def _with_body(self, batch: LoggedBatch) -> bytes:

@@ -19,15 +19,15 @@ from bftkit.core.epoch import Genesis
 from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.execution.executor import Executor
 from bftkit.execution.sessions import SessionTable
-from bftkit.execution.state_machine import StateMachine
 from bftkit.node.safety.divergence_bundle import Bundle, LoggedBatch, Roots
 from bftkit.observability.node_status import FirstDifference, Outcome
+from bftkit.typed.machine import Application, state_machine_of
 from bftkit.wire.auth import SignatureVerifier
 
 KEYS_FOLLOWED = 1000
 """Most differing keys whose history is compared, in the order of the keys."""
 
-MakeApplication = Callable[[], StateMachine]
+MakeApplication = Callable[[], Application]
 
 
 class KeyDifference(msgspec.Struct, frozen=True):
@@ -99,10 +99,8 @@ class _SecondExecution:
         self._bundle = bundle
         (genesis,) = bundle.blocks("genesis")
         self._genesis = msgspec.msgpack.decode(genesis, type=Genesis)
-        self._application = make_application()
+        self._application = state_machine_of(make_application())
         self._executor = Executor(self._application, self._genesis, SignatureVerifier().verify)
-        report = bundle.report
-        self._checkpoints = {roots.height for roots in (*report.checkpoints, report.own, report.certified)}
         if bundle.has("state"):
             self._executor.restore(bundle.blocks("state"))
         else:
@@ -115,8 +113,6 @@ class _SecondExecution:
             batch = msgspec.msgpack.decode(block, type=LoggedBatch)
             self._executor.enter_epoch(batch.epoch)
             self._executor.execute(batch.ref, batch.blob, batch.height)
-            if batch.height in self._checkpoints:
-                self._executor.settle()
             yield batch.height
 
     def is_at(self, roots: Roots) -> bool:

@@ -18,7 +18,7 @@ from bftkit.replica.context import ReplicaContext
 from bftkit.replica.decisions import Decisions
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_end import EpochEnd
-from bftkit.replica.messages import Commits, FetchCommits
+from bftkit.replica.messages import Commits, FetchCommits, FetchState
 from bftkit.replica.outputs import Report
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.peers import Peers
@@ -86,7 +86,10 @@ class CatchUp:
             self._peers.ignore_status(peer)
         self._next_peer = peer + 1
         self._requested_from = own
-        self._context.emit(Send(peer, FetchCommits(own)))
+        if self._commits.lacks_state and self._context.settings.is_typed:
+            self._context.emit(Send(peer, FetchState(self._commits.oldest_useful_state)))
+        else:
+            self._context.emit(Send(peer, FetchCommits(own)))
         return True
 
     def _may_help(self, peer: ReplicaIndex, position: int) -> bool:

@@ -10,7 +10,7 @@ from bftkit.replica.batching.dissemination import Dissemination
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.inputs import SnapshotInstalled, SnapshotSaved
-from bftkit.replica.messages import CheckpointVote
+from bftkit.replica.messages import CheckpointVote, FetchState
 from bftkit.replica.outputs import DivergedState, Report, SaveSnapshot, Trim
 from bftkit.replica.records import RecordKind
 from bftkit.replica.sync.checkpoints import Checkpoints, PendingSnapshots, report_divergence
@@ -38,6 +38,8 @@ class Checkpointing:
         """Checkpoint whose snapshot is to be saved at the end of this step."""
         self._needed_from = 0
         """Log index of the first record that the older snapshot needs; 0 while unknown."""
+        self._requested: dict[str, tuple[int, int]] = {}
+        """For each peer that has had a snapshot taken: how often, and from when on it may do so again."""
 
     # -- votes ----------------------------------------------------------------------------------------------------
 
@@ -128,6 +130,23 @@ class Checkpointing:
             self._snapshot_due = certificate
         elif last is not None:
             self._commits.snapshot_every_checkpoint()  # only older states were in memory: take another one soon
+
+    def on_fetch_state(self, sender: ReplicaIndex, message: FetchState) -> None:
+        """Offer a snapshot to a peer without a state; take one at the stable checkpoint if the last one is too old.
+
+        An idle group would never take one by itself. The peer repeats its request, and gets the offer then.
+        """
+        context, held, stable = self._context, self._serving.snapshot, self._checkpoints.stable
+        is_too_old = held is None or held[0].position < message.position
+        if not (is_too_old and context.settings.is_typed and 0 < message.position <= stable.position):
+            self._serving.offer_state(sender)
+            return
+        name = context.settings.membership.name(sender)
+        count, allowed_at = self._requested.get(name, (0, context.now))
+        # Ever longer pauses: a Byzantine peer could otherwise replace each snapshot that a correct one is fetching.
+        if context.now >= allowed_at and stable.position <= self._commits.executed:
+            self._requested[name] = count + 1, context.now + (context.settings.tuning.sync_grace_ms << count)
+            self._snapshot_due = stable
 
     def end_step(self) -> None:
         """Have the snapshot saved that this step has made due."""

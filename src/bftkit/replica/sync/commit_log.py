@@ -34,6 +34,8 @@ class SnapshotSchedule(NamedTuple):
     """Bytes in the log that the period should not exceed, however large the state."""
     share: float = 1.0
     """Part of each threshold that applies to this replica."""
+    waits_for_log: bool = True
+    """Whether a large state is a reason to wait: a snapshot copies it, or a peer is fetching the last one."""
 
 
 class _Unexecuted(NamedTuple):
@@ -83,6 +85,9 @@ class CommitLog:
         """The first checkpoint from this height on takes a snapshot, for a backup."""
         self.state_bytes: int = 0
         """Size of the last durable snapshot: the next one waits until a comparable amount was committed."""
+        self.is_snapshot_fetched: bool = False
+        """Whether a peer or an operator has fetched a chunk since the last snapshot was scheduled."""
+        self._oldest_state = 0
         self._snapshot_at_every_checkpoint = False
         self.keep_final_state: bool = False
         """Whether the application must keep the state at the end of the epoch, for replicas that have to fetch it."""
@@ -90,6 +95,20 @@ class CommitLog:
     def note_snapshot(self, size: int) -> None:
         """Record the size of the last durable snapshot."""
         self.state_bytes = size
+
+    def note_fetched(self) -> None:
+        """Record that a chunk of a snapshot was fetched. Its receiver will need the log behind that snapshot."""
+        self.is_snapshot_fetched = True
+
+    def lose_state(self, stable: int) -> None:
+        """Record that the application has no state; it needs a snapshot at or above the stable checkpoint."""
+        self.executed = self.executing = 0
+        self._oldest_state = stable
+
+    @property
+    def oldest_useful_state(self) -> int:
+        """Return the lowest position of a snapshot from which this log can be continued."""
+        return max(self.base, self._oldest_state)
 
     def note_executed(self, position: int) -> None:
         """Record that the application has confirmed the positions up to this one."""
@@ -182,7 +201,9 @@ class CommitLog:
         for entry, height, *_ in self._waiting:
             yield from enumerate(entry.refs, height + 1)
 
-    def execute_next(self, schedule: SnapshotSchedule, epoch: int = 0, trusts_members: bool = False) -> Execute:
+    def execute_next(
+        self, schedule: SnapshotSchedule, epoch: int = 0, trusts_members: bool = False, stable: int = 0
+    ) -> Execute:
         """Return the output that passes the next position to the application, and count it as executing.
 
         It asks for a snapshot at a checkpoint if enough positions or bytes were committed since the last one, and at
@@ -197,10 +218,12 @@ class CommitLog:
         snapshot = is_due or (at_cut and self.keep_final_state)
         if snapshot:
             self._last_snapshot, self._snapshot_height = entry.position, height + len(entry.refs)
-            self.bytes_since_snapshot = 0
+            self.bytes_since_snapshot, self.is_snapshot_fetched = 0, False
         roots = at_checkpoint or at_cut
         certificate = entry.proof.certificate
-        return Execute(entry.position, first_height, entry.refs, certificate, roots, snapshot, epoch, trusts_members)
+        return Execute(
+            entry.position, first_height, entry.refs, certificate, roots, snapshot, epoch, trusts_members, stable
+        )
 
     def want_snapshot(self, height: int) -> None:
         """Take a snapshot at the next checkpoint of this height or a later one, unless one is scheduled already."""
@@ -222,7 +245,7 @@ class CommitLog:
             return True
         due = positions >= share * schedule.positions or decided >= share * schedule.batch_bytes
         # A large state is worth saving only when executing the log again would take as long as reading it.
-        return due and decided + positions * POSITION_BYTES >= share * self.state_bytes
+        return due and (not schedule.waits_for_log or decided + positions * POSITION_BYTES >= share * self.state_bytes)
 
     def snapshot_every_checkpoint(self) -> None:
         """Take a snapshot at every checkpoint until one becomes durable.

@@ -22,7 +22,7 @@ ROOMY_LOG_BYTES = 2 << 30
 SEGMENTS = 32
 """Segments in a log at its limit. Only whole segments are deleted, so one of them is waste."""
 
-_STATES_ON_DISK = 3
+STATES_ON_DISK = 3
 """Two snapshots are kept, and a third one is being written."""
 
 _RESERVE = 2
@@ -39,7 +39,7 @@ def wanted_log_bytes(max_log_bytes: int | None, state_bytes: int) -> int:
 
 def needed_bytes(log_bytes: int, state_bytes: int) -> int:
     """Return the space that log and snapshots need, for a limit of the log and the size of one snapshot."""
-    return _STATES_ON_DISK * state_bytes + _RESERVE * log_bytes
+    return STATES_ON_DISK * state_bytes + _RESERVE * log_bytes
 
 
 @dataclass(eq=False)
@@ -100,10 +100,13 @@ class LogBudget:
     def schedule(self) -> SnapshotSchedule:
         """Return when the next snapshot is due."""
         tuning, limit = self._context.settings.tuning, self.limit
-        size = min(tuning.snapshot_bytes, max(_EARLIEST_SNAPSHOT_BYTES, 8 * self._commits.state_bytes))
+        # A snapshot of a typed state costs nothing, and a short log makes a restart quick. But a replica that fetches
+        # one needs time in proportion to the state, and then all of the log since.
+        waits = not self._context.settings.is_typed or self._commits.is_snapshot_fetched
+        size = min(tuning.snapshot_bytes, max(_EARLIEST_SNAPSHOT_BYTES, 8 * self._commits.state_bytes * waits))
         # The log holds two periods between snapshots: they get half of it.
         latest = 0 if self._is_exceeded(limit) else limit // 4
-        return SnapshotSchedule(tuning.snapshot_positions, size, latest, self._share())
+        return SnapshotSchedule(tuning.snapshot_positions, size, latest, self._share(), waits)
 
     def _allowance(self, limit: int) -> int:
         """Return the mean size of a position with which the log keeps its limit, with a snapshot at each checkpoint."""

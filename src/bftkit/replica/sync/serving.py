@@ -146,6 +146,7 @@ class SyncServer:
         if held is None or held[1] != message.head:
             self.offer_state(sender, message.head)
         elif 0 <= message.number < message.head.chunks:
+            self._commits.note_fetched()
             self._requests.add(sender, message)
             self.send_chunks()
 

@@ -12,6 +12,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Send
 from bftkit.replica.messages import FetchSnapshot, SnapshotChunk
+from bftkit.state.stream import verify_chunk
 
 MAX_REQUESTS_PER_PEER = 2
 """Outstanding chunk requests to one member."""
@@ -120,7 +121,7 @@ class Download:
 
     def add_chunk(self, sender: ReplicaIndex, chunk: SnapshotChunk) -> bool:
         """Accept a chunk, requested or not; return False if it does not belong to the snapshot."""
-        if not self.head.verify_chunk(chunk.number, chunk.data, chunk.path):
+        if not verify_chunk(self.certificate.checkpoint, self.head, chunk.number, chunk.data, chunk.path):
             return False
         self.sources.add(sender)
         self._requested.pop(chunk.number, None)

@@ -13,13 +13,16 @@ trust:
 
 A member whose download failed moves to the end of the queue, and is not excluded: its line may only be slow. So at most
 f Byzantine members have one turn each before an honest one has its own. See decision 0032.
+
+The state of a typed application has one encoding, and the certificate covers its bytes and its size. So each of its
+chunks is verified against the certificate, and a single source can do no more than be slow.
 """
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from bftkit.core.checkpoint import Checkpoint
-from bftkit.core.ids import ReplicaIndex
+from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.mempool import Mempool
@@ -31,6 +34,7 @@ from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.snapshot_download import Download
 from bftkit.replica.sync.timers import SYNC_TIMER, arm, arm_sync
+from bftkit.state.stream import is_stream_of
 
 MAX_SNAPSHOT_BYTES = 4_294_967_296
 """Largest snapshot that is fetched on the word of fewer than f + 1 members."""
@@ -132,6 +136,9 @@ class StateTransfer:
         if head.size < 1 or head.chunk_bytes != self._context.settings.tuning.snapshot_chunk_bytes:
             self._context.emit(Report("rejected", "a snapshot of impossible size", sender))
             return
+        if self._context.settings.is_typed != is_stream_of(message.certificate.checkpoint, head):
+            self._context.emit(Report("rejected", "a snapshot of another kind of application", sender))
+            return
         self.offers[sender] = message
         # The offer is stored all the same, in case the installation fails.
         if self.installing is not None:
@@ -163,7 +170,7 @@ class StateTransfer:
         """Return whether a snapshot would advance this replica further than its own log can."""
         commits = self._commits
         is_further = position > commits.executed and (position > commits.position or self._is_blocked())
-        return is_further and position >= commits.base
+        return is_further and position >= commits.oldest_useful_state
 
     def _is_blocked(self) -> bool:
         """Return whether the next position cannot be executed: a batch body or the state before it is missing."""
@@ -174,6 +181,8 @@ class StateTransfer:
 
         One of those is from an honest member, and states grow between snapshots.
         """
+        if self._context.settings.is_typed:
+            return LARGEST_NUMBER  # each chunk proves the size
         weak = self._context.settings.membership.quorum.weak
         sizes = sorted(offer.head.size for offer in self.offers if offer is not None)
         return 2 * max(sizes[:weak]) if 1 < weak <= len(sizes) else MAX_SNAPSHOT_BYTES

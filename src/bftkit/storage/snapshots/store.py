@@ -57,7 +57,7 @@ class SnapshotStore:
         """Open a directory and remove what a crash has left. All its files must have the same chunk length."""
         self._storage = storage
         self._directory = directory
-        self._chunk_bytes = chunk_bytes
+        self.chunk_bytes = chunk_bytes
         self._verified: dict[int, SnapshotInfo] = {}
         self._trees: dict[int, MerkleTree] = {}
         self._incoming: IncomingSnapshot | None = None
@@ -90,7 +90,7 @@ class SnapshotStore:
         Raises:
             StorageFull: the disk is full. Nothing is left of the snapshot.
         """
-        writer = SnapshotWriter(height, manifest, self._chunk_bytes)
+        writer = SnapshotWriter(height, manifest, self.chunk_bytes)
         replace_file(self._storage, self._path(height), writer.content(parts))
         return self._saved(writer.info())
 
@@ -120,7 +120,7 @@ class SnapshotStore:
         path = self._path(height)
         if height in self.damaged or not self._storage.exists(path):
             return None
-        found = read_snapshot(self._storage, path, height, self._chunk_bytes)
+        found = read_snapshot(self._storage, path, height, self.chunk_bytes)
         if isinstance(found, str):
             self._report(height, found)
             return None
@@ -131,7 +131,7 @@ class SnapshotStore:
         """Return the Merkle tree over the chunks of a snapshot, or None if it is missing or damaged."""
         tree = self._trees.get(height)
         if tree is None and (info := self.get(height)) is not None:
-            tree = self._trees[height] = MerkleTree(info.total_bytes, self._chunk_bytes, info.chunk_digests)
+            tree = self._trees[height] = MerkleTree(info.total_bytes, self.chunk_bytes, info.chunk_digests)
         return tree
 
     def serve(self, height: int, number: int) -> ServedChunk | None:
@@ -208,7 +208,7 @@ class SnapshotStore:
 
     def arrived(self) -> Arrived | None:
         """Return the newest snapshot that a previous run has received in part, or None."""
-        return arrived_before(self._storage, self._directory, self._chunk_bytes)
+        return arrived_before(self._storage, self._directory, self.chunk_bytes)
 
     def receive(self, height: int, head: MerkleRoot, number: int, chunk: Buffer) -> bool:
         """Write the next chunk of a snapshot; return False if one before it is missing, or the disk is full."""
@@ -297,8 +297,8 @@ class SnapshotStore:
 
     def _chunk(self, info: SnapshotInfo, number: int) -> bytes | None:
         """Return a chunk, or None and mark the snapshot as damaged."""
-        start = number * self._chunk_bytes
-        length = min(self._chunk_bytes, info.total_bytes - start)
+        start = number * self.chunk_bytes
+        length = min(self.chunk_bytes, info.total_bytes - start)
         data = self._storage.read(self._path(info.height), PREAMBLE_BYTES + start, length)
         # The whole file was intact when it was verified, but the disk may have damaged it since.
         if hashlib.sha256(data).digest() != info.chunk_digests[number]:

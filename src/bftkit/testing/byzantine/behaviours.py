@@ -22,6 +22,7 @@ from bftkit.replica.messages import (
     FetchBodies,
     FetchCommits,
     FetchSnapshot,
+    FetchState,
 )
 from bftkit.testing.byzantine import unsolicited as unasked
 from bftkit.testing.byzantine.forged_certificates import flood_certificates, relabel
@@ -61,7 +62,7 @@ MOST_DIGESTS = 4
 """Batches whose bodies a member requests again and again."""
 
 _REPLICA_TYPES = frozenset(AnyReplicaMessage.__args__)
-_QUESTIONS = (FetchBodies, FetchCommits, FetchSnapshot)
+_QUESTIONS = (FetchBodies, FetchCommits, FetchSnapshot, FetchState)
 
 
 def kind_of(message: Any) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.node.runtime import SNAPSHOT_DIRECTORY
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 from bftkit.replica.outputs import STATES_KEPT
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.snapshots.store import SUFFIX

@@ -32,9 +32,7 @@ class ReferenceMachine:
         self.raised: Counter[str] = Counter()
         """How many commands raised each type of exception."""
         self._heights = [0]
-        """0, and each height with commands, ascending; again where the state was settled."""
-        self._settled: set[int] = set()
-        """Heights after which the state was settled."""
+        """0, and each height with commands, ascending."""
         self._roots: list[bytes] = []
         """The state root after each height in `_heights`."""
 
@@ -56,15 +54,6 @@ class ReferenceMachine:
         self._heights.append(batch.height)
         return results
 
-    def settle(self, height: int) -> None:
-        """Settle the state after a height, as members do at checkpoints; nothing if that has been done."""
-        settle = getattr(self._machine, "settle", None)
-        if settle is not None and self.height <= height and height not in self._settled:
-            self._note_root()
-            settle()
-            self._settled.add(height)
-            self._heights.append(height)
-
     def root_at(self, height: int) -> bytes:
         """Return the state root after a height that a member has reached."""
         self._note_root()
@@ -74,23 +63,12 @@ class ReferenceMachine:
     def accepts(self, request: bytes, answer: bytes, height: int) -> bool:
         """Return whether an answer to a read matches the state after a height."""
         self._note_root()
-        last = bisect_right(self._heights, height) - 1
-        # Reads in the last batch before a checkpoint are answered before the state is settled.
-        return self._matches(request, answer, last) or (
-            height in self._settled and self._matches(request, answer, last - 1)
-        )
-
-    def _matches(self, request: bytes, answer: bytes, place: int) -> bool:
-        """Return whether an answer matches the state at a place in `_heights`."""
-        root = self._roots[place]
-        expected = answer_to(request, root)
+        place = bisect_right(self._heights, height) - 1
+        expected = answer_to(request, self._roots[place])
         if self._make_machine is None:
             return answer.startswith(expected) if hasattr(self._machine, "query") else answer == expected
         restored = self._make_machine()
         restored.restore(self._states[place])
-        if hasattr(restored, "settle") and state_root_of(restored, 0) != root:
-            # Before it is settled, a state may differ from its snapshot. Then only its root can be compared.
-            return answer.startswith(expected)
         return answer == expected + own_answer(restored, request[TAG_BYTES:], must_answer=self._must_answer)
 
     def _note_root(self) -> None:

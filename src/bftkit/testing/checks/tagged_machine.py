@@ -26,7 +26,8 @@ class TaggedMachine:
     """Executes commands without their tags on another state machine."""
 
     def __init__(self, machine: StateMachine, *, must_answer: bool = False) -> None:
-        self.machine = machine
+        self.__wrapped__: StateMachine = machine
+        self.machine: StateMachine = machine
         """The wrapped machine."""
         self._must_answer = must_answer
         self.snapshot: Callable[[], bytes] = machine.snapshot
@@ -34,7 +35,7 @@ class TaggedMachine:
         if isinstance(machine, LargeStateMachine):
             self.snapshot_parts: Callable[[], Iterable[bytes]] = machine.snapshot_parts
             self.restore_parts: Callable[[Iterable[bytes]], None] = machine.restore_parts
-        for optional in ("state_root", "settle", "application_version"):
+        for optional in ("state_root", "application_version", "__bftkit_rows__"):
             if hasattr(machine, optional):
                 setattr(self, optional, getattr(machine, optional))
         if hasattr(machine, "check"):

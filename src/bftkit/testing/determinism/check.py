@@ -12,11 +12,12 @@ import msgspec
 
 from bftkit.errors import ConfigurationError
 from bftkit.execution.requests import CommandFailure, Result
-from bftkit.execution.state_machine import StateMachine
 from bftkit.extras import missing_extra
 from bftkit.node.load_application import load_application
 from bftkit.testing.determinism.conditions import CAUSES, Laboratory
 from bftkit.testing.determinism.runs import Trace
+from bftkit.typed.machine import Application
+from bftkit.typed.transaction import large_field_warning
 
 COMMANDS = 300
 """Default number of commands."""
@@ -60,6 +61,8 @@ class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
     changed_state: bool
     """Whether any command has changed the state. If not, the check proves nothing."""
     finding: ApplicationFinding | None = None
+    warnings: tuple[str, ...] = ()
+    """What is deterministic but costly: plain fields of a typed class that have become large."""
 
     @property
     def ok(self) -> bool:
@@ -68,12 +71,12 @@ class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_application(
-    application: str | type[StateMachine], commands: Iterable[bytes] = (), *, count: int = COMMANDS, seed: int = 0
+    application: str | type[Application], commands: Iterable[bytes] = (), *, count: int = COMMANDS, seed: int = 0
 ) -> ApplicationVerdict:
     """Execute commands under different conditions, and compare results and states after each batch.
 
     The state machine is a class, or its name "package.module:Class", which other processes can import. The given
-    commands are extended to `count` by those of its `make_command(random)`, if it has that method, and by damaged
+    commands are extended to `count` by random ones, as in `simulate`, and by damaged
     copies, because clients may submit anything. `seed` determines all random choices.
 
     Raises ConfigurationError if the class cannot be imported or created, and ApplicationError if it ends its process.
@@ -97,6 +100,7 @@ def check_application(
         raised=dict(Counter(result.exception for result in results if isinstance(result, CommandFailure))),
         changed_state=usual.start is None or any(step.root != usual.start.root for step in usual.steps),
         finding=finding,
+        warnings=tuple(large_field_warning(*field) for field in usual.large_fields.items()),
     )
 
 

@@ -78,6 +78,7 @@ class Laboratory:
                 whole.steps[-1] = msgspec.structs.replace(trace.start, results=whole.steps[-1].results)
             whole.start = whole.start or trace.start
             whole.steps += trace.steps
+            whole.large_fields |= trace.large_fields
             whole.digests, state = trace.digests, trace.state
             if whole.steps[-1].error:
                 break

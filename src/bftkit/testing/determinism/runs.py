@@ -21,6 +21,7 @@ from bftkit.execution.executor import state_root_of
 from bftkit.execution.requests import Result
 from bftkit.execution.state_machine import StateMachine, supported_version
 from bftkit.execution.user_code import CommandRunner
+from bftkit.typed.machine import TypedMachine, state_machine_of
 
 _LENGTH_BYTES = 4
 
@@ -69,11 +70,14 @@ class Trace(msgspec.Struct):
     """The snapshot at the end; empty after an exception."""
     digests: dict[bytes, bytes] | None = None
     """Digests of the parts of the state at the end, if the state machine has `digests`."""
+    large_fields: dict[str, int] = {}
+    """Plain fields of a typed class that have become large, with their sizes in bytes."""
 
 
 def execute_run(run: ApplicationRun) -> Trace:
     """Execute a run in this process."""
-    trace, machine = Trace(), _make(run.application)
+    trace = Trace()
+    machine = _make(run.application, trace)
     try:
         if run.state is not None:
             machine.restore(run.state)
@@ -82,7 +86,7 @@ def execute_run(run: ApplicationRun) -> Trace:
             height = run.height + place + 1
             batch = CommittedBatch(0, height, list(commands), application_version=supported_version(machine))
             results = tuple(CommandRunner(machine).run(batch))
-            machine = _interrupted(machine, run, run.interruptions.get(place))
+            machine = _interrupted(machine, run, run.interruptions.get(place), trace)
             if run.queries:
                 _query(machine, random.Random(height))
             trace.steps.append(BatchResult(results, state_root_of(machine, height)))
@@ -100,9 +104,11 @@ def execute_run(run: ApplicationRun) -> Trace:
     return trace
 
 
-def _make(application: str) -> StateMachine:
+def _make(application: str, trace: Trace) -> StateMachine:
     module, _, name = application.partition(":")
-    machine: StateMachine = getattr(import_module(module), name)()
+    machine = state_machine_of(getattr(import_module(module), name)())
+    if isinstance(machine, TypedMachine):
+        machine.report_large_fields(trace.large_fields.__setitem__)
     return machine
 
 
@@ -113,14 +119,16 @@ def _query(machine: Any, source: random.Random) -> None:
             machine.query(machine.make_query(source))
 
 
-def _interrupted(machine: StateMachine, run: ApplicationRun, interruption: Interruption | None) -> StateMachine:
+def _interrupted(
+    machine: StateMachine, run: ApplicationRun, interruption: Interruption | None, trace: Trace
+) -> StateMachine:
     """Return the state machine that continues: the same one, or a new one with its state."""
     if interruption is None:
         return machine
     state = machine.snapshot()
     if interruption == "snapshot":
         return machine
-    successor = _make(run.application)
+    successor = _make(run.application, trace)
     successor.restore(state)
     return successor
 

@@ -14,7 +14,8 @@ from enum import Enum
 from random import Random
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.node.runtime import SNAPSHOT_DIRECTORY
+from bftkit.node.state.in_database import STATE_DIRECTORY
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 
 
 class Spare(Enum):
@@ -88,5 +89,5 @@ class FaultAtlas:
 
 
 def is_irreplaceable(path: str) -> bool:
-    """Return whether no other member has a copy of this file. That is so for all files except snapshots."""
-    return not path.startswith(f"{SNAPSHOT_DIRECTORY}/")
+    """Return whether no other member has a copy of this file. That is so for all files except snapshots and state."""
+    return not path.startswith((f"{SNAPSHOT_DIRECTORY}/", f"{STATE_DIRECTORY}/"))

@@ -13,7 +13,9 @@ from random import Random
 from typing import NoReturn
 
 from bftkit.errors import StorageError, StorageFull, StorageLocked
+from bftkit.state.database import Database
 from bftkit.storage.interface import Buffer
+from bftkit.testing.faults.database import DatabaseOnDisk, SimulatedDatabase
 from bftkit.testing.faults.disk_faults import DiskFaults, FlippedBit, Mishap, Pending, Place, misdirect
 from bftkit.testing.faults.disk_files import (
     CrashMode,
@@ -40,6 +42,8 @@ class SimulatedDisk:
     def __init__(self, stream: Random) -> None:
         self._random = stream
         self._tree = DirectoryTree()
+        self.databases: dict[str, DatabaseOnDisk] = {}
+        """Databases by path. Their names are durable at once, and they take no space."""
         self._locked: set[str] = set()
         self._faults = DiskFaults()
         self._crash_countdown = -1
@@ -137,6 +141,28 @@ class SimulatedDisk:
         self._locked.add(path)
         return SimulatedLock(partial(self.unlock, path, self.generation))
 
+    def open_database(self, path: str) -> Database:
+        """Open a database; create it if it is missing."""
+        self.enter("open_database", path)
+        self._tree.require_parent(path)
+
+        def before(operation: str) -> None:
+            self.enter(operation, path)
+            if operation == "sync":
+                self.syncing(path)
+            else:
+                self._require_room(path)
+
+        return SimulatedDatabase(
+            self.databases.setdefault(path, DatabaseOnDisk()), before, partial(self.done, path=path)
+        )
+
+    def remove_database(self, path: str) -> None:
+        """Remove a database, if there is one."""
+        self.enter("remove_database", path)
+        self.databases.pop(path, None)
+        self.done("remove_database", path)
+
     def random_bytes(self, count: int) -> bytes:
         """Return bytes from the disk's random source."""
         return self._random.randbytes(count)
@@ -144,7 +170,7 @@ class SimulatedDisk:
     def copy(self, stream: Random) -> "SimulatedDisk":
         """Return another disk with the same content, including unsynced writes, and without faults."""
         other = SimulatedDisk(stream)
-        other._tree = deepcopy(self._tree)
+        other._tree, other.databases = deepcopy((self._tree, self.databases))
         return other
 
     # Faults that happen at once.
@@ -157,6 +183,10 @@ class SimulatedDisk:
         cancelled; misdirected operations and slowness belong to the disk and persist.
         """
         unsynced = mode is not CrashMode.KILL and self._tree.crash(mode, random or self._random)
+        for database in self.databases.values():
+            database.close()
+            if mode is not CrashMode.KILL:
+                unsynced |= database.lose_power(None if mode is CrashMode.NOTHING else random or self._random)
         self._locked.clear()
         self._faults.process_died()
         self._crash_countdown = -1

@@ -6,6 +6,7 @@ from functools import partial
 import msgspec
 
 from bftkit.testing.faults.damage_map import FaultAtlas, is_irreplaceable
+from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.plan import LONGEST_STALL_US, Fault, failpoint_of
 from bftkit.testing.sim.members import SimulatedMembers
 from bftkit.testing.sim.run_context import RunContext
@@ -174,14 +175,18 @@ class MemberFaults:
         """Damage a file where the atlas allows it, and crash its member, so that it reads the damaged file."""
         random = self._context.choices.random("rot", fault.number)
         nodes = self._members.nodes[: len(self._members.instances)]
-        files = [
-            [path for path, content in node.disk.contents().items() if content and not node.stopped] for node in nodes
-        ]
+        files = [[] if node.stopped else _filled(node.disk) for node in nodes]
         chosen = self._atlas.choose(files, random)
         if chosen is None:
             return
         node, path = nodes[chosen[0]], chosen[1]
         self._members.mark_damaged(node, path)
+        if path in node.disk.databases:
+            node.disk.databases[path].rot(random)
+            self._context.counters["damaged databases"] += 1
+            if node.alive:
+                self._members.crashed(node, fault)
+            return
         # A misdirected write may hit any file, so it is allowed only if the member may lose its log.
         kind = random.choice(
             ("bit_flips", "misdirected_reads", "misdirected_writes")[: 3 if is_irreplaceable(path) else 2]
@@ -203,3 +208,9 @@ class MemberFaults:
             node.disk.misdirect_read(path, operations, random=random, then=count)
         if node.alive:
             self._members.crashed(node, fault)
+
+
+def _filled(disk: SimulatedDisk) -> list[str]:
+    """Return the files and databases that are not empty."""
+    files = [path for path, content in disk.contents().items() if content]
+    return files + [path for path, database in disk.databases.items() if database.blobs]

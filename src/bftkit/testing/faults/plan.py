@@ -27,8 +27,10 @@ NOT_SIMULATED = (
     "audit.after_fsync",
     "application.before_commit",
     "application.after_commit",
+    *(point.name for point in registered() if point.name.startswith("database.")),
 )
-"""Failpoints in parts that a simulated member lacks: data folder, outboxes, audit log, external database."""
+"""Failpoints in parts that a simulated member lacks: data folder, outboxes, audit log; or that only some
+applications reach. Crashes within disk operations hit the database of a typed one."""
 
 FAILPOINTS = tuple(point.name for point in registered() if point.name not in NOT_SIMULATED)
 """Failpoints at which a simulated member may crash."""

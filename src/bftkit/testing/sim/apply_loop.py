@@ -125,8 +125,3 @@ class MemberObserver:
     def executed(self, batch: CommittedBatch, results: list[Result]) -> None:
         """Check the results of a batch."""
         self._checkers.applied(self._member, batch, results)
-
-    def settled(self, height: int) -> None:
-        """Let the reference machine settle its state too."""
-        if self._checkers.reference is not None:
-            self._checkers.reference.settle(height)

@@ -34,7 +34,7 @@ def every_settings(  # what a group consists of
     """
     limits = _limits(workload.limits, profile)
     tuning = _tuning(profile, limits)
-    version = 1 if profile.swaps else supported_version(workload.make_machine())
+    version = 1 if profile.swaps else supported_version(workload.new_machine())
     genesis = _genesis(spec, replicas, options, limits, signatures, version)
     every = [ReplicaSettings(index, spec, genesis, options, tuning) for index in range(replicas)]
     expect_accepted(every[0])

@@ -15,15 +15,15 @@ import msgspec
 from bftkit.core.batch import BatchBody
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
-from bftkit.errors import StorageError, StorageFull, WireError
+from bftkit.errors import StateDamaged, StorageError, StorageFull, WireError
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import client_domain
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.log_sync import FULL_DISK_RETRY_S
-from bftkit.node.recovery import recover_replica
+from bftkit.node.recovery import open_state, recover_replica
 from bftkit.node.replica_loop import IDLE_SYNC_MS
-from bftkit.node.runtime import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
+from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
 from bftkit.replica.durability_gate import DurabilityGate
@@ -48,7 +48,6 @@ from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import RUN_BYTES
 from bftkit.replica.settings import ReplicaSettings
-from bftkit.storage.snapshots.store import SnapshotStore
 from bftkit.storage.wal.log import Log
 from bftkit.testing.checks.durability import DurabilityAudit
 from bftkit.testing.checks.invalid_batches import InvalidBatchAudit
@@ -146,15 +145,16 @@ class SimulatedNode(MemberContext):
         self.log: Log = open_log(self.disk, LOG_DIRECTORY, identity, None, segment_bytes=context.profile.segment_bytes)
         if self.log.durable_index < self._promised:
             members.lost_records(self, f"n{self.index} lost records up to {self._promised}, which were durable")
-        self._snapshots = SnapshotStore(self.disk, SNAPSHOT_DIRECTORY, self.first.tuning.snapshot_chunk_bytes)
         genesis, has_queries = settings.genesis, self._workload.make_query is not None
-        self.machine: TaggedMachine = TaggedMachine(self._workload.make_machine(), must_answer=has_queries)
+        self.machine: TaggedMachine = TaggedMachine(self._workload.new_machine(), must_answer=has_queries)
         observer = MemberObserver(context.checkers, self.index) if self.honest else None
         self.executor = Executor(self.machine, genesis, self.processor.verify, first=genesis, observer=observer)
+        chunk_bytes = settings.tuning.snapshot_chunk_bytes
+        self._state = open_state(self.executor, self.disk, self.clock, chunk_bytes, self.crash_plan.reached)
         self._payloads = BodyCache(self.log, MEMORY_BYTES)
         records = (LoggedRecord(item.index, item.kind, item.epoch, item.payload) for item in self.log.records())
         recovered = recover_replica(
-            settings, self.executor, self._snapshots, records, self.log.next_index, self.find_engine
+            settings, self.executor, self._state, records, self.log.next_index, self.find_engine
         )
         self.replica = recovered.replica
         self._use_epoch(self.replica.settings)
@@ -165,7 +165,7 @@ class SimulatedNode(MemberContext):
             snapshot = self.replica.serving.snapshot
             context.checkers.state_found(self.index, snapshot[0].checkpoint.height if snapshot is not None else 0)
         stage = ApplyLoop(
-            self.executor, self._payloads, self._snapshots, self.clock, lambda outcome: None, self.crash_plan.reached
+            self.executor, self._payloads, self._state, self.clock, lambda outcome: None, self.crash_plan.reached
         )
         parts = (self.executor, self.machine, self.processor.verify, client_domain(genesis))
         self.frontend: SimulatedFrontend = SimulatedFrontend(self, self.links, self.replica.readable_position, *parts)
@@ -225,6 +225,9 @@ class SimulatedNode(MemberContext):
             # An injected disk error stops the member like a crash, and an operator would restart it.
             if self.disk.failed or (isinstance(error, StorageFull) and not self.context.healed):
                 self.members.crashed(self)
+            elif self.disk_damaged and isinstance(error, StateDamaged):
+                # As a real node does: it notes the damage and stops, and its next start repairs it.
+                self.run_event(self._stop_for_repair, (error,))
             elif self.disk_damaged:
                 self.members.stopped(self, str(error))
             else:
@@ -236,6 +239,10 @@ class SimulatedNode(MemberContext):
             if not self.disk_damaged:
                 raise Violation(f"n{self.index} raised {error!r}") from error
             self.members.stopped(self, repr(error))
+
+    def _stop_for_repair(self, error: StateDamaged) -> None:
+        self._state.close(error)
+        self.members.crashed(self)
 
     @property
     def is_idle(self) -> bool:
@@ -404,7 +411,7 @@ class SimulatedNode(MemberContext):
             SaveSnapshot: self.application.put,
             InstallSnapshot: self.application.put,
             SendSnapshotChunk: self._send_chunk,
-            StoreChunk: lambda output: self._loop_back(keep_chunk(self._snapshots, output, self.clock.now_ms())),
+            StoreChunk: lambda output: self._loop_back(keep_chunk(self._state.snapshots, output, self.clock.now_ms())),
             Trim: self._trim,
             Refuse: lambda output: self.links.refuse(self.index, output.token, output.reason, output.retry_after_ms),
             Report: lambda output: self.members.reported(self, output),
@@ -433,7 +440,7 @@ class SimulatedNode(MemberContext):
 
     def _send_chunk(self, output: SendSnapshotChunk) -> None:
         held = self.replica.serving.snapshot_at(output.position)
-        if (chunk := served_chunk(self._snapshots, held, output)) is not None:
+        if (chunk := served_chunk(self._state, held, output)) is not None:
             self._sender.send((output.to,), chunk)
 
     def _loop_back(self, event: Any) -> None:

@@ -8,6 +8,7 @@ import msgspec
 from bftkit.core.epoch import Limits
 from bftkit.execution.state_machine import StateMachine
 from bftkit.testing.checks.tagged_machine import tagged
+from bftkit.typed.machine import Application, state_machine_of
 
 LIMITS = Limits(max_command_bytes=128, max_batch_bytes=4_096, max_sessions=64)
 """Small bounds, so that batches fill and sessions count."""
@@ -54,7 +55,7 @@ def small_numbers(random: Random) -> bytes:
 class Workload(msgspec.Struct, frozen=True):
     """The state machine, and what clients send to it."""
 
-    make_machine: Callable[[], StateMachine] = Sum
+    make_machine: Callable[[], Application] = Sum
     """Makes a new state machine for each start of each member."""
     make_command: Commands = small_numbers
     limits: Limits = LIMITS
@@ -64,6 +65,10 @@ class Workload(msgspec.Struct, frozen=True):
 
     Without it, readers send empty queries. The machine may then raise an error, if it always does so in the same state.
     """
+
+    def new_machine(self) -> StateMachine:
+        """Return a new state machine, also for a typed class."""
+        return state_machine_of(self.make_machine())
 
 
 class RequestSource:

@@ -161,7 +161,7 @@ class World:
         self.rollbacks: DiskRollbacks = DiskRollbacks(
             context, self.members, self.network, self.atlas.victims, self.tolerated
         )
-        version = supported_version(workload.make_machine())
+        version = supported_version(workload.new_machine())
         self.operators: SimulatedOperators = SimulatedOperators(
             context, self.nodes, self.signatures, self.settings, engine, version, self.tolerated
         )
@@ -172,7 +172,7 @@ class World:
         invariants = load_invariants(settings.spec.name, len(settings.membership))
         must_answer = workload.make_query is not None
         self.reference: ReferenceMachine = ReferenceMachine(
-            workload.make_machine(), workload.make_machine, must_answer=must_answer
+            workload.new_machine(), workload.new_machine, must_answer=must_answer
         )
         # Recording a trace for the reference model is slow, so only some seeds do it.
         kind = TracingCheckers if seed % EVERY == 0 else Checkers

@@ -1,0 +1,60 @@
+"""The executor's own part of a typed state: height, pending reconfigurations and client sessions, as rows of a tree.
+
+They are committed together with the application's rows, so no command is executed twice after a crash. And the sessions
+root covers them in the same way, so that a peer cannot make up any byte of a snapshot.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from bftkit.core.checkpoint import Checkpoint
+from bftkit.core.ids import canonical
+from bftkit.errors import StateDamaged
+from bftkit.execution.requests import SessionId
+from bftkit.reconfig.commands import ChangeState
+from bftkit.state import tree
+from bftkit.state.database import MemoryDatabase
+from bftkit.state.nodes import NodeStore, Ref
+from bftkit.state.rows import Rows
+from bftkit.state.stream import Loader, StreamReader
+
+_PLACE = b"place"
+
+
+def library_changes(
+    height: int, changes: ChangeState, sessions: Mapping[SessionId, bytes | None]
+) -> dict[bytes, bytes | None]:
+    """Return the rows to write for a height, given the sessions that have changed."""
+    return {_PLACE: canonical((height, changes)), **{canonical(id): data for id, data in sessions.items()}}
+
+
+class LibraryRows(NamedTuple):
+    """The library's rows of one state."""
+
+    height: int
+    changes: ChangeState
+    sessions: dict[bytes, bytes]
+    """Encoded sessions, by the key of their row."""
+
+    @classmethod
+    def read(cls, nodes: NodeStore, root: Ref) -> "LibraryRows":
+        """Read them from their tree. Raises StateDamaged."""
+        rows = {key: tree.read(nodes, root, key) or b"" for key in tree.keys_in(nodes, root)}
+        try:
+            height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[int, ChangeState])
+        except msgspec.DecodeError as error:
+            raise StateDamaged(f"the state has no height: {error}") from error
+        return cls(height, changes, rows)
+
+    @classmethod
+    def from_stream(cls, stream: Iterable[bytes], checkpoint: Checkpoint) -> "LibraryRows":
+        """Read them from the beginning of a stream; raise StateDamaged if that is not of the checkpoint."""
+        reader = StreamReader(stream)
+        loader = Loader(MemoryDatabase(), reader)
+        return cls.read(loader.nodes, loader.tree(reader.top(checkpoint).library, is_indexed=False))
+
+    def sessions_root(self) -> bytes:
+        """Return their root."""
+        return Rows().flush({**self.sessions, **library_changes(self.height, self.changes, {})}).roots[1]

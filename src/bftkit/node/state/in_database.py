@@ -1,0 +1,457 @@
+"""Keep the state of a typed application in the node's database (decision 0065).
+
+The database holds the newest state, and the versions of the last checkpoints and of two snapshots. So a snapshot copies
+nothing. Its file holds only the certificate, the epoch transitions and the name of the database: with these, a node
+whose database is lost can still read its log, and asks its peers for the state.
+
+A fetched snapshot goes into a second database, which its file then makes the present one.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+
+from bftkit.clock import Clock
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.ids import canonical
+from bftkit.core.merkle import MerkleRoot
+from bftkit.errors import ConfigurationError, StateDamaged, StorageError, StorageFull
+from bftkit.execution.executor import Executor
+from bftkit.execution.library_rows import library_changes
+from bftkit.failpoints.failpoints import Hit, pass_by
+from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
+from bftkit.node.state.program_file import ProgramCheck
+from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replica.records import SnapshotManifest
+from bftkit.replica.replica import Replica
+from bftkit.state import tree
+from bftkit.state.database import Database
+from bftkit.state.nodes import NodeStore
+from bftkit.state.proof import prove_value
+from bftkit.state.rows import Rows
+from bftkit.state.stream import Trees, chunk_of, load, whole_stream
+from bftkit.state.versions import StateVersions, Version
+from bftkit.storage.atomic_write import join, make_durable_directory, remove_leftovers
+from bftkit.storage.interface import Storage
+from bftkit.storage.snapshots.incoming import IncomingSnapshot
+from bftkit.storage.snapshots.store import ServedChunk, SnapshotStore
+
+STATE_DIRECTORY = "state"
+DATABASES = ("a.sqlite", "b.sqlite")
+"""Names of the database, in turns."""
+DAMAGED_SUFFIX = ".damaged"
+"""A file with this after the name of a database says that a run has found damage in it."""
+
+COMMIT_ROWS = 256
+COMMIT_BYTES = 2 << 20
+"""Changed rows, and their bytes, after which a commit is due."""
+LARGE_BATCH_ROWS = 2 * COMMIT_ROWS
+"""Changed rows that are committed before the replies leave. No checkpoint has more to hash and to write."""
+COMMIT_AFTER_MS = 250
+"""Age of an executed batch at which its commit is due. A restart executes no longer than that, and one batch."""
+
+FIRST = 0
+"""Position of the version that a new node begins with."""
+VERSIONS_KEPT = 8
+"""Most versions of checkpoints above the stable one."""
+
+FIRST_SCAN_BYTES = 4 << 20
+"""Rows that are verified at the start. A small database is repaired before any command reads it."""
+SCAN_BYTES = 64 << 10
+SCAN_EVERY_MS = 1_000
+SCAN_REST_MS = 600_000
+"""The scan in the background: so many bytes so often, and so long a pause after each pass over all rows."""
+
+
+class StateInDatabase:
+    """A `StateKeeper` for the rows of a typed application."""
+
+    kept: tuple[int, ...] = ()
+
+    def __init__(
+        self,
+        executor: Executor,
+        rows: Rows,
+        storage: Storage,
+        snapshots: SnapshotStore,
+        clock: Clock,
+        program: ProgramCheck,
+        hit: Hit = pass_by,
+    ) -> None:
+        self._executor = executor
+        self._rows = rows
+        self._storage = storage
+        self.snapshots = snapshots
+        self._clock = clock
+        self._program = program
+        self._hit = hit
+        self.damage: str = ""
+        self._name = DATABASES[0]
+        self._database: Database | None = None
+        self._versions: StateVersions | None = None
+        """None while the state is lost, and before the first one is written."""
+        self._base: Version | None = None
+        """The version that the replica has started from."""
+        self._saved: dict[int, SnapshotManifest] = {}
+        """The snapshot files, by height."""
+        self._held: tuple[int, ...] = ()
+        self._saving: tuple[int, ...] = ()
+        """Position of the snapshot that was begun last. Its version is needed before its file exists."""
+        self._stable = 0
+        self._durable = 0
+        """Position of the newest snapshot written or installed since the start."""
+        self._executed_at: int | None = None
+        """When the first batch since the last commit was executed."""
+        self._scan_at = 0
+        make_durable_directory(storage, STATE_DIRECTORY)
+        remove_leftovers(storage, STATE_DIRECTORY)
+
+    @property
+    def _path(self) -> str:
+        return join(STATE_DIRECTORY, self._name)
+
+    # -- at the start -----------------------------------------------------------------------------
+
+    def restore_newest(self) -> Restored | None:
+        """Open the database that the newest snapshot names, and set the executor to that version."""
+        self._note_snapshots()
+        newest = self._saved[max(self._saved)] if self._saved else None
+        if newest is not None and newest.database not in DATABASES:
+            raise ConfigurationError("a state machine of bytes has written this data folder, and not a typed class")
+        self._name = DATABASES[0] if newest is None else newest.database
+        self._executor.flush()
+        initial = list(self._rows.stream())
+        try:
+            self._open(None if newest is None else newest.certificate.checkpoint)
+        except StateDamaged as error:
+            self._close_database()
+            self._executor.restore(initial)
+            if newest is not None:
+                self.damage = f"the state cannot be used ({error}): the node fetches it from other members"
+            elif self._program.has_run:
+                self.damage = f"the state cannot be used ({error}): the node executes its log again"
+        if newest is None:
+            return None
+        head = None if self._base is None else self._base.trees.head(self.snapshots.chunk_bytes)
+        return Restored(newest.certificate, head, newest.links)
+
+    def _open(self, checkpoint: Checkpoint | None) -> None:
+        """Open the database, and verify what the start needs of it; `checkpoint` is None before the first snapshot."""
+        if self._storage.exists(self._path + DAMAGED_SUFFIX):
+            raise StateDamaged(f"an earlier run has found damage, says the file {self._path}{DAMAGED_SUFFIX}")
+        self._database = self._storage.open_database(self._path)
+        versions = StateVersions.open(self._rows, self._database)
+        base = versions.at(FIRST if checkpoint is None else checkpoint.position)
+        if base is None or (checkpoint is not None and not base.trees.are_of(checkpoint)):
+            raise StateDamaged(
+                f"{self._path} lacks the state of the last snapshot: it is an older copy, or another one"
+            )
+        if not self._scan(versions, FIRST_SCAN_BYTES):
+            versions.move_scan()
+        self._executor.read_library(versions.head.trees)
+        self._executor.read_library(base.trees)
+        self._versions, self._base = versions, base
+
+    def start_from(
+        self, certificate: CheckpointCertificate, stream: Callable[[], Iterable[bytes]]
+    ) -> MerkleRoot | None:
+        """Load a backup into a database, and make that the first snapshot."""
+        place = library_changes(certificate.checkpoint.height, self._executor.changes.state, {})
+        try:
+            return self._replace(stream(), SnapshotManifest(certificate), place)
+        except StateDamaged:
+            return None
+
+    def resume(self, replica: Replica) -> None:
+        """Continue from the last commit, or from an earlier version if the log must be executed again from there."""
+        executor, commits, stable = self._executor, replica.commits, replica.checkpoints.stable.checkpoint
+        self._stable = stable.position
+        # Before anything is removed or undone: this database may be the only copy.
+        if commits.lacks_state and not replica.settings.others:
+            reason = self.damage.rpartition(":")[0] if self._saved else "the snapshot that the log continues is missing"
+            raise StorageError(f"{reason}, and no other member has it: restore a backup")
+        is_changed = self._program.compare(replica.settings.genesis.config.application_version, self._had_row)
+        if self._versions is None and not self._saved:
+            self._load(self._name, self._rows.stream(), None, {})
+            self._open(None)
+        versions, base = self._versions, self._base
+        if versions is not None and base is not None:
+            # Versions that the log leads to. Commits are logged without a sync, so the database may be ahead of it.
+            logged = [
+                version
+                for version in versions.kept
+                if version.height <= commits.height and base.position <= version.position <= commits.position
+            ]
+            agreed = next((version for version in logged if version.position == stable.position), base)
+            if commits.lacks_state or (agreed != base and not agreed.trees.are_of(stable)):
+                versions.return_to(base)
+            elif is_changed or versions.expected:
+                self._execute_again(versions, agreed)
+            elif versions.head.height > commits.height:
+                versions.return_to(logged[-1], versions.expected)
+            executor.read_library(versions.head.trees)
+            executor.results = versions.head.results
+            self._remove(DATABASES[1 - DATABASES.index(self._name)])
+        if not self.must_replay_first:
+            self._program.record()
+
+    def _had_row(self, key: bytes) -> bool:
+        kept = () if self._versions is None else self._versions.kept
+        return any(tree.read(self._rows.nodes, version.trees.application, key) is not None for version in kept)
+
+    def _execute_again(self, versions: StateVersions, start: Version) -> None:
+        """Return to a certified version, so that a changed program has to reach the same later ones."""
+        # While versions are still expected, the present ones are those of a program that was never accepted.
+        later = {each.height: each for each in versions.expected or (*versions.kept, versions.head)}
+        expected = tuple(later[height] for height in sorted(later) if height > start.height)
+        versions.return_to(start, () if self._program.accepts_other_results else expected)
+
+    @property
+    def must_replay_first(self) -> bool:
+        """Return whether a changed program has yet to reach the results of the one before it."""
+        return self._versions is not None and bool(self._versions.expected)
+
+    # -- while batches are executed ---------------------------------------------------------------
+
+    @property
+    def is_commit_due(self) -> bool:
+        """Return whether enough has changed since the last commit, or enough time has passed."""
+        if self._executed_at is None:
+            return False
+        rows = self._rows
+        is_much = len(rows.changed) + rows.flushed >= COMMIT_ROWS or rows.changed_bytes >= COMMIT_BYTES
+        return is_much or self._clock.now_ms() - self._executed_at >= COMMIT_AFTER_MS
+
+    def commit(self, position: int | None = None) -> None:
+        """Commit rows, sessions and height together; with a position, as the version of that checkpoint."""
+        if self._rows.failure is not None:
+            raise self._rows.failure
+        versions, executor = self._versions, self._executor
+        if versions is None:
+            raise StorageError("the state is lost, so nothing can be executed")
+        executor.flush()
+        # Not earlier: the program before a refused one must be able to start again.
+        if all(expected.height <= executor.height for expected in versions.expected):
+            self._program.record()
+        self._hit("application.before_commit")
+        with self._rows.lock:
+            versions.commit(executor.height, executor.results, self._needed(versions), position)
+        self._executed_at = None
+        self._hit("application.after_commit")
+
+    def _needed(self, versions: StateVersions) -> tuple[int, ...]:
+        """Return the positions whose versions must be kept."""
+        unstable = [version.position for version in versions.kept if version.position > self._stable]
+        snapshots = [manifest.certificate.position for manifest in self._saved.values()]
+        # Without two snapshots, the first state takes the place of the older one.
+        first = [FIRST] if len(snapshots) < SNAPSHOTS_KEPT else []
+        return (self._stable, *unstable[1 - VERSIONS_KEPT :], *self._held, *self._saving, *snapshots, *first)
+
+    def after_batch(self) -> None:
+        """Compare the state with what an earlier program has left at this height; ConfigurationError if it differs."""
+        executor = self._executor
+        if self._executed_at is None:
+            self._executed_at = self._clock.now_ms()
+        for expected in self._versions.expected if self._versions is not None else ():
+            if expected.height == executor.height and expected.outcome != (executor.roots(), executor.results):
+                raise self._rows.fail(self._program.other_results(executor.height))
+        # A command that changes very many rows pays for them itself, and not the next one.
+        if len(self._rows.changed) >= LARGE_BATCH_ROWS:
+            with suppress(StorageFull):  # the commit stays due
+                self.commit()
+
+    def before_replies(self, sync_log: Callable[[], None]) -> None:
+        """Do nothing: the log has what the database lacks."""
+
+    def checkpoint(self, job: Execute) -> Roots:
+        """Commit the state as a version, and release those below the stable checkpoint."""
+        self._stable = job.stable
+        self.commit(job.position)
+        return self._rows.trees.roots
+
+    def roots_at(self, position: int) -> Roots | None:
+        """Return the roots of a kept version."""
+        version = self._version_at(position)
+        return None if version is None else version.trees.roots
+
+    def _version_at(self, position: int) -> Version | None:
+        return None if self._versions is None else self._versions.at(position)
+
+    def prove(self, checkpoint: Checkpoint, key: bytes) -> list[bytes] | None:
+        """Return the proof of a row at a checkpoint; None if that version is not kept."""
+        version = self._version_at(checkpoint.position)
+        if version is None or not version.trees.are_of(checkpoint):
+            return None
+        try:
+            return prove_value(NodeStore(self._rows.nodes.database), version.trees, key)
+        except StorageError as error:
+            self._rows.fail(error)
+            raise
+
+    @property
+    def has_upkeep(self) -> bool:
+        """Return whether a commit is due, nodes wait to be deleted, the scan goes on, or the database has failed."""
+        versions = self._versions
+        is_due = self.is_commit_due or self._clock.now_ms() >= self._scan_at or self._rows.failure is not None
+        return versions is not None and (is_due or versions.has_garbage)
+
+    def upkeep(self) -> None:
+        """Commit, which also deletes some old nodes, and go on with the scan."""
+        versions = self._versions
+        if versions is None:
+            return
+        with suppress(StorageFull):  # no command waits for this, and the next call tries again
+            if self._executed_at is not None or versions.has_garbage or self._rows.failure is not None:
+                self.commit()
+            if self._clock.now_ms() >= self._scan_at:
+                self._scan(versions, SCAN_BYTES)
+
+    def _scan(self, versions: StateVersions, most_bytes: int) -> bool:
+        is_complete = versions.scan(most_bytes)
+        self._scan_at = self._clock.now_ms() + (SCAN_REST_MS if is_complete else SCAN_EVERY_MS)
+        return is_complete
+
+    # -- snapshots --------------------------------------------------------------------------------
+
+    def hold(self, position: int) -> None:
+        """Keep a version although a later checkpoint becomes stable."""
+        self._held = (*self._held[-1:], position)
+
+    def save(self, job: SaveSnapshot) -> MerkleRoot | None:
+        """Make a version durable, and write the file that names it."""
+        checkpoint = job.certificate.checkpoint
+        with self.snapshots.adding(keep=SNAPSHOTS_KEPT):
+            with self._rows.lock:
+                version, self._saving = self._version_at(checkpoint.position), (checkpoint.position,)
+            if version is None or self._database is None or not version.trees.are_of(checkpoint):
+                return None
+            self._hit("application.before_snapshot")
+            # The log is trimmed behind a snapshot, so its version must not be lost with the power.
+            self._database.sync()
+            self._write_file(SnapshotManifest(job.certificate, job.links, self._name), version.trees)
+        self._note_snapshots()
+        self._hit("application.after_snapshot")
+        return version.trees.head(self.snapshots.chunk_bytes)
+
+    def _write_file(self, manifest: SnapshotManifest, trees: Trees) -> None:
+        height = manifest.certificate.checkpoint.height
+        self.snapshots.save(height, (trees.top,), canonical(manifest))
+        self._saved = self._saved | {height: manifest}
+
+    def _note_snapshots(self) -> None:
+        with self.snapshots.adding(keep=SNAPSHOTS_KEPT):
+            found = map(self.snapshots.get, self.snapshots.heights())
+            self._saved = {each.height: manifest_of(each) for each in found if each is not None}
+
+    def saved(self, position: int) -> bool:
+        """Return whether a snapshot is still the newest one."""
+        is_newest, self._durable = position > self._durable, max(position, self._durable)
+        return is_newest
+
+    def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
+        """Load a fetched snapshot, whose chunks were all verified on arrival, and continue with it."""
+        try:
+            self._replace(incoming.read(), SnapshotManifest(job.certificate, job.links), {})
+        except StateDamaged as error:
+            raise ChunksDamaged from error
+        self.snapshots.refuse(incoming)
+        return ""
+
+    def _replace(
+        self, stream: Iterable[bytes], manifest: SnapshotManifest, library: dict[bytes, bytes | None]
+    ) -> MerkleRoot:
+        """Continue with a state in the other database; raise StateDamaged if it is not the one of the manifest."""
+        checkpoint, old = manifest.certificate.checkpoint, self._name
+        name = DATABASES[1 - DATABASES.index(old)]
+        trees = self._load(name, stream, checkpoint, library)
+        with self.snapshots.adding(keep=SNAPSHOTS_KEPT), self._rows.lock:
+            self._write_file(SnapshotManifest(manifest.certificate, manifest.links, name), trees)
+            self._close_database()
+            self._name, self._stable, self._executed_at = name, checkpoint.position, None
+            self._open(checkpoint)
+        self._note_snapshots()
+        self._executor.results, self._durable = b"", checkpoint.position
+        self._remove(old)
+        self._program.check_fields()
+        return trees.head(self.snapshots.chunk_bytes)
+
+    def _load(
+        self, name: str, stream: Iterable[bytes], checkpoint: Checkpoint | None, library: dict[bytes, bytes | None]
+    ) -> Trees:
+        """Write a new database from a stream and changes of the library's rows; it is durable when this returns."""
+        self._remove(name)
+        database = self._storage.open_database(join(STATE_DIRECTORY, name))
+        try:
+            nodes, trees = load(database, stream)
+            trees = trees._replace(library=tree.write(nodes, trees.library, library))
+            if checkpoint is None:
+                StateVersions.create(nodes, trees, FIRST, self._executor.height)
+            elif trees.are_of(checkpoint):
+                StateVersions.create(nodes, trees, checkpoint.position, checkpoint.height)
+            else:
+                raise StateDamaged("its roots differ from the certified ones")
+        except (StateDamaged, StorageFull):
+            database.close()
+            self._remove(name)  # the log may need the space
+            raise
+        finally:
+            database.close()
+        return trees
+
+    def _remove(self, name: str) -> None:
+        path = join(STATE_DIRECTORY, name)
+        self._storage.remove_database(path)
+        if self._storage.exists(path + DAMAGED_SUFFIX):
+            self._storage.remove(path + DAMAGED_SUFFIX)
+            self._storage.sync_directory(STATE_DIRECTORY)
+
+    def _snapshot(self, height: int) -> tuple[NodeStore, Trees] | None:
+        manifest, database = self._saved.get(height), self._database
+        version = None if manifest is None else self._version_at(manifest.certificate.position)
+        if manifest is None or version is None or database is None or manifest.database != self._name:
+            return None
+        return NodeStore(database), version.trees
+
+    def serve(self, height: int, number: int) -> ServedChunk | None:
+        """Return a chunk of a snapshot's stream, with the nodes that prove it."""
+        found, length = self._snapshot(height), self.snapshots.chunk_bytes
+        if found is None or not 0 <= number * length < found[1].size:
+            return None
+        try:
+            return ServedChunk(*chunk_of(*found, number * length, (number + 1) * length))
+        except StorageError as error:
+            present = self._snapshot(height)
+            if present is None or present[0].database is not found[0].database:
+                return None  # it was replaced meanwhile, and its nodes are being deleted
+            self._rows.fail(error)
+            raise
+
+    def parts(self, height: int) -> Iterator[bytes]:
+        """Yield the stream of a snapshot."""
+        found = self._snapshot(height)
+        if found is None:
+            raise StorageError(f"there is no intact snapshot of height {height}")
+        return whole_stream(*found)
+
+    def total_bytes(self) -> int:
+        """Return the length of the databases and the snapshot files."""
+        names = self._storage.list(STATE_DIRECTORY)
+        return self.snapshots.total_bytes() + sum(self._storage.size(join(STATE_DIRECTORY, name)) for name in names)
+
+    def close(self, failure: BaseException | None = None) -> None:
+        """Commit what was executed; or note damage that was found, so that the next start repairs it."""
+        failure = failure or self._rows.failure
+        try:
+            if isinstance(failure, StateDamaged):
+                self._storage.open_append(self._path + DAMAGED_SUFFIX).close()
+                self._storage.sync_directory(STATE_DIRECTORY)
+            elif failure is None and self._executed_at is not None:
+                with suppress(StorageFull):  # the next start executes these batches again
+                    self.commit()
+        finally:
+            self._close_database()
+
+    def _close_database(self) -> None:
+        database, self._database, self._versions, self._base = self._database, None, None, None
+        if database is not None:
+            with self._rows.lock:
+                database.close()

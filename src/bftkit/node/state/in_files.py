@@ -1,0 +1,226 @@
+"""Keep the state of a state machine of bytes: each snapshot is a file with all of it (decisions 0031 and 0032)."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+
+import msgspec
+
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.ids import canonical
+from bftkit.core.merkle import MerkleRoot
+from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
+from bftkit.execution.executor import Executor
+from bftkit.execution.snapshot_codec import SnapshotStream, open_image
+from bftkit.failpoints.failpoints import Hit, pass_by
+from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
+from bftkit.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replica.records import SnapshotManifest
+from bftkit.replica.replica import Replica
+from bftkit.storage.snapshots.incoming import IncomingSnapshot
+from bftkit.storage.snapshots.store import ServedChunk, SnapshotStore
+
+
+class StateInFiles:
+    """A `StateKeeper` for a state that the application holds, in memory or in a database of its own."""
+
+    damage = ""
+    must_replay_first = is_commit_due = has_upkeep = False
+
+    def __init__(self, executor: Executor, snapshots: SnapshotStore, hit: Hit = pass_by) -> None:
+        self._executor = executor
+        self.snapshots = snapshots
+        self._hit = hit
+        self._kept: dict[int, Iterable[bytes]] = {}
+        """States by position that are in memory until a quorum certifies one of them."""
+        self._durable = 0
+        """Position of the newest snapshot written or installed since the start."""
+
+    # -- at the start -----------------------------------------------------------------------------
+
+    def restore_newest(self) -> Restored | None:
+        """Restore the executor from the newest intact snapshot, unless its own database has had that state."""
+        executor, durable = self._executor, self._executor.durable
+        if durable is not None:
+            durable.load_commit()
+        newest = self.snapshots.newest()
+        if newest is None:
+            return None
+        manifest = manifest_of(newest)
+        if manifest.database:
+            raise ConfigurationError("a typed class has written this data folder, and this application is none")
+        checkpoint = manifest.certificate.checkpoint
+        if durable is None or not durable.assume_checkpoint(checkpoint):
+            executor.restore(self.snapshots.parts(newest.height))
+            if not self._is_at(checkpoint):
+                raise ApplicationError(
+                    f"the state restored at height {newest.height} has other roots than its certificate"
+                )
+            if durable is not None:
+                durable.restored(checkpoint)
+        return Restored(manifest.certificate, self.head(newest.height), manifest.links)
+
+    def _is_at(self, checkpoint: Checkpoint) -> bool:
+        found = self._executor.height, *self._executor.roots()
+        return found == (checkpoint.height, checkpoint.state_root, checkpoint.sessions_root)
+
+    def start_from(
+        self, certificate: CheckpointCertificate, stream: Callable[[], Iterable[bytes]]
+    ) -> MerkleRoot | None:
+        """Restore the executor from a backup, and save that state."""
+        executor, start, changes = self._executor, certificate.checkpoint, self._executor.changes.state
+
+        def in_this_epoch() -> SnapshotStream:
+            header, parts = open_image(stream())
+            return SnapshotStream(msgspec.structs.replace(header, changes=changes), parts)
+
+        executor.restore(in_this_epoch())
+        if not self._is_at(start):
+            return None
+        self.snapshots.save(start.height, in_this_epoch(), canonical(SnapshotManifest(certificate)))
+        if executor.durable is not None:
+            executor.durable.restored(start)
+        return self.head(start.height)
+
+    def resume(self, replica: Replica) -> None:
+        """Continue from the last commit of the application's own database, if it has one."""
+        if self._executor.durable is not None and not replica.commits.lacks_state:
+            self._executor.durable.resume(replica.commits.height)
+
+    # -- while batches are executed ---------------------------------------------------------------
+
+    def commit(self) -> None:
+        """Do nothing: a restart executes the log behind the snapshot."""
+
+    def after_batch(self) -> None:
+        """Do nothing."""
+
+    def upkeep(self) -> None:
+        """Do nothing."""
+
+    def before_replies(self, sync_log: Callable[[], None]) -> None:
+        """Commit the database of a state machine that has its own."""
+        durable = self._executor.durable
+        # While a state waits for its certificate, a restart must execute its position again to get the same state. So
+        # the database must not be past it.
+        if durable is None or self._kept or not durable.has_news:
+            return
+        # Sync the log first: the database must never be ahead of it.
+        self._hit("application.before_commit")
+        try:
+            sync_log()
+        except StorageFull:
+            return  # a later call commits
+        durable.commit()
+        self._hit("application.after_commit")
+
+    def checkpoint(self, job: Execute) -> Roots:
+        """Return the roots, and keep a copy of the state if the job asks for a snapshot."""
+        executor = self._executor
+        roots = executor.roots()
+        if executor.durable is not None:
+            executor.durable.record_roots(job.position, *roots)
+        if job.snapshot and job.position > self._durable:
+            self._kept[job.position] = executor.snapshot()
+            if len(self._kept) > STATES_KEPT:
+                self._kept.pop(min(self._kept))
+        return roots
+
+    def roots_at(self, position: int) -> Roots | None:
+        """Return the roots that the application's own database has stored for a position."""
+        return None if self._executor.durable is None else self._executor.durable.roots_at(position)
+
+    # -- snapshots --------------------------------------------------------------------------------
+
+    @property
+    def kept(self) -> tuple[int, ...]:
+        """Return the positions whose states are in memory, ascending."""
+        return tuple(sorted(self._kept))
+
+    def hold(self, position: int) -> None:
+        """Do nothing: a copy stays until a snapshot is durable."""
+
+    def save(self, job: SaveSnapshot) -> MerkleRoot | None:
+        """Write the copy of a state to its file."""
+        state, height = self._kept.get(job.certificate.position), job.certificate.checkpoint.height
+        if state is None:
+            return None
+        self._hit("application.before_snapshot")
+        with self.snapshots.adding(keep=SNAPSHOTS_KEPT):
+            self.snapshots.save(height, state, canonical(SnapshotManifest(job.certificate, job.links)))
+        self._hit("application.after_snapshot")
+        return self.head(height)
+
+    def saved(self, position: int) -> bool:
+        """Discard the states in memory at or below a position."""
+        if position <= self._durable:
+            return False
+        self._forget_states(position)
+        return True
+
+    def _forget_states(self, position: int) -> None:
+        self._durable = position
+        self._kept = {kept: state for kept, state in self._kept.items() if kept > position}
+        if self._executor.durable is not None:
+            self._executor.durable.forget(below=position)
+
+    def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
+        """Restore a fetched snapshot and compare its roots; return to the state from before if that fails."""
+        executor, checkpoint = self._executor, job.certificate.checkpoint
+        before = executor.snapshot()
+        chunks = incoming.read()
+        problem = self._try(chunks, checkpoint)
+        # Read the remaining chunks: only a complete read shows whether our disk or the sender is to blame.
+        deque(chunks, maxlen=0)
+        is_sound = incoming.is_sound()
+        if problem or not is_sound:
+            executor.restore(before)
+            if not is_sound:
+                raise ChunksDamaged
+            return problem
+        try:
+            with self.snapshots.adding(keep=SNAPSHOTS_KEPT):
+                self.snapshots.adopt(incoming, canonical(SnapshotManifest(job.certificate, job.links)))
+        except StorageFull:
+            # The job is repeated. Until then the replica does not know the new state, so reads must not see it.
+            executor.restore(before)
+            raise
+        self._forget_states(checkpoint.position)
+        if job.replaces_log:
+            self._kept.clear()
+        if executor.durable is not None:
+            executor.durable.restored(checkpoint)
+        return ""
+
+    def _try(self, stream: Iterable[bytes], checkpoint: Checkpoint) -> str:
+        """Restore a state from another member; return why it does not match its checkpoint, or an empty string."""
+        try:
+            self._executor.restore(stream)
+            if self._executor.height != checkpoint.height:
+                return "its height differs from that of its certificate"
+            if self._executor.roots() != (checkpoint.state_root, checkpoint.sessions_root):
+                return "its roots differ from the certified ones"
+        except Exception as error:  # a Byzantine member may have crafted a state that the state machine fails on
+            return str(error) or repr(error)
+        return ""
+
+    def head(self, height: int) -> MerkleRoot:
+        """Return the Merkle root of a snapshot's chunks; StorageError if there is no intact snapshot."""
+        tree = self.snapshots.tree(height)
+        if tree is None:
+            raise StorageError(f"there is no intact snapshot of height {height}")
+        return tree.head
+
+    def serve(self, height: int, number: int) -> ServedChunk | None:
+        """Return a chunk of a snapshot file, with its Merkle path."""
+        return self.snapshots.serve(height, number)
+
+    def parts(self, height: int) -> Iterator[bytes]:
+        """Yield the data of a snapshot file."""
+        return self.snapshots.parts(height)
+
+    def total_bytes(self) -> int:
+        """Return the length of the snapshot files."""
+        return self.snapshots.total_bytes()
+
+    def close(self, failure: BaseException | None = None) -> None:
+        """Do nothing: no file stays open."""

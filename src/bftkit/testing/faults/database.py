@@ -1,0 +1,82 @@
+"""The database of a typed state on a simulated disk: a loss of power takes the last commits, and blobs can rot."""
+
+from collections.abc import Callable, Iterable, Mapping
+from random import Random
+
+from bftkit.errors import StorageFull
+from bftkit.state.database import MemoryDatabase
+
+_Undo = tuple[dict[int, bytes | None], dict[bytes, bool]]
+"""What one commit has changed, as it was before: blobs and keys."""
+
+
+class DatabaseOnDisk(MemoryDatabase):
+    """The content of a database, and which of its commits are not durable."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._unsynced: list[_Undo] = []
+
+    def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
+        """Commit, and remember how to undo that."""
+        removed = list(removed)
+        self._unsynced.append(({number: self.blobs.get(number) for number in (*blobs, *removed)}, self._keys_at_commit))
+        super().commit(blobs, removed)
+
+    def sync(self) -> None:
+        """Make all commits durable."""
+        self._unsynced.clear()
+
+    def lose_power(self, random: Random | None) -> bool:
+        """Undo some of the commits that are not durable, or without `random` all; return whether there were any."""
+        had_unsynced = bool(self._unsynced)
+        kept = 0 if random is None else random.randint(0, len(self._unsynced))
+        for blobs, keys in reversed(self._unsynced[kept:]):
+            self.change_keys(keys)
+            old = {number: blob for number, blob in blobs.items() if blob is not None}
+            super().commit(old, [number for number in blobs if number not in old])
+        self._unsynced.clear()
+        return had_unsynced
+
+    def rot(self, random: Random) -> None:
+        """Flip a bit of a blob, lose one, or lose all."""
+        self.sync()
+        number, kind = random.choice(sorted(self.blobs)), random.random()
+        if kind < 0.6:
+            blob = bytearray(self.blobs[number])
+            blob[random.randrange(len(blob))] ^= 1 << random.randrange(8)
+            self.blobs[number] = bytes(blob)
+        elif kind < 0.8:
+            del self.blobs[number]
+        else:
+            self.blobs.clear()
+
+
+class SimulatedDatabase:
+    """An open database of a `SimulatedDisk`. Commits and syncs are operations of the disk, and meet its faults."""
+
+    def __init__(self, content: DatabaseOnDisk, before: Callable[[str], None], after: Callable[[str], None]) -> None:
+        """`before` and `after` are called with the name of each operation."""
+        self._content = content
+        self._before = before
+        self._after = after
+        self.blob: Callable[[int], bytes | None] = content.blob
+        self.keys: Callable[..., list[bytes]] = content.keys
+        self.change_keys: Callable[[Mapping[bytes, bool]], None] = content.change_keys
+        self.close: Callable[[], None] = content.close
+
+    def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
+        """Commit; on a full disk, undo the changes instead."""
+        try:
+            self._before("write")
+        except StorageFull:
+            self._content.close()
+            raise
+        self._content.commit(blobs, removed)
+        self._after("write")
+
+    def sync(self) -> None:
+        """Make all commits durable."""
+        self._before("sync")
+        self._content.sync()
+        self._after("sync")

@@ -1,0 +1,243 @@
+"""The state machine of a typed application: what the node, the simulator and the tools call in its place."""
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, cached_property
+from hashlib import sha256
+from random import Random
+from typing import Any
+
+import msgspec
+
+from bftkit.errors import ApplicationError, ConfigurationError, Rejected
+from bftkit.execution.context import application_version
+from bftkit.execution.state_machine import StateMachine, application_class, application_name
+from bftkit.execution.user_code import is_local
+from bftkit.state.rows import LAST_KEY, Rows, StateFailure
+from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
+from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
+from bftkit.typed.program import Program, describe_program
+from bftkit.typed.replicated import Replicated, StateField
+from bftkit.typed.samples import random_call
+from bftkit.typed.transaction import STATE, ObjectState, ReportLargeField
+from bftkit.typed.values import is_nested_too_deep
+
+Application = StateMachine | Replicated
+"""What a node runs: an object of a typed class, or a state machine that works with bytes."""
+
+_KEYS_AT_ONCE = 1_024
+
+
+class _Calls:
+    """Decodes calls of some procedures of a class."""
+
+    def __init__(self, name: str, procedures: list[Procedure], kind: str) -> None:
+        self.procedures = procedures
+        self.problem: str = f"{name} has no such {kind}, or it takes other arguments"
+        """Why a call is refused. Every replica gives the same reason, with any version of Python and msgspec."""
+        self._by_arguments = {procedure.arguments: procedure for procedure in procedures}
+        union: Any = None
+        for arguments in self._by_arguments:
+            union = arguments if union is None else union | arguments
+        self._decode = None if union is None else msgspec.msgpack.Decoder(union).decode
+
+    def decode(self, data: bytes) -> tuple[Procedure | None, Any]:
+        """Return the procedure that is called, and its arguments; None if the call is malformed."""
+        if self._decode is None:
+            return None, None
+        try:
+            arguments = self._decode(data)
+        except Exception as error:
+            if is_local(error):
+                raise
+            return None, None
+        procedure = self._by_arguments[type(arguments)]
+        if procedure.may_hide_parts and is_nested_too_deep(data):
+            return None, None
+        return procedure, arguments
+
+
+class Interface:
+    """The fields of a typed class, and what clients can call."""
+
+    def __init__(self, owner: type) -> None:
+        """Raise ConfigurationError, with one clear sentence, if the class cannot be replicated."""
+        self._owner = owner
+        self.name: str = application_name(owner)
+        attributes = (inspect.getattr_static(owner, name, None) for name in dir(owner))
+        self.fields: dict[str, StateField] = {each.name: each for each in attributes if isinstance(each, StateField)}
+        for field in self.fields.values():
+            _ = field.values, field.default  # they raise what is wrong with it
+        procedures = list(procedures_of(owner))
+        self.procedures: dict[str, Procedure] = {procedure.name: procedure for procedure in procedures}
+        """Commands and queries by name."""
+        commands = [procedure for procedure in procedures if not procedure.is_query]
+        if not commands:
+            raise ConfigurationError(f"{owner.__name__} has no @command, so its state could never change")
+        self.commands: _Calls = _Calls(self.name, commands, "command")
+        self.queries: _Calls = _Calls(self.name, [each for each in procedures if each.is_query], "query")
+        self.version: int = max(procedure.since for procedure in commands)
+        self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
+        """The function of the class that makes commands for tests, if it has one."""
+        self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
+
+    @cached_property
+    def program(self) -> Program:
+        """Return the description that a node compares with the program that has written its disk."""
+        return describe_program(self._owner, self.fields.values(), self.commands.procedures)
+
+    def table(self, name: str) -> StateField:
+        """Return a table by name; raise Rejected, with the tables that there are, if there is none."""
+        tables = {field.name: field for field in self.fields.values() if field.keys is not None}
+        if name not in tables:
+            raise Rejected(f"{self.name} has no table {name!r}; it has {', '.join(tables) or 'none'}")
+        return tables[name]
+
+    def procedure_in(self, call: bytes) -> Procedure | None:
+        """Return the command or query of an encoded call, or None."""
+        return self.commands.decode(call)[0] or self.queries.decode(call)[0]
+
+    def make_command(self, random: Random) -> bytes:
+        """Return an encoded call of a random command."""
+        if self.own_commands is not None:
+            return self.own_commands(random)
+        return random_call(random.choice(self.commands.procedures), random)
+
+    def make_query(self, random: Random) -> bytes:
+        """Return an encoded call of a random query; empty if the class has none."""
+        if self.own_queries is not None:
+            return self.own_queries(random)
+        return random_call(random.choice(self.queries.procedures), random) if self.queries.procedures else b""
+
+
+@cache
+def interface_of(owner: type) -> Interface:
+    """Return the interface of a typed class; raise ConfigurationError if it cannot be replicated."""
+    return Interface(owner)
+
+
+class TypedMachine:
+    """A `StateMachine` around an object of a typed class. From now on, only its commands change that object.
+
+    Its methods raise `StateFailure` after an error of the database.
+    """
+
+    def __init__(self, application: Replicated) -> None:
+        """Begin with the rows that the object had before its first machine; raises as `interface_of`."""
+        self.application = application
+        self.interface: Interface = interface_of(application_class(application))
+        self.__bftkit_name__: str = self.interface.name
+        self.__bftkit_class__: type = type(application)
+        self.application_version: int = self.interface.version
+        """The highest version of the application that this program can run."""
+        self.make_command: Callable[[Random], bytes] = self.interface.make_command
+        self.make_query: Callable[[Random], bytes] = self.interface.make_query
+        earlier: ObjectState = application.__dict__[STATE]
+        initial = earlier.initial
+        if initial is None:
+            initial = earlier.run(lambda: dict(_all_rows(earlier.rows)), may_write=False)
+        self._state: ObjectState = ObjectState()
+        application.__dict__[STATE] = self._state
+        self._state.initial = initial
+        self.rows: Rows = self._state.rows
+        """The state. The executor adds its own rows, and the node moves all of them into its database."""
+        self.__bftkit_rows__: Rows = self.rows
+        self._fill(initial.items())
+
+    @property
+    def program(self) -> Program:
+        """Return the description of the class."""
+        return self.interface.program
+
+    def report_large_fields(self, report: ReportLargeField) -> None:
+        """Name the function that is called, in the thread of the commands, when a plain field has become large."""
+        self._state.report_large_field = report
+
+    def apply(self, command: bytes) -> bytes:
+        """Execute an encoded call of a command; return its encoded result."""
+        commands = self.interface.commands
+        procedure, arguments = commands.decode(command)
+        version = application_version()
+        if procedure is None or (version is not None and procedure.since > version):
+            # A program that does not know the command yet must give the same answer as one that does.
+            raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
+        return self._run(procedure, arguments)
+
+    def query(self, request: bytes) -> bytes:
+        """Answer an encoded call of a query."""
+        procedure, arguments = self.interface.queries.decode(request)
+        if procedure is None:
+            raise Rejected(self.interface.queries.problem)
+        return self._run(procedure, arguments)
+
+    def _run(self, procedure: Procedure, arguments: msgspec.Struct) -> bytes:
+        state: ObjectState = self.application.__dict__[STATE]
+        if state is not self._state:
+            raise StateFailure(ApplicationError("another node has got the same object: each needs one of its own"))
+        return state.run(procedure.execute, self.application, arguments, may_write=not procedure.is_query)
+
+    def describe_commands(self, version: int) -> list[Any]:
+        """Return what members compare when they connect: the commands that exist in a version, with their arguments."""
+        return [(name, each.shape) for name, each in self.program.commands.items() if each.since <= version]
+
+    def fields_in_use(self) -> list[str]:
+        """Return the fields that hold data in the present state, also those that this program does not have."""
+        return [decode_key(key)[0] for key, _ in _all_rows(self.rows, FIELD_ROWS + LAST_KEY)]
+
+    # -- for tests and tools: the node uses `rows` ------------------------------------------------
+
+    def state_root(self) -> bytes:
+        """Return the digest of the application's rows."""
+        return self.rows.flush().roots[0]
+
+    def snapshot(self) -> bytes:
+        """Return all rows of the application."""
+        return msgspec.msgpack.encode(list(_all_rows(self.rows)))
+
+    def restore(self, data: bytes) -> None:
+        """Replace all rows, in memory; raise msgspec.DecodeError if `snapshot` has not returned these bytes."""
+        self._fill(msgspec.msgpack.decode(data, type=list[tuple[bytes, bytes]]))
+
+    def _fill(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+        self.rows.clear()
+        for key, value in rows:
+            self.rows.put({key: value})
+            self.rows.index(key, True)
+
+    def digests(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the name of each row, such as ``accounts['eve']``, with the digest of its value."""
+        fields = self.interface.fields
+        lengths = [field.row for field in fields.values() if field.keys is not None]
+        for key, value in _all_rows(self.rows):
+            if key not in lengths:
+                yield shown_key(key).encode(errors="backslashreplace"), sha256(value or b"").digest()
+
+
+def _all_rows(rows: Rows, stop: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes | None]]:
+    start = b""
+    while keys := rows.keys(start, stop, _KEYS_AT_ONCE):
+        yield from ((key, rows.get(key)) for key in keys)
+        start = keys[-1] + b"\x00"
+
+
+def typed_machine_in(machine: StateMachine) -> TypedMachine | None:
+    """Return a state machine if it is typed, or the typed one that it wraps as `__wrapped__`; else None."""
+    inner = getattr(machine, "__wrapped__", machine)
+    return inner if isinstance(inner, TypedMachine) else None
+
+
+def state_machine_of(application: Application) -> StateMachine:
+    """Return the state machine of an application, which is the application itself unless it is typed.
+
+    Raises ConfigurationError if a typed class cannot be replicated.
+    """
+    return TypedMachine(application) if isinstance(application, Replicated) else application
+
+
+def command_maker_of(factory: Callable[[], Application]) -> Callable[[Random], bytes] | None:
+    """Return the function that makes random commands for the applications from a class or factory, if there is one."""
+    kind: Any = factory
+    if isinstance(kind, type) and Replicated in kind.__mro__:
+        return interface_of(kind).make_command
+    own: Callable[[Random], bytes] | None = getattr(factory, "make_command", None)
+    return own

@@ -1,0 +1,267 @@
+"""How a node keeps, repairs, compares and proves a typed state: broken on purpose."""
+
+from collections.abc import Callable
+from inspect import signature
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import ANY
+
+import anyio
+import pytest
+from msgspec.structs import replace
+
+from bftkit.errors import BftkitError
+from bftkit.node.state import in_database
+from bftkit.testing.faults.disk_files import CrashMode
+from bftkit.testing.sim.workload import Workload
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import WIDE_LIMITS, seeded_world
+from bftkit.typed.machine import interface_of
+from tests.integration import test_tables_upgrade
+from tests.mutants.library.schedules import POWER_CUTS
+from tests.mutants.runner import ArrangedSchedules, GroupTest, Mutant, doing_nothing
+from tests.node.state import test_damage, test_in_database, test_program_file, test_transfer
+from tests.typed import test_row_proof
+from tests.typed.registry import Registry
+
+_KEEPER = "bftkit.node.state.in_database:StateInDatabase"
+_WORKLOAD = Workload(Registry, interface_of(Registry).make_command, WIDE_LIMITS)
+
+
+def _power_cuts(seed: int) -> World:
+    """Tables, and power cuts that take all that was not synced."""
+    return seeded_world(seed, profile=replace(POWER_CUTS, crash_modes=(CrashMode.NOTHING,)), workload=_WORKLOAD)
+
+
+def _in_cluster(test: Callable[..., Any], **arguments: Any) -> GroupTest:
+    """Return a hunt by a test of a cluster on files; a node that fails counts as a finding."""
+
+    def run() -> None:
+        with TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+            fixtures = {"tmp_path": Path(folder), "monkeypatch": patch}
+            used = {name: value for name, value in fixtures.items() if name in signature(test).parameters}
+            try:
+                anyio.run(lambda: test(**used, **arguments))
+            except* (AssertionError, BftkitError, pytest.fail.Exception) as errors:
+                raise AssertionError from errors
+
+    run.__name__ = test.__name__
+    return GroupTest(run)
+
+
+def _without_sync(original: Any) -> Any:
+    def save(self: Any, job: Any) -> Any:
+        database = self._database
+        if database is None:
+            return original(self, job)
+        database.sync = lambda: None
+        try:
+            return original(self, job)
+        finally:
+            del database.sync
+
+    return save
+
+
+def _without_sessions(original: Any) -> Any:
+    def commit(self: Any, position: int | None = None) -> None:
+        if position is None:
+            self._executor.flush = self._rows.flush
+        try:
+            original(self, position)
+        finally:
+            vars(self._executor).pop("flush", None)
+
+    return commit
+
+
+def _staying_ahead(original: Any) -> Any:
+    def resume(self: Any, replica: Any) -> None:
+        if self._versions is not None and self._versions.head.height > replica.commits.height:
+            self._versions.return_to = lambda *arguments: None
+        original(self, replica)
+
+    return resume
+
+
+def _forgetting_the_stable_state(original: Any) -> Any:
+    def commit(self: Any, height: int, results: bytes, needed: Any, position: int | None = None) -> None:
+        original(self, height, results, (in_database.FIRST,), position)
+
+    return commit
+
+
+def _without_pauses(original: Any) -> Any:
+    def on_fetch_state(self: Any, sender: Any, message: Any) -> None:
+        self._requested.clear()
+        original(self, sender, message)
+
+    return on_fetch_state
+
+
+def _releasing_what_is_saved(original: Any) -> Any:
+    def needed(self: Any, versions: Any) -> Any:
+        self._saving = ()
+        return original(self, versions)
+
+    return needed
+
+
+def _recording_at_once(original: Any) -> Any:
+    def resume(self: Any, replica: Any) -> None:
+        original(self, replica)
+        self._program.record()
+
+    return resume
+
+
+def _keeping_the_kind(original: Any) -> Any:
+    def fail(self: Any, error: BftkitError) -> BftkitError:
+        self.failure = self.failure or error
+        return error
+
+    return fail
+
+
+MUTANTS = (
+    Mutant(
+        "state database: no sync before the file of a snapshot",
+        "The version that a snapshot names is durable before the log is trimmed behind it (decision 0065).",
+        f"{_KEEPER}.save",
+        _without_sync,
+        (ArrangedSchedules(_power_cuts),),
+    ),
+    Mutant(
+        "state database: a version is released while it is saved",
+        "The version that a snapshot names is kept from before its sync on (decision 0065).",
+        f"{_KEEPER}._needed",
+        _releasing_what_is_saved,
+        (_in_cluster(test_in_database.test_the_version_of_a_snapshot_is_kept_while_its_sync_takes_long),),
+    ),
+    Mutant(
+        "state database: a command is repeated after a full disk",
+        "An error of the database within a command stops the node (decision 0065).",
+        "bftkit.state.rows:Rows.fail",
+        _keeping_the_kind,
+        (_in_cluster(test_in_database.test_a_full_disk_within_a_command_stops_the_node),),
+    ),
+    Mutant(
+        "state database: a program is recorded before its results are known",
+        "The program before a refused one can start again (decision 0066).",
+        f"{_KEEPER}.resume",
+        _recording_at_once,
+        (_in_cluster(test_program_file.test_the_earlier_program_starts_after_one_with_wider_types_and_other_results),),
+    ),
+    Mutant(
+        "state database: a field is dropped while a snapshot has its rows",
+        "A program has every field that a kept version holds (decision 0066).",
+        f"{_KEEPER}._had_row",
+        lambda original: lambda self, key: False,
+        (_in_cluster(test_program_file.test_an_emptied_table_may_go_once_no_snapshot_has_its_rows),),
+    ),
+    Mutant(
+        "state database: rows are committed without sessions",
+        "Rows, sessions and height are committed together (decision 0065).",
+        f"{_KEEPER}.commit",
+        _without_sessions,
+        (_in_cluster(test_in_database.test_a_restart_after_a_stop_executes_nothing_again),),
+    ),
+    Mutant(
+        "state database: it stays ahead of the log",
+        "A database that holds batches that the log has lost returns to an earlier version (decision 0065).",
+        f"{_KEEPER}.resume",
+        _staying_ahead,
+        (_in_cluster(test_in_database.test_a_database_that_is_ahead_of_its_log_returns_to_a_version, lost=1),),
+    ),
+    Mutant(
+        "state database: the stable checkpoint is released",
+        "A node can always read the state of its stable checkpoint (decision 0065).",
+        "bftkit.state.versions:StateVersions.commit",
+        _forgetting_the_stable_state,
+        (
+            _in_cluster(
+                test_in_database.test_after_a_restart_the_certified_state_is_proved_and_served, ends_epoch=False
+            ),
+        ),
+    ),
+    Mutant(
+        "state database: found damage is forgotten",
+        "The start after a run that has found damage fetches the state from other members (decision 0065).",
+        f"{_KEEPER}.close",
+        lambda original: lambda self, failure=None: self._close_database(),
+        (
+            _in_cluster(
+                test_damage.test_damage_that_a_running_node_finds_stops_it_and_the_next_start_repairs_it, finder="query"
+            ),
+        ),
+    ),
+    Mutant(
+        "state database: chunks are not verified",
+        "Each chunk of a typed state is verified against the certified root before it is stored (decision 0065).",
+        "bftkit.state.stream:verify_chunk",
+        lambda original: lambda *arguments: True,
+        (_in_cluster(test_transfer.test_a_lying_source_gets_nothing_onto_the_disk, lie="false chunks"),),
+    ),
+    Mutant(
+        "state database: no snapshot for a member without a state",
+        "An idle group takes a snapshot from which a member without a state can continue (decision 0065).",
+        "bftkit.replica.sync.checkpointing:Checkpointing.on_fetch_state",
+        lambda original: lambda self, sender, message: self._serving.offer_state(sender),
+        (_in_cluster(test_transfer.test_repeated_requests_force_snapshots_only_after_growing_pauses),),
+    ),
+    Mutant(
+        "state database: a snapshot for every request",
+        "A peer cannot replace the snapshots that another one is fetching, again and again (decision 0065).",
+        "bftkit.replica.sync.checkpointing:Checkpointing.on_fetch_state",
+        _without_pauses,
+        (_in_cluster(test_transfer.test_repeated_requests_force_snapshots_only_after_growing_pauses),),
+    ),
+    Mutant(
+        "state database: a snapshot that is fetched is replaced",
+        "A large snapshot stays while it is fetched, so that the download can end (decision 0065).",
+        "bftkit.replica.sync.commit_log:CommitLog.note_fetched",
+        doing_nothing,
+        (_in_cluster(test_transfer.test_a_large_snapshot_is_not_replaced_early_while_it_is_fetched, is_fetched=True),),
+    ),
+    Mutant(
+        "state database: programs are not compared",
+        "A program with other fields or commands than the one that has written the disk is refused (decision 0066).",
+        "bftkit.node.state.program_file:ProgramCheck._refuse",
+        doing_nothing,
+        (
+            _in_cluster(
+                test_program_file.test_an_incompatible_program_is_refused_and_the_old_one_still_starts,
+                program=test_program_file.Extended,
+            ),
+        ),
+    ),
+    Mutant(
+        "state database: results are not compared",
+        "A changed program that gives other results for the log does not start (decision 0066).",
+        "bftkit.state.versions:Version.outcome",
+        lambda original: property(lambda self: (self.trees.roots, ANY)),
+        (
+            _in_cluster(
+                test_program_file.test_a_body_with_other_results_stops_the_start,
+                program=test_program_file.OtherResult,
+                commits=0,
+            ),
+        ),
+    ),
+    Mutant(
+        "state database: the declared name is not compared",
+        "A node runs only the application that its genesis names (decision 0066).",
+        "bftkit.replica.settings:ReplicaSettings._application_problem",
+        doing_nothing,
+        (_in_cluster(test_tables_upgrade.test_the_declared_name_counts_and_not_that_of_the_class),),
+    ),
+    Mutant(
+        "state database: the proof of an older state is accepted",
+        "The proof of a row shows every command that was acknowledged before it was requested (decision 0065).",
+        "bftkit.client.proofs:ClientProofs.fetch_row",
+        lambda original: lambda self, row, height, timeout: original(self, row, 0, timeout),
+        (_in_cluster(test_row_proof.test_a_lying_member_is_passed_over, lie="an older state"),),
+    ),
+)
+"""All of them."""

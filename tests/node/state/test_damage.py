@@ -1,0 +1,348 @@
+"""A damaged database gives no wrong answer, loses no acknowledged command, and is repaired from the peers."""
+
+import shutil
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+import pytest
+from msgspec.structs import replace
+
+from bftkit.admin import swap_engine
+from bftkit.client.reconfigure import SwapRequest
+from bftkit.errors import ClientError, StateDamaged, StorageError
+from bftkit.node.state import in_database
+from bftkit.storage.wal.segment import SUFFIX as SEGMENT_SUFFIX
+from tests.node.state.clusters import ENGINES, INTERVAL, PATIENCE_S, TUNING, Bank, OnDisk, snapshot_position, until
+from tests.portions import one_in
+
+pytestmark = pytest.mark.anyio
+
+PAGE = 4_096
+NOTE = "note " * 40
+
+
+@pytest.fixture(scope="module")
+def anyio_backend():
+    return "asyncio"
+
+
+def flip(path: Path, offset: int, bit: int = 0) -> None:
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 1 << bit
+    path.write_bytes(data)
+
+
+def pages_of(database: Path, kinds: tuple[int, ...]) -> list[int]:
+    """Return the offsets of the pages of some kinds: https://www.sqlite.org/fileformat2.html §1.6."""
+    data = database.read_bytes()
+    return [offset for offset in range(PAGE, len(data), PAGE) if data[offset] in kinds]
+
+
+def in_header(database: Path, random: Random) -> None:
+    flip(database, random.randrange(32 if random.random() < 0.5 else 108), random.randrange(8))
+
+
+def in_schema(database: Path, random: Random) -> None:
+    flip(database, random.randrange(database.read_bytes().index(b"tablekeys") - 8, PAGE), random.randrange(8))
+
+
+def in_page(kinds: tuple[int, ...], database: Path, random: Random) -> None:
+    """Flip a bit in the header, the cell pointers or the cells of a page."""
+    page = random.choice(pages_of(database, kinds))
+    header = database.read_bytes()[page : page + 8]
+    cells, content = int.from_bytes(header[3:5]), min(int.from_bytes(header[5:7]), PAGE - 1)
+    offset = random.randrange(12 + 2 * cells) if random.random() < 0.4 else random.randrange(content, PAGE)
+    flip(database, page + min(offset, PAGE - 1), random.randrange(8))
+
+
+def zeroed_page(database: Path, random: Random) -> None:
+    with database.open("r+b") as file:
+        file.seek(random.randrange(0, database.stat().st_size, PAGE))
+        file.write(bytes(PAGE))
+
+
+def cut_off(database: Path, random: Random) -> None:
+    database.write_bytes(
+        database.read_bytes()[: random.randrange(0, database.stat().st_size, random.choice((1, PAGE)))]
+    )
+
+
+def put_in_place(copy: Path, database: Path) -> None:
+    for file in copy.glob("*.sqlite*"):
+        shutil.copy(file, database.with_suffix(file.suffix))
+
+
+def in_wal(database: Path, random: Random) -> None:
+    """Leave the files as a killed node does, with a flipped bit in the write-ahead log of SQLite, or less of it."""
+    put_in_place(database.parents[2] / "killed", database)
+    wal = database.with_suffix(".sqlite-wal")
+    if random.random() < 0.7:
+        flip(wal, random.randrange(wal.stat().st_size), random.randrange(8))
+    else:
+        cut_off(wal, random)
+
+
+def older_copy(database: Path, random: Random) -> None:
+    put_in_place(random.choice(sorted(database.parents[2].glob("older-*"))), database)
+
+
+def of_another_member(database: Path, random: Random) -> None:
+    put_in_place(database.parents[2] / random.choice(("n0", "n2")) / "state", database)
+
+
+def deleted(database: Path, random: Random) -> None:
+    database.unlink()
+
+
+def deleted_folder(database: Path, random: Random) -> None:
+    shutil.rmtree(database.parent)
+
+
+def in_program_file(database: Path, random: Random) -> None:
+    program = database.with_name("program")
+    flip(program, random.randrange(program.stat().st_size), random.randrange(8))
+
+
+DAMAGE: dict[str, tuple[Callable[[Path, Random], None], int]] = {
+    "header": (in_header, 24),
+    "schema": (in_schema, 18),
+    "inner page": (partial(in_page, (2, 5)), 24),
+    "leaf": (partial(in_page, (13,)), 30),
+    "key index": (partial(in_page, (10,)), 30),
+    "wal": (in_wal, 18),
+    "zeroed page": (zeroed_page, 21),
+    "cut off": (cut_off, 12),
+    "older copy": (older_copy, 9),
+    "another member's": (of_another_member, 6),
+    "deleted": (deleted, 3),
+    "deleted folder": (deleted_folder, 3),
+    "program file": (in_program_file, 3),
+}
+CASES = [
+    pytest.param(kind, seed, marks=() if seed == ENGINES.index("raft") and place % 2 else pytest.mark.slow)
+    for place, (kind, (_, count)) in enumerate(DAMAGE.items())
+    for seed in range(count)
+]
+
+
+class Stopped(NamedTuple):
+    """A cluster that has run, and its files at the end."""
+
+    disks: OnDisk
+    folder: Path
+    deposits: int
+
+
+async def run_and_stop(folder: Path, engine: str) -> Stopped:
+    """Run a cluster, and copy the state of n1 at several moments."""
+    disks = OnDisk(folder, 3 if engine == "raft" else 4, engine)
+    async with disks.cluster as cluster:
+        await disks.open(500, NOTE)
+        for number in range(3):
+            await cluster.stop("n1")
+            shutil.copytree(folder / "n1/state", folder / f"older-{number}")
+            await cluster.start("n1")
+            await disks.deposit(7)
+            await disks.settle()
+        await until(lambda: snapshot_position(disks["n1"]))
+        await disks["n1"].runtime.apply_loop.call(shutil.copytree, folder / "n1/state", folder / "killed")
+    return Stopped(disks, folder, disks.deposits)
+
+
+@pytest.fixture(scope="module")
+def stopped() -> dict[str, Stopped]:
+    """The clusters that tests have needed so far, by engine."""
+    return {}
+
+
+@pytest.mark.parametrize(("kind", "seed"), CASES)
+async def test_damage_loses_nothing_and_gives_no_wrong_answer(stopped, kind, seed, tmp_path, tmp_path_factory):
+    # Each engine meets each kind of damage; further cases take the engine that costs least.
+    engine = ENGINES[seed] if seed < len(ENGINES) else "raft"
+    if engine not in stopped:
+        stopped[engine] = await run_and_stop(tmp_path_factory.mktemp(engine), engine)
+    disks, original, disks.deposits = stopped[engine]
+    disks.folder = shutil.copytree(original, tmp_path / "cluster")
+    DAMAGE[kind][0](disks.database("n1"), Random(f"{kind} {seed}"))
+    async with disks.cluster as cluster:
+        if kind.startswith("deleted"):
+            assert "fetches it from other members" in disks["n1"].runtime.damage
+        # Damage outside of the present rows shows only when the node gets there.
+        for _ in range(2):
+            runtime = disks["n1"].runtime
+            await disks.deposit(INTERVAL)
+            try:
+                await disks.check("n1")
+                break
+            except (AssertionError, ClientError):
+                if runtime.failure is None:
+                    raise
+            with pytest.raises(StateDamaged):
+                await cluster.stop("n1")
+            await cluster.start("n1")
+        else:
+            pytest.fail("it is not repaired")
+    shutil.rmtree(disks.folder)
+
+
+def test_there_are_two_hundred_kinds():
+    assert len(CASES) >= 200
+
+
+async def lose_state(disks: OnDisk, name: str) -> None:
+    await disks.cluster.stop(name)
+    disks.database(name).unlink()
+    assert "fetches it" in (await disks.cluster.start(name)).runtime.damage
+
+
+async def snapshots_behind_the_stable_checkpoint(disks: OnDisk) -> None:
+    """Run until all members have a snapshot, and a later stable checkpoint."""
+    await disks.open(100)
+    while True:
+        await disks.deposit()
+        await disks.settle()
+        nodes = disks.cluster.nodes
+        if all(0 < snapshot_position(node) < node.runtime.replica.checkpoints.stable.position for node in nodes):
+            return
+
+
+@pytest.mark.parametrize("engine", one_in(3, ENGINES))
+async def test_an_idle_cluster_takes_a_snapshot_for_a_member_without_a_state(tmp_path, engine):
+    disks = OnDisk(tmp_path, engine=engine)
+    async with disks.cluster:
+        await snapshots_behind_the_stable_checkpoint(disks)
+        for name in ("n1", "n0"):
+            await lose_state(disks, name)
+            await disks.check(name)
+        await disks.deposit(node=disks["n0"])
+
+
+@pytest.mark.parametrize("is_away", one_in(2, [True, False]))
+@pytest.mark.parametrize(
+    ("engine", "following"),
+    [
+        ("pbft", "hotstuff"),
+        *(pytest.param(*pair, marks=pytest.mark.slow) for pair in (("hotstuff", "raft"), ("raft", "pbft"))),
+    ],
+)
+async def test_a_state_is_repaired_across_a_change_of_the_engine(tmp_path, engine, following, is_away):
+    disks = OnDisk(tmp_path, engine=engine)
+    async with disks.cluster as cluster:
+        await snapshots_behind_the_stable_checkpoint(disks)
+        if is_away:
+            await cluster.stop("n3")
+        await swap_engine(disks["n0"], SwapRequest(engine=following, allow_downgrade=True, allow_missing=True))
+        if not is_away:
+            await until(lambda: disks["n3"].runtime.settings.epoch)
+            await cluster.stop("n3")
+        disks.database("n3").unlink()
+        await cluster.start("n3")
+        await disks.check("n3")
+        await disks.deposit(node=disks["n3"])
+
+
+async def test_a_member_without_a_snapshot_executes_its_log_again(tmp_path):
+    disks = OnDisk(tmp_path, 1, "raft")
+    async with disks.cluster as cluster:
+        await disks.open(10)
+        await disks.deposit(INTERVAL)
+        await cluster.stop("n0")
+        disks.database("n0").write_bytes(b"rubbish" * 100)
+        assert "executes its log again" in (await cluster.start("n0")).runtime.damage
+        await disks.check("n0")
+
+
+async def test_a_group_of_one_refuses_to_start_and_keeps_its_file(tmp_path):
+    disks = OnDisk(tmp_path, 1, "raft")
+    async with disks.cluster as cluster:
+        await snapshots_behind_the_stable_checkpoint(disks)
+        await cluster.stop("n0")
+        database = disks.database("n0")
+        intact = database.read_bytes()
+        database.write_bytes(damaged := intact.replace(b"x" * 200, b"y" * 200))
+        for _ in range(2):
+            with pytest.raises(StorageError, match=r"the state cannot be used .* no other member has it: restore a"):
+                await cluster.start("n0")
+            assert database.read_bytes() == damaged
+        database.write_bytes(intact)
+        await cluster.start("n0")
+        await disks.check("n0")
+
+
+def damage_last_row(database: Path) -> None:
+    """Change the note of one account that the scan reaches late, in every version."""
+    with closing(sqlite3.connect(database)) as connection, connection:
+        blobs = connection.execute("SELECT number, data FROM blobs WHERE instr(data, ?)", (b"x" * 200,)).fetchall()
+        last = max(data[data.index(b"\xc5") + 3 :][:32] for _, data in blobs)
+        for number, data in blobs:
+            if last in data:
+                changed = data.replace(b"x" * 200, b"y" * 200)
+                connection.execute("UPDATE blobs SET data = ? WHERE number = ?", (changed, number))
+
+
+@pytest.mark.parametrize("finder", one_in(2, ["command", "query", "scan", "chunk"]))
+async def test_damage_that_a_running_node_finds_stops_it_and_the_next_start_repairs_it(tmp_path, monkeypatch, finder):
+    monkeypatch.setattr(in_database, "FIRST_SCAN_BYTES", 1)
+    monkeypatch.setattr(in_database, "SCAN_EVERY_MS", 1 if finder == "scan" else 10**9)
+    disks = OnDisk(tmp_path, 3, "raft")
+    async with disks.cluster as cluster:
+        await snapshots_behind_the_stable_checkpoint(disks)
+        await cluster.stop("n1")
+        damage_last_row(disks.database("n1"))
+        node = await cluster.start("n1")
+        assert not node.runtime.damage
+        if finder == "command":
+            with pytest.raises(ClientError):
+                await node.within(PATIENCE_S).call(Bank.audit)
+        elif finder == "query":
+            with pytest.raises(ClientError) as refusal:
+                await node.within(PATIENCE_S).call(Bank.totals)
+            assert "NotReady" in refusal.typename
+        elif finder == "chunk":
+            await disks.settle()
+            cluster.network.disconnect("n0", "n2")
+            await lose_state(disks, "n2")
+        await until(node.runtime.ended.is_set)
+        cluster.network.heal()
+        with pytest.raises(StateDamaged):
+            await cluster.stop("n1")
+        assert "an earlier run has found damage" in (await cluster.start("n1")).runtime.damage
+        await disks.check("n1")
+        assert await disks["n1"].within(PATIENCE_S).call(Bank.audit) == disks.deposits
+        assert not list(tmp_path.glob("n1/state/*.damaged"))
+
+
+async def test_a_group_of_one_without_its_snapshot_files_keeps_its_database(tmp_path):
+    disks = OnDisk(tmp_path, 1, "raft", tuning=replace(TUNING, max_log_bytes=1 << 17))
+    async with disks.cluster as cluster:
+        await disks.open(10)
+        # What the recovery makes of a trimmed log depends on its first records.
+        for _ in range(6):
+            first = min(tmp_path.glob(f"n0/log/*{SEGMENT_SUFFIX}"))
+            while first.exists():
+                await disks.deposit()
+            await cluster.stop("n0")
+            (tmp_path / "n0/snapshots").rename(tmp_path / "aside")
+            before = disks.database("n0").read_bytes()
+            with pytest.raises(StorageError, match=r"no other member has it: restore a backup|does not follow"):
+                await cluster.start("n0")
+            assert disks.database("n0").read_bytes() == before
+            (tmp_path / "aside").replace(tmp_path / "n0/snapshots")
+            await cluster.start("n0")
+        await disks.check("n0")
+
+
+async def test_the_scan_finds_a_key_that_the_index_has_lost(tmp_path):
+    disks = OnDisk(tmp_path, 3, "raft")
+    async with disks.cluster as cluster:
+        await snapshots_behind_the_stable_checkpoint(disks)
+        await cluster.stop("n1")
+        with closing(sqlite3.connect(disks.database("n1"))) as connection, connection:
+            connection.execute("DELETE FROM keys WHERE key = ?", (Bank.accounts.row_of(50),))
+        assert "the index of the keys lacks a row" in (await cluster.start("n1")).runtime.damage
+        await disks.check("n1")
