@@ -9,6 +9,7 @@ import importlib
 import importlib.util
 import logging
 import os
+import platform
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -47,6 +48,9 @@ from bftkit.storage.existing import check_folder
 
 PR_SET_PDEATHSIG = 1
 """From linux/prctl.h: sets the signal that this process gets when its parent dies."""
+M_ARENA_MAX = -8
+"""From glibc's malloc.h: sets the number of heaps that threads allocate from."""
+
 GC_THRESHOLD = 50_000
 """New objects between two garbage collections: the objects that a node creates in its loops have no cycles."""
 SWITCH_INTERVAL_S = 0.0005
@@ -70,6 +74,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     check_folder(config.node.data)  # before the application, which may write there
     application = load_application(config.genesis.cluster.application, Path(config.node.data))
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    _use_one_heap()
     # Before the components are made: the client port derives its limit of connections from this one.
     raise_open_files()
     if failpoints:
@@ -91,6 +96,12 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     options = {"use_uvloop": _use_uvloop(config)}
     failure = anyio.run(_serve, config, application, make_parts, backend_options=options)
     return 0 if failure is None else exit_code(failure)
+
+
+def _use_one_heap() -> None:
+    """Let all threads share one heap. glibc keeps one for each, and each would grow to the largest commit."""
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
 def _use_uvloop(config: NodeConfig) -> bool:
