@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.house.guarantees import replaces_a_guarantee
 from tests.house.sets import SetWatch
 from tests.house.sources import (
     PRODUCT,
@@ -195,6 +196,16 @@ def test_product_code_asserts_nothing():
         ),
         "Product code raises an error of its own; only `bftkit.testing` asserts.",
     )
+
+
+def test_product_code_cannot_turn_off_syncs_or_signatures():
+    """That takes a substitute for a function or class that syncs, signs or verifies; those stand in `benchmarks`."""
+    check(
+        (source.at(node) for source in product() for node in ast.walk(source.tree) if replaces_a_guarantee(node)),
+        "The wheel has no switch that turns off fsync or signatures: a measurement without them goes to `benchmarks`.",
+    )
+    (variants,) = (source for source in sources() if source.name == "benchmarks/variants.py")
+    assert sum(map(replaces_a_guarantee, ast.walk(variants.tree))) >= 3, "the rule must find the real switches"
 
 
 def test_only_the_runtime_and_what_stands_on_it_awaits():

@@ -126,7 +126,6 @@ STARTS = (
     "bench.demo.write_testnet",
     "bench.engine_swaps.write_testnet",
     "bench.run.datapath_limit",
-    "bench.storage.measure_storage",
     "node.process.run_node",
     "testing.campaign.dask_executor.dask_executor",
     "testing.conformance.report.run_cases",

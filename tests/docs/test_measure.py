@@ -16,7 +16,6 @@ def test_the_page_runs(page):
         "--engine raft --repeat 5": f"{SMALL} --repeat 3",
         "--tolerance 10": "--tolerance 1e9",
         "--limit-ms 200": f"--limit-ms 200 {SMALL} --trials 1",
-        "--only fsync,tls": "--only fsync,tls --engine raft --replicas 3 --seconds 1",
         "--mode in-process": f"--mode in-process {SMALL}",
     }
     page.run(before="bench compare")

@@ -2,24 +2,24 @@
 
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench.load.cluster import NodeProcess
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
 from bftkit.bench.load.in_process import InMemory
-from bftkit.bench.load.multi_node import hosted_cluster, long_timeouts, process_count
+from bftkit.bench.load.multi_node import host, hosted_cluster, long_timeouts, process_count
 from bftkit.bench.load.own_commands import write_commands
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.network_limit import datapath_limit
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, latency_of, run_figures, share_of
-from bftkit.bench.variants import CHANGES, Variant
 from bftkit.errors import NotReady
 from bftkit.plugins import load_engine
 
@@ -60,6 +60,18 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 PLAN_SETTINGS: tuple[str, ...] = tuple(name for name in RunPlan.__struct_fields__ if name != "load")
 
 
+class ClusterSetup:
+    """How the cluster of a measurement is written and started: as in production, unless a subclass changes it."""
+
+    def write(self, net: Path, cluster: NewCluster, plan: RunPlan) -> None:
+        """Write the files of the cluster into a new folder."""
+        write_testnet(net, cluster)
+
+    def host(self, folders: Sequence[Path]) -> NodeProcess:
+        """Return one process for the nodes of some folders."""
+        return host(folders)
+
+
 def load_config(plan: RunPlan, client: str | InMemory, folder: Path) -> LoadConfig:
     """Return the load generator's settings for a plan; `folder` takes a file that it reads."""
     file = folder / "commands.msgpack"
@@ -84,17 +96,17 @@ def run_once(
     on_event: Callable[[dict[str, Any]], None],
     directory: Path | None = None,
     *,
-    change: str = "",
+    setup: ClusterSetup | None = None,
     alone_s: float = 0.0,
 ) -> dict[str, Any]:
     """Measure a cluster of processes and return its figures. Its files are in a temporary folder under `directory`.
 
-    `change` names a variant of the nodes from `bftkit.bench.variants`. With `alone_s`, the latency at low load is
-    measured first, for so many seconds. NotReady if the cluster does not start or the load generator fails.
+    With `alone_s`, the latency at low load is measured first, for so many seconds. NotReady if the cluster does not
+    start or the load generator fails.
     """
     bytes_per_s = datapath_limit(plan.replicas)  # before any node uses the processor
     processes = min(plan.processes, plan.replicas) or process_count(plan.replicas)
-    variant = CHANGES[change] if change else Variant()
+    setup = setup or ClusterSetup()
     spec, is_shared = load_engine(plan.engine), processes < plan.replicas
     with tempfile.TemporaryDirectory(prefix="bftkit-bench-", dir=directory) as folder:
         net = Path(folder) / "net"
@@ -102,15 +114,14 @@ def run_once(
         cluster = NewCluster(
             replicas=plan.replicas, engine=plan.engine, base_port=0, application=plan.application, options=options
         )
-        write_testnet(net, variant.cluster(cluster, spec, plan.payload_bytes))
-        variant.write_settings(net)
-        with hosted_cluster(net, processes, change) as hosts:
+        setup.write(net, cluster, plan)
+        with hosted_cluster(net, processes, setup.host) as hosts:
             config = load_config(plan, str(net), Path(folder))
             config = msgspec.structs.replace(config, alone_s=alone_s, pids=tuple(hosts.pids))
             # Replicas that wait for each other's processor time reply late, and are not broken.
             if is_shared:
                 config = msgspec.structs.replace(config, settle_s=SHARED_TIMEOUT_S, status_s=SHARED_TIMEOUT_S)
-            events = run_load(variant.load(config), on_event)
+            events = run_load(config, on_event)
         measured = events["measured"]
         figures = run_figures(
             {"mode": "clients", **plan.settings(), "processes": processes},
@@ -121,7 +132,7 @@ def run_once(
         figures |= share_of(bytes_per_s / plan.payload_bytes, figures["throughput_tx_s"])
         if alone_s:
             figures["low_load_latency_ms"] = latency_of(events["alone"])
-        return figures | variant.figures | own_figures(plan.load, events)
+        return figures | own_figures(plan.load, events)
 
 
 def run_in_process(plan: RunPlan, on_event: Callable[[dict[str, Any]], None], _: Path | None = None) -> dict[str, Any]:

@@ -150,12 +150,17 @@ def cli() -> None:
 
 def run(arguments: Sequence[str]) -> int:
     """Run one command line; return the exit code."""
+    return run_command(cli, "bftkit", arguments)
+
+
+def run_command(command: click.Command, program: str, arguments: Sequence[str]) -> int:
+    """Run a command under the name of a program, print its error if it fails, and return the exit code."""
     # An error may occur before click has parsed this option.
     as_json = "--json" in arguments
     try:
         _require_text(arguments)
         # In its standalone mode, click would print errors and exit by itself.
-        code: Any = cli.main(list(arguments), prog_name="bftkit", standalone_mode=False)
+        code: Any = command.main(list(arguments), prog_name=program, standalone_mode=False)
     except click.ClickException as error:
         error.show()
         _emit_error(error.format_message(), error, as_json=as_json)

@@ -1,43 +1,16 @@
 """The HTML reports: well-formed, self-contained, and with the right figures."""
 
 import re
-from html.parser import HTMLParser
 
 import msgspec
 import pytest
 
 from bftkit.bench.report.comparison import Document, compare
 from bftkit.bench.report.figures import FIGURES
-from bftkit.bench.report.pages import ablation_page, comparison_page, run_page, swaps_page
+from bftkit.bench.report.pages import comparison_page, run_page, swaps_page
 from bftkit.cli.main import FINE, run
 from tests.bench.report.measured import ENVIRONMENT, VERDICT, document, entry
-
-VOID = {"meta", "br"}
-
-
-class Reader(HTMLParser):
-    """Parse a page, check that its elements are closed in order, and keep its text and elements."""
-
-    def __init__(self, page):
-        super().__init__()
-        self.open, self.text, self.elements = [], "", []
-        self.feed(page)
-        self.close()
-        assert self.open == []
-
-    def handle_starttag(self, tag, attrs):
-        self.elements.append((tag, dict(attrs)))
-        if tag not in VOID:
-            self.open.append(tag)
-
-    def handle_endtag(self, tag):
-        assert self.open.pop() == tag
-
-    def handle_data(self, data):
-        self.text += data if "style" not in self.open else ""
-
-    def of_class(self, name):
-        return [attributes for _, attributes in self.elements if attributes.get("class") == name]
+from tests.bench.report.reader import Reader
 
 
 @pytest.fixture
@@ -51,23 +24,10 @@ def pages(runs):
     yield comparison_page(compare(found, found), ("a.json", "b.json"), ENVIRONMENT)
 
 
-def test_a_page_has_a_bar_for_each_value_that_is_known():
-    default = {"throughput_tx_s": 100.0, "low_load_p50_ms": None}
-    change = {"name": "tls", "what": "plain <text>", "throughput_tx_s": 200.0, "low_load_p50_ms": 1.5}
-    said = {"engine": "raft", "replicas": 3, "payload_bytes": 128, "outstanding": 6_400, "noise": 0.1}
-    read = Reader(ablation_page({**said, "default": default, "changes": [change], "environment": ENVIRONMENT}))
-    assert [bar["width"] for bar in read.of_class("bar")] == ["50.00%", "100.00%", "100.00%"]
-    assert "plain <text>" in read.text
-
-
 def test_cheap_measurements_write_their_pages(tmp_path):
-    for verb, words in (
-        (["simulate", "--engine", "raft", "--replicas", "3"], "raft"),
-        (["storage", "--seconds", "0.1"], "busy"),
-    ):
-        file = tmp_path / f"{verb[0]}.html"
-        assert run(["bench", *verb, "--html", str(file)]) == FINE
-        assert words in Reader(file.read_text("utf-8")).text
+    file = tmp_path / "simulate.html"
+    assert run(["bench", "simulate", "--engine", "raft", "--replicas", "3", "--html", str(file)]) == FINE
+    assert "raft" in Reader(file.read_text("utf-8")).text
     swap = {"to": "raft", "from": "pbft", "commit_gap_ms": 40}
     figures = {"swaps": 1, "replicas": 4, "throughput_tx_s": 9.0, "lost": 0, "duplicated": 0, "each": [swap]}
     assert "from pbft" in Reader(swaps_page({**figures, "environment": ENVIRONMENT})).text

@@ -1,15 +1,14 @@
 """Run several nodes of a testnet in one process, for clusters with more nodes than the machine has cores for.
 
-``python -m bftkit.bench.load.multi_node [--parent PID] [--change NAME] FOLDER...``. The nodes share only the event loop
-and the interpreter. Each has its own folder, log and connections, even to the nodes in the same process. `--change`
-selects a variant from `bftkit.bench.variants`.
+``python -m bftkit.bench.load.multi_node [--parent PID] FOLDER...``. The nodes share only the event loop and the
+interpreter. Each has its own folder, log and connections, even to the nodes in the same process.
 """
 
 import gc
 import logging
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -19,9 +18,9 @@ import msgspec
 from anyio.abc import TaskStatus
 
 from bftkit.bench.load.cluster import LocalCluster, NodeProcess, node_folders
-from bftkit.bench.variants import CHANGES, Variant
 from bftkit.config.loader import NodeConfig, load_node_config
 from bftkit.core.engine import EngineSpec
+from bftkit.node.components import CustomizeComponents
 from bftkit.node.from_files import node_parts
 from bftkit.node.ingress.signature_workers import allowed_cores
 from bftkit.node.load_application import load_application
@@ -58,33 +57,34 @@ def long_timeouts(spec: EngineSpec) -> dict[str, Any]:
     return {name: timeout for name, timeout in LONG_TIMEOUTS.items() if name in known}
 
 
-def hosted_cluster(directory: Path, processes: int, change: str = "") -> LocalCluster:
-    """Return the nodes of a testnet, spread evenly over some processes. `change` names the variant of all nodes."""
+def host(folders: Sequence[Path]) -> NodeProcess:
+    """Return one process for the nodes of some folders. A single node is started exactly as in production."""
+    if len(folders) == 1:
+        return NodeProcess(folders[0])
+    return NodeProcess(folders[0], program=sys.modules[__name__], arguments=list(map(str, folders)))
+
+
+def hosted_cluster(
+    directory: Path, processes: int, host: Callable[[Sequence[Path]], NodeProcess] = host
+) -> LocalCluster:
+    """Return the nodes of a testnet, spread evenly over some processes."""
     folders = node_folders(directory)
     count = min(processes, len(folders))
-    return LocalCluster(directory, [_host(folders[first::count], change) for first in range(count)])
+    return LocalCluster(directory, [host(folders[first::count]) for first in range(count)])
 
 
-def _host(folders: Sequence[Path], change: str) -> NodeProcess:
-    # An unchanged node with a process of its own is started exactly as in production.
-    if len(folders) == 1 and not change:
-        return NodeProcess(folders[0])
-    arguments = ["--change", change] if change else []
-    return NodeProcess(folders[0], program=sys.modules[__name__], arguments=[*arguments, *map(str, folders)])
-
-
-def run_nodes(folders: Sequence[str], change: Variant) -> None:
+def run_nodes(folders: Sequence[str], adapt: CustomizeComponents) -> None:
     """Run nodes until SIGTERM or SIGINT; raises the error of the first node that cannot start, or fails."""
     raise_open_files()
     configs = [load_node_config(folder, load_engines()) for folder in folders]
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     use_uvloop = configs[0].runtime.uvloop and find_spec("uvloop") is not None
-    anyio.run(_serve, configs, change, backend_options={"use_uvloop": use_uvloop})
+    anyio.run(_serve, configs, adapt, backend_options={"use_uvloop": use_uvloop})
 
 
-async def _serve(configs: Sequence[NodeConfig], change: Variant) -> None:
+async def _serve(configs: Sequence[NodeConfig], adapt: CustomizeComponents) -> None:
     async with anyio.create_task_group() as tasks:
-        nodes = [_node(config, change) for config in configs]
+        nodes = [_node(config, adapt) for config in configs]
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             async with anyio.create_task_group() as starting:
                 for node in nodes:
@@ -100,9 +100,9 @@ async def _serve(configs: Sequence[NodeConfig], change: Variant) -> None:
             node.stop()
 
 
-def _node(config: NodeConfig, change: Variant) -> Node:
+def _node(config: NodeConfig, adapt: CustomizeComponents) -> Node:
     application = load_application(config.genesis.cluster.application, Path(config.node.data))
-    return Node(change.adapt(node_parts(config.path)), application)
+    return Node(adapt(node_parts(config.path)), application)
 
 
 async def _run(node: Node, *, task_status: TaskStatus[None]) -> None:
@@ -111,22 +111,17 @@ async def _run(node: Node, *, task_status: TaskStatus[None]) -> None:
         await node.run_until_stopped()
 
 
-def main(arguments: Sequence[str]) -> int:
+def main(arguments: Sequence[str], adapt: CustomizeComponents = lambda parts: parts) -> int:
     """Run the nodes of some folders and return the exit code, which is that of `bftkit node run`."""
     folders = list(arguments)
     if folders[:1] == ["--parent"]:
         die_with_parent(int(folders[1]))
         del folders[:2]
-    change = Variant()
-    if folders[:1] == ["--change"]:
-        change = CHANGES[folders[1]]
-        del folders[:2]
-    change.replace()
     with log_to_stderr(JsonLines()):
         try:
             if len(folders) == 1:
-                return run_node(folders[0], adapt=change.adapt)
-            run_nodes(folders, change)
+                return run_node(folders[0], adapt=adapt)
+            run_nodes(folders, adapt)
         except Exception as error:
             while isinstance(error, ExceptionGroup):
                 error = error.exceptions[0]  # the first one caused the others

@@ -60,14 +60,6 @@ LATENCIES = (
         digits=2,
     ),
 )
-LOW_LOAD = Figure(
-    "low_load_latency_ms.p50",
-    "median latency at low load",
-    "ms",
-    "less",
-    "Half of the requests were confirmed within this time while only one at a time was in flight.",
-)
-"""Only an ablation measures it in the same run as throughput; `--outstanding 1` makes it the median latency."""
 COSTS = (
     Figure(
         "cpu_s_per_1000_tx",

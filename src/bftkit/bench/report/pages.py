@@ -7,7 +7,7 @@ from xml.etree.ElementTree import Element
 import msgspec
 
 from bftkit.bench.report.comparison import Comparison, Pair
-from bftkit.bench.report.figures import FIGURES, LATENCIES, LOW_LOAD, THROUGHPUT, Figure
+from bftkit.bench.report.figures import FIGURES, LATENCIES, THROUGHPUT, Figure
 from bftkit.bench.report.html import (
     Series,
     bars,
@@ -170,7 +170,6 @@ def _pair(pair: Pair, names: tuple[str, str]) -> list[Element]:
 
 # --- Documents with a single value per bar --------------------------------------------------------------------------
 
-SYNCS = Figure("syncs_s", "syncs", "syncs/s", "more", "Appends per second, each of them durable before the next.", 0)
 PAUSE = Figure(
     "commit_gap_ms",
     "pause",
@@ -199,7 +198,8 @@ class Plot(msgspec.Struct, frozen=True):
     bars: Sequence[Bar]
 
 
-def _bars_page(title: str, summary: str, plots: Sequence[Plot], environment: Mapping[str, Any] | None) -> str:
+def bars_page(title: str, summary: str, plots: Sequence[Plot], environment: Mapping[str, Any] | None) -> str:
+    """Return a report with some plots; the environment is left out if it is None."""
     parts = []
     for plot in plots:
         names = list(dict.fromkeys(bar.name for bar in plot.bars))
@@ -213,31 +213,6 @@ def _bars_page(title: str, summary: str, plots: Sequence[Plot], environment: Map
     return page(title, element("h1", title), element("p", summary), *parts, *where)
 
 
-def ablation_page(document: Mapping[str, Any]) -> str:
-    """Return the report of what `bench ablation --json` prints."""
-    lines = [{"name": "default", "what": "nothing is changed", **document["default"]}, *document["changes"]]
-    summary = (
-        f"{document['replicas']} replicas, {document['payload_bytes']:,} bytes, "
-        f"{document['outstanding']:,} outstanding. "
-        f"Two runs of the default in a row differed by up to {document['noise']:.0%}: ignore smaller differences."
-    )
-    plots = [
-        Plot(heading, figure, [Bar(line["name"], line[key], line["what"]) for line in lines])
-        for heading, figure, key in (
-            ("Throughput with each change", THROUGHPUT, "throughput_tx_s"),
-            ("Latency of a single request with each change", LOW_LOAD, "low_load_p50_ms"),
-        )
-    ]
-    return _bars_page(f"What each feature costs {document['engine']}", summary, plots, document["environment"])
-
-
-def storage_page(document: Mapping[str, Any]) -> str:
-    """Return the report of what `bench storage --json` prints."""
-    plots = [Plot("Each load", SYNCS, [Bar(each["load"], each["syncs_s"]) for each in document["loads"]])]
-    summary = "One process appends to a log and syncs it."
-    return _bars_page("Throughput of the log", summary, plots, document["environment"])
-
-
 def swaps_page(document: Mapping[str, Any]) -> str:
     """Return the report of what `bench swap --json` prints."""
     swaps = [Bar(f"to {each['to']}", each["commit_gap_ms"], f"from {each['from']}") for each in document["each"]]
@@ -246,7 +221,7 @@ def swaps_page(document: Mapping[str, Any]) -> str:
         f"{document['throughput_tx_s']:,.0f} commands per second. {document['lost']:,} commands were lost, "
         f"{document['duplicated']:,} executed twice."
     )
-    return _bars_page("Engine swaps under load", summary, [Plot("Each swap", PAUSE, swaps)], document["environment"])
+    return bars_page("Engine swaps under load", summary, [Plot("Each swap", PAUSE, swaps)], document["environment"])
 
 
 def simulated_page(document: Mapping[str, Any]) -> str:
@@ -259,4 +234,4 @@ def simulated_page(document: Mapping[str, Any]) -> str:
             "In virtual time", LATENCIES[0], [Bar(run["engine"], run["latency_ms"]["p50"], note) for run, note in names]
         ),
     ]
-    return _bars_page("Latency in a simulated network", "Computation takes no virtual time.", plots, None)
+    return bars_page("Latency in a simulated network", "Computation takes no virtual time.", plots, None)

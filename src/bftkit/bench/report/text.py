@@ -6,9 +6,8 @@ from typing import Any
 
 import msgspec
 
-from bftkit.bench.ablation import FEWEST_RUNS
 from bftkit.bench.report.comparison import Comparison, Pair, Verdict
-from bftkit.bench.report.figures import FIGURES, LATENCIES, LOW_LOAD, THROUGHPUT
+from bftkit.bench.report.figures import FIGURES, LATENCIES, THROUGHPUT
 from bftkit.bench.report.settings import combination_words
 from bftkit.bench.report.statistics import Spread
 from bftkit.bench.report.summary import is_safe
@@ -21,8 +20,6 @@ SWAP_PHASES = ("hand over", "first decision", "replies")
 replies."""
 SLOWEST_SWAPS = 3
 """How many of the slowest swaps get a row of their own."""
-NOISE_MARKS: dict[bool | None, str] = {True: " ", False: "~", None: "?"}
-"""What follows the ratio of an ablation, by `beyond_noise`."""
 VERDICT_WORDS: dict[Verdict, str] = {
     "better": "better",
     "worse": "WORSE",
@@ -126,39 +123,6 @@ def comparison_summary(comparison: Comparison) -> str:
     return f"{verdicts}; without any change, 1 figure in {one_in:,} would still seem better or worse"
 
 
-# --- `bench ablation` -----------------------------------------------------------------------------------------------
-
-
-def ablation_table(figures: dict[str, Any]) -> Table:
-    """Return one row per change, after one for the unchanged cluster."""
-    default = figures["default"]
-    rows = [("nothing", number(default["throughput_tx_s"], 0), "", *_latency_and_safety(default, ""))]
-    for change in figures["changes"]:
-        mark = "!" if change["too_short"] else NOISE_MARKS[change["beyond_noise"]]
-        latency = LOW_LOAD.text(change["default_low_load_p50_ms"])
-        ratio = f"{change['throughput_ratio']:,.0%}{mark}"
-        rows.append(
-            (change["name"], number(change["throughput_tx_s"], 0), ratio, *_latency_and_safety(change, latency))
-        )
-    return ("changed", "tx/s", "of default", "idle p50 ms", "default's", "safe"), rows
-
-
-def _latency_and_safety(line: dict[str, Any], default_latency: str) -> tuple[str, str, str]:
-    return LOW_LOAD.text(line["low_load_p50_ms"]), default_latency, "yes" if is_safe(line) else "NO"
-
-
-def ablation_notes(figures: dict[str, Any]) -> list[str]:
-    """Explain the marks of the table."""
-    changes, notes = figures["changes"], []
-    if any(change["too_short"] for change in changes):
-        notes.append("! replies took longer than the run: use more --seconds or fewer --outstanding")
-    if any(change["beyond_noise"] is None for change in changes):
-        notes.append(f"? noise is unknown below {FEWEST_RUNS} changed runs: measure more changes, or use --repeat")
-    else:
-        notes.append(f"~ within noise: two runs of the default in a row differ by up to {figures['noise']:.0%}")
-    return notes
-
-
 # --- `bench swap` ---------------------------------------------------------------------------------------------------
 
 
@@ -187,27 +151,7 @@ def phases_table(swaps: Sequence[dict[str, Any]]) -> Table:
     return ("", "swaps", *SWAP_PHASES, "pause, ms"), rows
 
 
-# --- `bench storage` and `bench simulate` ---------------------------------------------------------------------------
-
-
-def storage_table(figures: Sequence[dict[str, Any]]) -> Table:
-    """Return one row per load."""
-    columns = ("syncs/s", "p50 ms", "p99 ms", "MB/s", "cpu ms", "open ms", "replay MB/s", "disk per payload")
-    rows = [
-        (
-            each["load"],
-            number(each["syncs_s"], 0),
-            number(each["latency_ms"]["p50"], 2),
-            number(each["latency_ms"]["p99"], 2),
-            number(each["throughput_bytes_s"] / 1e6),
-            number(each["cpu_ms_per_sync"], 2),
-            number(each["open_ms"]),
-            number(each["replay_bytes_s"] / 1e6),
-            number(each["bytes_on_disk"] / each["payload_bytes"], 2),
-        )
-        for each in figures
-    ]
-    return ("load", *columns), rows
+# --- `bench simulate` -----------------------------------------------------------------------------------------------
 
 
 def simulated_table(runs: Sequence[dict[str, Any]]) -> Table:

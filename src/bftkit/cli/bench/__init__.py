@@ -1,4 +1,4 @@
-"""`bftkit bench`: measure clusters and storages."""
+"""`bftkit bench`: measure clusters."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -16,12 +16,10 @@ class Bench(LazyGroup):
         "simulate": "bench.simulate:simulate",
         "swap": "bench.swap:swap",
         "compare": "bench.compare:compare",
-        "storage": "bench.storage:storage",
-        "ablation": "bench.ablation:ablation",
         "saturation": "bench.saturation:saturation",
     }
 
 
 @click.group(cls=Bench)
 def bench() -> None:
-    """Measure clusters and storages."""
+    """Measure clusters."""

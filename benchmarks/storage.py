@@ -1,18 +1,30 @@
 """Measure the write-ahead log on a disk: append groups of records, sync after each group, read all back.
 
+``uv run python -m benchmarks.storage [--dir FOLDER] [--help]``.
+
 Record sizes and groups are those of a PBFT replica with commands of 128 bytes: one command at a time for the quiet
 load, 6,400 in flight for the busy one.
 """
 
 import itertools
 import random
+import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from bftkit.bench.load.environment import syncs_to_disk
+import rich_click as click
+
+from bftkit.bench.load.environment import environment, syncs_to_disk
+from bftkit.bench.report.figures import Figure
+from bftkit.bench.report.pages import Bar, Plot, bars_page
+from bftkit.bench.report.text import Table, number
+from bftkit.cli.bench.options import directory_option
+from bftkit.cli.main import CHECK_FAILED, FINE, run_command
+from bftkit.cli.options import Number, emit, html_option, json_option, print_progress, table, wrapped
+from bftkit.cli.signals import ends_on_signals
 from bftkit.replica.records import RecordKind
 from bftkit.storage.files import FileStorage
 from bftkit.storage.wal.log import Log
@@ -33,6 +45,7 @@ GROUPS: dict[Load, tuple[tuple[tuple[RecordKind, int], ...], ...]] = {
 """The records of one log position with their lengths in bytes; each inner tuple is synced at once."""
 MOST_BYTES = 256 * 1024 * 1024
 """A measurement ends early once it has written so much."""
+SYNCS = Figure("syncs_s", "syncs", "syncs/s", "more", "Appends per second, each of them durable before the next.", 0)
 _IDENTITY = bytes(32)
 
 
@@ -110,3 +123,60 @@ def measure_storage(seconds: float, directory: Path | None, log: Callable[[str],
             meter.run(seconds)
             figures.append(meter.figures())
     return figures
+
+
+def storage_table(figures: Sequence[dict[str, Any]]) -> Table:
+    """Return one row per load."""
+    columns = ("syncs/s", "p50 ms", "p99 ms", "MB/s", "cpu ms", "open ms", "replay MB/s", "disk per payload")
+    rows = [
+        (
+            each["load"],
+            number(each["syncs_s"], 0),
+            number(each["latency_ms"]["p50"], 2),
+            number(each["latency_ms"]["p99"], 2),
+            number(each["throughput_bytes_s"] / 1e6),
+            number(each["cpu_ms_per_sync"], 2),
+            number(each["open_ms"]),
+            number(each["replay_bytes_s"] / 1e6),
+            number(each["bytes_on_disk"] / each["payload_bytes"], 2),
+        )
+        for each in figures
+    ]
+    return ("load", *columns), rows
+
+
+def storage_page(document: Mapping[str, Any]) -> str:
+    """Return the report of what `--json` prints."""
+    plots = [Plot("Each load", SYNCS, [Bar(each["load"], each["syncs_s"]) for each in document["loads"]])]
+    summary = "One process appends to a log and syncs it."
+    return bars_page("Throughput of the log", summary, plots, document["environment"])
+
+
+@click.command("storage")
+@click.option("--seconds", default=3.0, show_default=True, type=Number(0.1), help="Length of each measurement.")
+@directory_option
+@html_option
+@json_option
+def storage(*, seconds: float, directory: Path | None, html: Path | None, as_json: bool) -> int:
+    """Write a log, sync it and read it back, under a quiet and a busy load."""
+    machine = environment(directory or Path(tempfile.gettempdir()))
+    machine["isolation"] = "one process"
+    with ends_on_signals():
+        figures = measure_storage(seconds, directory, print_progress)
+    place = f"{machine['cpu']}, {machine['cores']} cores, {machine['python']}, {machine['file_system']}"
+    notes = [place, "the log was read from the system's cache"]
+    lines = [table(*storage_table(figures), keys=1), *wrapped(notes)]
+    document = {"loads": figures, "environment": machine}
+    emit(document, "\n".join(lines), as_json=as_json)
+    if html is not None:
+        html.write_text(storage_page(document), encoding="utf-8")
+    return FINE if all(each["replayed"] == each["records"] for each in figures) else CHECK_FAILED
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the command line and return the exit code."""
+    return run_command(storage, "python -m benchmarks.storage", arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

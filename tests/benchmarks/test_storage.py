@@ -1,13 +1,14 @@
-"""`bftkit bench storage`: a log is written and read back."""
+"""`benchmarks.storage`: a log is written and read back."""
 
 import json
 
-from bftkit.bench.storage import GROUPS
-from bftkit.cli.main import FINE, run
+from benchmarks.storage import GROUPS, main
+from bftkit.cli.main import FINE
+from tests.bench.report.reader import Reader
 
 
 def test_the_log_is_measured_under_each_load(tmp_path, capsys):
-    assert run(["bench", "storage", "--seconds", "0.1", "--dir", str(tmp_path), "--json"]) == FINE
+    assert main(["--seconds", "0.1", "--dir", str(tmp_path), "--json"]) == FINE
     shown = capsys.readouterr()
     assert "busy load: 0.1 s" in shown.err
     document = json.loads(shown.out)
@@ -20,7 +21,14 @@ def test_the_log_is_measured_under_each_load(tmp_path, capsys):
 
 
 def test_the_table_has_a_row_for_each_load(tmp_path, capsys):
-    assert run(["bench", "storage", "--seconds", "0.1", "--dir", str(tmp_path)]) == FINE
+    assert main(["--seconds", "0.1", "--dir", str(tmp_path)]) == FINE
     lines = capsys.readouterr().out.splitlines()
     head = next(place for place, line in enumerate(lines) if line.startswith("load"))
     assert [line.split()[0] for line in lines[head + 1 : head + 3]] == ["quiet", "busy"]
+
+
+def test_the_page_has_a_bar_for_each_load(tmp_path):
+    assert main(["--seconds", "0.1", "--html", str(tmp_path / "page.html")]) == FINE
+    read = Reader((tmp_path / "page.html").read_text("utf-8"))
+    assert len(read.of_class("bar")) == len(GROUPS)
+    assert "busy" in read.text

@@ -2,10 +2,11 @@
 
 import pytest
 
+from benchmarks.variants import CHANGES, Variant
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
+from bftkit.bench.load.generator import ENVELOPE_COMMANDS
 from bftkit.bench.load.workload import LONGEST_PAYLOAD, SHORTEST_PAYLOAD, make_lanes
-from bftkit.bench.variants import CHANGES, Variant
+from bftkit.bench.run import RunPlan
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.config.loader import load_node_config
 from bftkit.core.ids import canonical
@@ -103,7 +104,8 @@ def test_without_coalescing_each_message_is_a_write(changed):
 
 
 def test_clients_may_sign_each_command():
-    assert CHANGES["envelopes"].load(LoadConfig(client="net")).envelope_commands == 1
+    plan = RunPlan(engine="raft", replicas=1, payload_bytes=128, submit="batch", outstanding=1, rate=None, seconds=1.0)
+    assert CHANGES["envelopes"].plan(plan).envelope_commands == 1
 
 
 def test_a_setting_that_does_not_exist_is_refused(tmp_path):

@@ -4,12 +4,22 @@ import json
 
 import pytest
 
-from bftkit.bench import ablation
-from bftkit.bench.ablation import chosen_changes, compared
-from bftkit.bench.report.text import ablation_notes, ablation_table
-from bftkit.bench.variants import CHANGES
-from bftkit.cli.main import FINE, UNSAFE, USAGE, run
+from benchmarks import ablation
+from benchmarks.ablation import (
+    ablation_notes,
+    ablation_page,
+    ablation_table,
+    chosen_changes,
+    compared,
+    main,
+    run_changed,
+)
+from benchmarks.variants import CHANGES
+from bftkit.bench.run import RunPlan
+from bftkit.cli.main import FINE, UNSAFE, USAGE
 from bftkit.errors import ConfigurationError
+from tests.bench.report.measured import ENVIRONMENT
+from tests.bench.report.reader import Reader
 
 
 def made_up(throughput, *, low_load=1.0, lost=0):
@@ -87,34 +97,55 @@ def measured(monkeypatch):
     """The measured changes in order, and the commands that each loses."""
     seen, lost = [], {}
 
-    def run_once(plan, on_event, directory, *, change, alone_s):
+    def run_changed(plan, change, directory):
         seen.append(change)
         return made_up(100.0, lost=lost.get(change, 0))
 
-    monkeypatch.setattr(ablation, "run_once", run_once)
+    monkeypatch.setattr(ablation, "run_changed", run_changed)
     return seen, lost
 
 
 def test_the_default_stands_around_each_change(measured, capsys):
     seen, lost = measured
-    assert run(["bench", "ablation", "--only", "tls,fsync", "--repeat", "2", "--json"]) == FINE
+    assert main(["--only", "tls,fsync", "--repeat", "2", "--json"]) == FINE
     assert seen == ["", "tls", "", "fsync", "", "tls", "", "fsync", ""]
     document = json.loads(capsys.readouterr().out)
     assert (document["mode"], document["engine"], document["repeats"]) == ("clients", "pbft", 2)
     assert [line["name"] for line in document["changes"]] == ["tls", "fsync"]
     lost["fsync"] = 1
-    assert run(["bench", "ablation", "--only", "tls,fsync"]) == UNSAFE
+    assert main(["--only", "tls,fsync"]) == UNSAFE
     assert "NO" in capsys.readouterr().out
 
 
 def test_an_unknown_change_is_refused_before_anything_is_measured(measured, capsys):
-    assert run(["bench", "ablation", "--only", "tls,safety"]) == USAGE
+    assert main(["--only", "tls,safety"]) == USAGE
     assert "there is no change safety" in capsys.readouterr().err
     assert measured[0] == []
 
 
 def test_the_changes_can_be_listed(measured, capsys):
-    assert run(["bench", "ablation", "--list"]) == FINE
+    assert main(["--list"]) == FINE
     names = [line.split()[0] for line in capsys.readouterr().out.splitlines() if not line.startswith(" ")]
     assert names == ["change", *CHANGES]
     assert measured[0] == []
+
+
+def test_a_page_has_a_bar_for_each_value_that_is_known():
+    default = {"throughput_tx_s": 100.0, "low_load_p50_ms": None}
+    change = {"name": "tls", "what": "plain <text>", "throughput_tx_s": 200.0, "low_load_p50_ms": 1.5}
+    said = {"engine": "raft", "replicas": 3, "payload_bytes": 128, "outstanding": 6_400, "noise": 0.1}
+    read = Reader(ablation_page({**said, "default": default, "changes": [change], "environment": ENVIRONMENT}))
+    assert [bar["width"] for bar in read.of_class("bar")] == ["50.00%", "100.00%", "100.00%"]
+    assert "plain <text>" in read.text
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.network
+@pytest.mark.timeout(120)
+def test_changed_nodes_run_alone_in_a_process_and_together():
+    load = {"payload_bytes": 128, "submit": "batch", "outstanding": 200, "rate": None, "seconds": 1.0}
+    figures = run_changed(RunPlan(engine="raft", replicas=3, processes=2, **load), "fsync")
+    assert (figures["processes"], figures["fsync"], figures["tls"]) == (2, False, True)
+    assert figures["committed"] > 0
+    assert (figures["lost"], figures["duplicated"], figures["equal_state"]) == (0, 0, True)

@@ -1,20 +1,23 @@
 """Variants of a node for measurements: each changes or disables one feature, such as batching, signatures or fsync.
 
-No configuration of a real node can select them. A variant sets options in the files of a temporary cluster, or replaces
-a component or function in the processes that `bftkit.bench.load.multi_node` starts for the measurement.
+They are no part of the wheel, so no real node can select them. A variant sets options in the files of a temporary
+cluster, or replaces a component or function in the processes that `main` runs for the measurement.
 """
 
 import re
-from collections.abc import Mapping
+import sys
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from bftkit.admin.testnet import NewCluster
-from bftkit.bench.load.cluster import node_folders
-from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench.load import multi_node
+from bftkit.bench.load.cluster import NodeProcess, node_folders
+from bftkit.bench.load.generator import ENVELOPE_COMMANDS
+from bftkit.bench.run import ClusterSetup, RunPlan
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.config.loader import NODE_FILE, LimitsSection
 from bftkit.core.engine import EngineSpec
@@ -25,6 +28,7 @@ from bftkit.network.connection import NetworkTuning
 from bftkit.node import from_files as node_files
 from bftkit.node import runtime
 from bftkit.node.components import CustomizeComponents, NodeComponents
+from bftkit.plugins import load_engine
 from bftkit.storage.files import PosixAppendFile
 from bftkit.storage.wal.log import Log
 from bftkit.wire.auth import SignatureVerifier, SigningKey
@@ -90,7 +94,7 @@ class Variant(msgspec.Struct, frozen=True, kw_only=True):
                     raise ConfigurationError(f"{file} contains the setting {name} {count} times, not once")
             file.write_text(text, encoding="utf-8")
 
-    def load(self, plain: LoadConfig) -> LoadConfig:
+    def plan(self, plain: RunPlan) -> RunPlan:
         """Return the load for a cluster with this variant."""
         return msgspec.structs.replace(plain, envelope_commands=self.envelope_commands or plain.envelope_commands)
 
@@ -179,3 +183,29 @@ CHANGES: Mapping[str, Variant] = {
     "lanes": Variant(description=f"{LANES} inbound queues, not one", settings={"lanes": str(LANES)}),
 }
 """The variants, by the name of the changed feature."""
+
+
+class ChangedSetup(ClusterSetup):
+    """A cluster whose nodes all have the variant of one name."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def write(self, net: Path, cluster: NewCluster, plan: RunPlan) -> None:
+        variant = CHANGES[self._name]
+        write_testnet(net, variant.cluster(cluster, load_engine(plan.engine), plan.payload_bytes))
+        variant.write_settings(net)
+
+    def host(self, folders: Sequence[Path]) -> NodeProcess:
+        return NodeProcess(folders[0], program=sys.modules[__name__], arguments=[*map(str, folders), self._name])
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run nodes with a variant, `[--parent PID] FOLDER... NAME`, and return the exit code."""
+    variant = CHANGES[arguments[-1]]
+    variant.replace()
+    return multi_node.main(arguments[:-1], variant.adapt)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
