@@ -42,6 +42,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     envelope_commands: int = ENVELOPE_COMMANDS
     """The most commands that a client signs together."""
+    callers: int | None = None
+    """So many clients share the commands in flight, each with its own connections; None: one client."""
     processes: int = 0
     """How many processes share the nodes; 0: as many as suit this machine."""
     load: UserLoad | None = None
@@ -88,6 +90,7 @@ def load_config(plan: RunPlan, client: str | InMemory, folder: Path) -> LoadConf
         warm_up_s=WARM_UP_S,
         seconds=plan.seconds,
         sessions=min(plan.replicas, 4),
+        callers=plan.callers,
     )
 
 

@@ -18,6 +18,7 @@ from bftkit.bench.load.generator import LoadConfig, LoadGenerator
 from bftkit.bench.load.in_process import InMemory, InProcessClient, in_process_client
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
+from bftkit.client.client import Client
 
 pytestmark = [pytest.mark.processes, pytest.mark.network, pytest.mark.timeout(120)]
 
@@ -34,6 +35,30 @@ def test_commands_not_yet_due_have_no_unknown_outcome(tmp_path: Path) -> None:
     assert 0 < done["acknowledged"] < 3_200
     assert (done["verdict"]["unknown"], done["verdict"]["lost"], done["verdict"]["duplicated"]) == (0, 0, 0)
     assert done["verdict"]["equal_state"]
+
+
+def test_each_caller_has_a_client_of_its_own_with_one_command_in_flight(tmp_path, monkeypatch, capsys):
+    net = tmp_path / "net"
+    write_testnet(net, NewCluster(replicas=1, engine="raft", base_port=0, application=APPLICATION))
+    submit, in_flight, sent = Client.submit, set(), {}
+
+    async def watched(client, command):
+        assert client not in in_flight
+        in_flight.add(client)
+        sent.setdefault(client, set()).add(command)
+        try:
+            return await submit(client, command)
+        finally:
+            in_flight.remove(client)
+
+    monkeypatch.setattr(Client, "submit", watched)
+    with LocalCluster(net):
+        config = LoadConfig(client=str(net), callers=3, outstanding=3, submit="single", warm_up_s=0.0, seconds=0.2)
+        anyio.run(LoadGenerator(config).run)
+    gc.unfreeze()
+    assert [len(commands) for commands in sent.values()] == [1, 1, 1]
+    verdict = json.loads(capsys.readouterr().out.splitlines()[-1])["verdict"]
+    assert (verdict["lost"], verdict["duplicated"], verdict["equal_state"]) == (0, 0, True)
 
 
 START_S = 1.5

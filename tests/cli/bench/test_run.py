@@ -96,6 +96,9 @@ def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
         (["--outstanding", "0,6400"], "at least 1"),
         (["--html", "no/such/folder/report.html"], "there is no folder no/such/folder"),
         (["--mode", "in-process", "--processes", "2"], "--mode clients"),
+        (["--mode", "in-process", "--callers", "2"], "--mode clients"),
+        (["--callers", "1,0"], "at least 1"),
+        (["--callers", "2", "--outstanding", "5"], "--outstanding does not apply with --callers"),
     ],
 )
 def test_invalid_options_are_rejected_before_measuring(measured, arguments, reason, capsys):
@@ -139,3 +142,19 @@ def test_how_many_commands_are_signed_together_is_the_callers_choice(monkeypatch
     assert run(["bench", "run", "--envelope", "1000"]) == FINE
     assert [plan.envelope_commands for plan in plans] == [ENVELOPE_COMMANDS, 1000]
     assert run(["bench", "run", "--envelope", "0"]) == USAGE
+
+
+def test_callers_have_one_command_in_flight_each_and_their_cost_is_shown(monkeypatch, capsys):
+    plans = []
+
+    def run_once(plan, on_event, directory):
+        plans.append((plan.callers, plan.outstanding, plan.submit))
+        return {**MEASURED, **plan.settings(), "processes": 4, "cpu_s_per_1000_tx": 0.437}
+
+    monkeypatch.setattr(bench, "run_once", run_once)
+    assert run(["bench", "run", "--callers", "1,16"]) == FINE
+    assert plans == [(1, 1, "single"), (16, 16, "single")]
+    shown = capsys.readouterr().out
+    assert "cpu" in shown
+    rows = [line.split() for line in shown.splitlines() if line.startswith("pbft")]
+    assert [(row[3], row[-2]) for row in rows] == [("1", "0.44"), ("16", "0.44")]

@@ -13,7 +13,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from importlib.util import find_spec
 from itertools import chain
@@ -35,6 +35,7 @@ from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, OutcomeUnknown, Overloaded
 from bftkit.node.process import die_with_parent
+from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.observability.metrics import LogLinearHistogram
 
 ENVELOPE_COMMANDS = 100
@@ -76,6 +77,8 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     status_s: float = 10.0
     """Timeout for a replica's status, before and after the measurement."""
     sessions: int = 4
+    callers: int | None = None
+    """So many clients with default settings and connections of their own share the lanes; None: one client."""
     pids: tuple[int, ...] = ()
     """Processes whose processor time is measured."""
     watch: bool = False
@@ -157,7 +160,9 @@ class LoadGenerator:
     async def run(self) -> None:
         """Apply the load, measure it, check the replicas' state, and report all events."""
         config = self.config
-        async with self._target() as client:
+        async with AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(self._target()) for _ in range(config.callers or 1)]
+            client = clients[0]
             self.report("open", status=await client.admin.status(timeout=config.status_s) if self._own else None)
             # Otherwise the garbage collector would walk through all lanes during the measurement.
             gc.collect()
@@ -170,7 +175,7 @@ class LoadGenerator:
                 if config.alone_s:
                     await self._measure_alone()
                 for lane in others:
-                    tasks.start_soon(self._drive, client, lane)
+                    tasks.start_soon(self._drive, clients[lane.number % len(clients)], lane)
                 if config.watch:
                     tasks.start_soon(self._watch, client)
                 enough = await tasks.start(self._wait_for_signal) if config.hold_s else None
@@ -206,6 +211,8 @@ class LoadGenerator:
         config = self.config
         if isinstance(config.client, InMemory):
             return in_process_client(config.client)
+        if config.callers:
+            return Client.open(config.client, address=config.address, open_timeout_s=OPEN_S)
         policy = SessionPolicy(run_commands=config.envelope_commands)
         return Client.open(
             config.client, address=config.address, sessions=config.sessions, policy=policy, open_timeout_s=OPEN_S
@@ -378,6 +385,7 @@ def main(arguments: Sequence[str]) -> int:
     config = msgspec.json.decode(arguments[0], type=LoadConfig)
     if config.parent:
         die_with_parent(config.parent)
+    raise_open_files()  # each caller connects to every member
     generator = LoadGenerator(config)
     try:
         anyio.run(generator.run, backend_options={"use_uvloop": find_spec("uvloop") is not None})

@@ -17,6 +17,7 @@ WORDS = {
     "payload_bytes": "{:,} bytes",
     "submit": "{}",
     "outstanding": "{:,} outstanding",
+    "callers": "{:,} callers",
     "rate": "{:,.0f} due each second",
     "seconds": "{:g} s",
     "envelope_commands": "{:,} signed together",

@@ -46,15 +46,17 @@ LOAD_COLUMNS = ("engine", "n", "bytes", "in flight")
 
 
 def runs_table(runs: Sequence[dict[str, Any]]) -> Table:
-    """Return one row per run."""
-    columns = ("tx/s", "p50 ms", "p99 ms", "p99.9 ms", "cmds/ block", "msgs/ block", "safe")
+    """Return one row per run. With callers, the members' processor time for a command replaces the messages."""
+    has_callers = bool(runs[0].get("callers"))
+    cost = "cpu ms/ cmd" if has_callers else "msgs/ block"
+    columns = ("tx/s", "p50 ms", "p99 ms", "p99.9 ms", "cmds/ block", cost, "safe")
     rows = [
         (
             *_load_cells(run),
             number(run["throughput_tx_s"], 0),
             *(number(run["latency_ms"][quantile]) for quantile in ("p50", "p99", "p999")),
             number(run["commands_per_block"], 0),
-            number(run["messages_per_block"]),
+            number(run["cpu_s_per_1000_tx"], 2) if has_callers else number(run["messages_per_block"]),
             "NO" if not is_safe(run) else "-" if run["lost"] is None else "yes",
         )
         for run in runs

@@ -11,6 +11,8 @@ from bftkit.cli.options import Decorator
 MOST_REPLICAS = 100
 MOST_OUTSTANDING = 1_000_000
 """The load generator holds every command in flight in its memory."""
+MOST_CALLERS = 1_000
+"""All callers run in one process, and each connects to every member."""
 
 
 def numbers(_: click.Context, __: click.Parameter, value: str) -> list[int]:
@@ -26,6 +28,14 @@ def positive_numbers(context: click.Context, parameter: click.Parameter, value: 
     found = numbers(context, parameter, value)
     if min(found) < 1 or max(found) > MOST_OUTSTANDING:
         raise click.BadParameter(f"each number must be at least 1, and at most {MOST_OUTSTANDING:,}")
+    return found
+
+
+def callers_of(context: click.Context, parameter: click.Parameter, value: str | None) -> list[int]:
+    """Parse numbers of callers separated by commas, if there are any; a callback for click."""
+    found = [] if value is None else numbers(context, parameter, value)
+    if not all(1 <= each <= MOST_CALLERS for each in found):
+        raise click.BadParameter(f"each number must be at least 1, and at most {MOST_CALLERS:,}")
     return found
 
 

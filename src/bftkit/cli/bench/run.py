@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.bench.options import directory_option, numbers, payloads_of, positive_numbers, possible_groups
+from bftkit.cli.bench.options import (
+    callers_of,
+    directory_option,
+    numbers,
+    payloads_of,
+    positive_numbers,
+    possible_groups,
+)
 from bftkit.cli.bench.own_load import LoadChoice, own_load_options, refuse_options
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
 from bftkit.cli.main import FINE, UNSAFE
@@ -25,6 +32,7 @@ if TYPE_CHECKING:
     from bftkit.testing.campaign.dask_executor import DaskExecutor
 
 FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", "--dask")
+FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
 
 
 @click.command("run")
@@ -53,6 +61,12 @@ FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", 
     show_default=True,
     callback=positive_numbers,
     help="Numbers of commands in flight, with commas; 1 measures the latency at low load.",
+)
+@click.option(
+    "--callers",
+    metavar="NUMBERS",
+    callback=callers_of,
+    help="Numbers of independent callers, with commas: each has its own client and one command in flight.",
 )
 @click.option(
     "--envelope",
@@ -103,6 +117,7 @@ def run(
     replicas: list[int],
     payloads: list[int],
     loads: list[int],
+    callers: list[int],
     mode: Any,
     repeat: int,
     application: str | None,
@@ -128,9 +143,13 @@ def run(
     from bftkit.bench.sweep import Measurement, environment_of_workers
 
     choice, running = LoadChoice(application, lines, file, keys, payloads), None
+    shapes: list[dict[str, Any]] = [{"outstanding": each} for each in loads]
+    if callers:
+        refuse_options(FOR_ONE_CLIENT, "does not apply with --callers: each caller sends one command at a time")
+        shapes = [{"outstanding": each, "callers": each, "submit": "single"} for each in callers]
     if cluster is None:
-        if mode == "in-process" and (settings["processes"] or directory):
-            raise click.UsageError("--processes and --dir need node processes: use them with --mode clients")
+        if mode == "in-process" and (settings["processes"] or directory or callers):
+            raise click.UsageError("--processes, --dir and --callers need node processes: use them with --mode clients")
         (groups, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
     else:
         refuse_options(FOR_NEW_CLUSTERS, "describes a new cluster, and does not apply with --cluster")
@@ -140,8 +159,8 @@ def run(
         own = choice.for_running_cluster(cluster.folder, status.application)
     sizes = [(each.payload_bytes, each) for each in own] if own else [(each, None) for each in payloads]
     plans = [
-        RunPlan(engine=engine, replicas=count, payload_bytes=size, load=load, outstanding=outstanding, **settings)
-        for (engine, count), (size, load), outstanding in itertools.product(groups, sizes, loads)
+        RunPlan(engine=engine, replicas=count, payload_bytes=size, load=load, **settings | shape)
+        for (engine, count), (size, load), shape in itertools.product(groups, sizes, shapes)
     ]
     if own:
         print_progress("\n".join(wrapped(_announcement(own[0], choice, cluster))))
@@ -207,7 +226,7 @@ def _measure(
     for plan in plans:
         print_progress(
             f"{plan.engine}, {plan.replicas} replicas, {plan.payload_bytes} bytes, {plan.submit}, "
-            f"{plan.outstanding} outstanding"
+            f"{plan.outstanding} {'callers' if plan.callers else 'outstanding'}"
         )
         if on_workers is None:
             yield measurement.of(plan, _show)

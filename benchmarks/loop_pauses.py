@@ -1,0 +1,130 @@
+"""The longest pause of each node's event loop under load, garbage collection included.
+
+``uv run python -m benchmarks.loop_pauses [--engine raft,pbft] [--replicas N] [--callers N] [--seconds S]``. The cluster
+and the load are those of `bftkit bench run`. In each member a timer is due every millisecond, and a pause is the time
+between two of its calls: so long may a frame or another timer have waited. The time on the clock includes syncs, and
+the wait for a core or for the interpreter lock; the processor time is that of the loop's thread alone.
+"""
+
+import argparse
+import asyncio  # noqa: TID251 - a timer of the loop itself costs the member least
+import gc
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from bftkit.bench.load import multi_node
+from bftkit.bench.load.cluster import NodeProcess
+from bftkit.bench.run import ClusterSetup, RunPlan, run_once
+from bftkit.node.components import NodeComponents
+
+TICK_S = 0.001
+
+
+class Pause(msgspec.Struct, array_like=True, gc=False):
+    """The time between two calls of the timer, in seconds. The garbage collector does not see these."""
+
+    ended: float
+    """On the machine's monotonic clock."""
+    clock: float
+    processor: float
+    collecting: float
+    """Processor time of the garbage collector, in any thread: it holds the interpreter lock."""
+
+
+class PauseMeter:
+    """Notes the pauses of the event loop of this process."""
+
+    def __init__(self) -> None:
+        self.pauses: list[Pause] = []
+        self._collecting = self._collection_began = 0.0
+
+    def start(self, parts: NodeComponents) -> NodeComponents:
+        """Start on the running loop, and return a node's components as they are."""
+        gc.callbacks.append(self._on_collection)
+        self._tick(time.monotonic(), time.thread_time())
+        return parts
+
+    def _on_collection(self, phase: str, _: dict[str, int]) -> None:
+        if phase == "start":
+            self._collection_began = time.thread_time()
+        else:
+            self._collecting += time.thread_time() - self._collection_began
+
+    def _tick(self, clock: float, processor: float) -> None:
+        now, used = time.monotonic(), time.thread_time()
+        self.pauses.append(Pause(now, now - clock, used - processor, self._collecting))
+        self._collecting = 0.0
+        asyncio.get_running_loop().call_later(TICK_S, self._tick, now, used)
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run a member, `[--parent PID] FOLDER member FILE`, and write its pauses to the file when it has stopped."""
+    meter = PauseMeter()
+    code = multi_node.main(arguments[:-2], meter.start)
+    Path(arguments[-1]).write_bytes(msgspec.msgpack.encode(meter.pauses))
+    return code
+
+
+class MeteredSetup(ClusterSetup):
+    """A cluster whose members write their pauses into a folder."""
+
+    def __init__(self, results: Path) -> None:
+        self._results = results
+
+    def host(self, folders: Sequence[Path]) -> NodeProcess:
+        (folder,) = folders
+        arguments = [str(folder), "member", str(self._results / folder.name)]
+        return NodeProcess(folder, program=sys.modules[__name__], arguments=arguments)
+
+
+def measure(plan: RunPlan) -> tuple[dict[str, Any], dict[str, list[Pause]]]:
+    """Return the figures of a run, and by member the pauses that overlap its measurement."""
+    times: dict[str, float] = {}
+    with tempfile.TemporaryDirectory(prefix="bftkit-pauses-") as folder:
+        setup = MeteredSetup(Path(folder))
+        run = run_once(plan, lambda event: times.update({event["event"]: event["at"]}), setup=setup)
+        files = [Path(folder) / f"n{index}" for index in range(plan.replicas)]
+        found = {file.name: msgspec.msgpack.decode(file.read_bytes(), type=list[Pause]) for file in files}
+    began, ended = times["measuring"], times["measured"]
+    return run, {name: [each for each in found[name] if began < each.ended < ended + each.clock] for name in found}
+
+
+def report(arguments: Sequence[str]) -> None:
+    """Read the command line, measure, and print a line for each member."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--engine", type=lambda text: text.split(","), default="raft,pbft,hotstuff")
+    parser.add_argument("--replicas", type=int, default=4)
+    parser.add_argument("--callers", type=int, help="as for `bftkit bench run`; by default its bulk load")
+    parser.add_argument("--seconds", type=float, default=30.0)
+    options = parser.parse_args(arguments)
+    for engine in options.engine:
+        plan = RunPlan(
+            engine=engine,
+            replicas=options.replicas,
+            processes=options.replicas,
+            payload_bytes=128,
+            submit="single" if options.callers else "batch",
+            outstanding=options.callers or 6400,
+            callers=options.callers,
+            rate=None,
+            seconds=options.seconds,
+        )
+        run, by_member = measure(plan)
+        print(f"{engine}: {run['throughput_tx_s']:,.0f} commands a second; the longest pause, in ms")
+        for name, pauses in by_member.items():
+            clock, processor, collecting = (
+                1e3 * max(getattr(each, field) for each in pauses) for field in ("clock", "processor", "collecting")
+            )
+            print(f"  {name}: {clock:.1f} on the clock, {processor:.1f} of processor time, {collecting:.1f} collecting")
+
+
+if __name__ == "__main__":
+    if sys.argv[-2:-1] == ["member"]:
+        sys.exit(main(sys.argv[1:]))
+    report(sys.argv[1:])
