@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import grimp
 import pytest
 
 from tests.house.guarantees import replaces_a_guarantee
@@ -183,6 +184,14 @@ def test_parts_of_the_simulator_get_what_they_use():
         ),
         "Give a part of the simulator what it uses as arguments.",
     )
+
+
+def test_the_checks_do_not_know_the_simulator():
+    """Not through other modules, and not for types only, which import-linter leaves out here."""
+    graph = grimp.build_graph("bftkit", cache_dir=None)
+    chains = graph.find_shortest_chains("bftkit.testing.checks", "bftkit.testing.sim")
+    check(map(" -> ".join, chains), "A check sees a member as a `WatchedMember`; the simulator imports the checks.")
+    assert graph.chain_exists("bftkit.testing.sim", "bftkit.testing.checks", as_packages=True)
 
 
 def test_product_code_asserts_nothing():

@@ -1,15 +1,13 @@
 """Decide when a simulated run checks the invariants that an engine's package supplies."""
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import Statement
 from bftkit.testing.checks.engine_invariants import EngineInvariants, JudgesProofs, NamesLandmarks, RemembersRecords
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.checks.watched_member import WatchedMember
 
 LOOK_AGAIN = 16
 """Steps of a member after which its engine is checked even if its landmarks have not changed."""
@@ -55,13 +53,13 @@ class EngineWatch:
         """Check the votes for a decided position."""
         return self._invariants.decided(position, certificate)
 
-    def begins(self, node: "SimulatedNode") -> str | None:
+    def begins(self, node: WatchedMember) -> str | None:
         """Check the engine of a member that starts, or that has installed a snapshot."""
         # The positions found on the disk were checked when the earlier incarnation decided them.
         self._looks[node.index].judged = max(node.replica.commits.position, self._start)
         return self._look(node)
 
-    def stepped(self, node: "SimulatedNode") -> str | None:
+    def stepped(self, node: WatchedMember) -> str | None:
         """Check the proofs of newly decided positions, and the engine if its landmarks have changed."""
         replica, look = node.replica, self._looks[node.index]
         engine, position = replica.engine, replica.commits.position
@@ -82,10 +80,10 @@ class EngineWatch:
         look.landmarks, look.steps = now, 1
         return self._look(node)
 
-    def _look(self, node: "SimulatedNode") -> str | None:
+    def _look(self, node: WatchedMember) -> str | None:
         return self._invariants.stepped(node.index, node.replica.engine)
 
-    def _judge(self, node: "SimulatedNode", judged: int) -> str | None:
+    def _judge(self, node: WatchedMember, judged: int) -> str | None:
         if self._proved is None:
             return None
         commits = node.replica.commits
@@ -95,7 +93,7 @@ class EngineWatch:
                 return problem
         return None
 
-    def recorded(self, node: "SimulatedNode") -> None:
+    def recorded(self, node: WatchedMember) -> None:
         """Note that all records of a member's engine are durable."""
         if self._remembering is not None:
             self._remembering.recorded(node.index, node.replica.engine)

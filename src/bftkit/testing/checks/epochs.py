@@ -1,7 +1,5 @@
 """Apply the checks of a simulated run per epoch: the engine's invariants, the members, and one genesis for all."""
 
-from typing import TYPE_CHECKING
-
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.engine import certificate_claims
@@ -14,9 +12,7 @@ from bftkit.testing.checks.engine import EngineWatch
 from bftkit.testing.checks.engine_invariants import EngineInvariants, load_invariants
 from bftkit.testing.checks.liveness import PendingWorkCheck
 from bftkit.testing.checks.reconfiguration import ChangeWatch, transition_problem
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.checks.watched_member import WatchedMember
 
 
 class _Epoch:
@@ -93,7 +89,7 @@ class EpochWatch:
         expected = max((genesis.config.epoch for genesis in known if genesis.start.height < height), default=0)
         return None if epoch == expected else f"executes height {height} in epoch {epoch}, and it belongs to {expected}"
 
-    def _of(self, node: "SimulatedNode") -> _Epoch:
+    def _of(self, node: WatchedMember) -> _Epoch:
         epoch = node.replica.settings.epoch
         if epoch == len(self._epochs):
             self.entered(node.replica.settings)
@@ -131,22 +127,22 @@ class EpochWatch:
         watch = self._epochs[0 if settings is None else settings.epoch].watch
         return None if watch is None else watch.decided(position, certificate)
 
-    def begins(self, node: "SimulatedNode") -> str | None:
+    def begins(self, node: WatchedMember) -> str | None:
         """Check the engine of a member that starts, or that has installed a snapshot."""
         watch = self._of(node).watch_of(node.index)
         return None if watch is None else watch.begins(node)
 
-    def stepped(self, node: "SimulatedNode") -> str | None:
+    def stepped(self, node: WatchedMember) -> str | None:
         """Check the engine of a member after a step, and the reconfiguration in progress."""
         watch = self._of(node).watch_of(node.index)
         problem = self._changes.stepped(node)
         return problem if problem is not None or watch is None else watch.stepped(node)
 
-    def forgotten(self, node: "SimulatedNode") -> str | None:
+    def forgotten(self, node: WatchedMember) -> str | None:
         """Return the pending work of a member that nothing will continue, or None."""
         return self._of(node).pending_work.problem(node)
 
-    def recorded(self, node: "SimulatedNode") -> None:
+    def recorded(self, node: WatchedMember) -> None:
         """Note that all records of a member's engine are durable."""
         watch = self._of(node).watch_of(node.index)
         if watch is not None:

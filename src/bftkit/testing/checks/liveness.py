@@ -4,15 +4,11 @@ The next message may never arrive, so a member must not depend on one. Each kind
 that repeats a request, a batch that is being executed, or a write that is under way. Other timers do not count.
 """
 
-from typing import TYPE_CHECKING
-
 from bftkit.replica.batching.dissemination import FETCH_TIMER
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
 from bftkit.testing.checks.engine_invariants import EngineInvariants, KnowsItsTimers
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.checks.watched_member import WatchedMember
 
 
 class PendingWorkCheck:
@@ -21,14 +17,14 @@ class PendingWorkCheck:
     def __init__(self, invariants: EngineInvariants | None) -> None:
         self._forgotten = invariants.forgotten if isinstance(invariants, KnowsItsTimers) else None
 
-    def problem(self, node: "SimulatedNode") -> str | None:
+    def problem(self, node: WatchedMember) -> str | None:
         """Return the pending work of a member that nothing will continue, or None."""
         if node.replica.halted or node.epoch_context.settings is not node.replica.settings:
             return None  # a new epoch sets its timers once its first record is durable
         waits = self._replica_side(node)
         return f"{waits} pending, and no timer or operation that continues them" if waits else self._engine_side(node)
 
-    def _replica_side(self, node: "SimulatedNode") -> str:
+    def _replica_side(self, node: WatchedMember) -> str:
         replica, timers = node.replica, node.timers.running
         commits, mempool, transfer = replica.commits, replica.mempool, replica.state_transfer
         installing = transfer.installing is not None
@@ -42,7 +38,7 @@ class PendingWorkCheck:
                 return "decided positions" if not installing else "states to be taken over"
         # With few own batches in flight and little to execute, the replica must turn waiting requests into a batch at
         # once.
-        has_few = mempool.in_flight < node.first.tuning.batches_in_flight
+        has_few = mempool.in_flight < replica.settings.tuning.batches_in_flight
         if mempool.waiting_requests and has_few and replica.dissemination.room_for_batches() > 0:
             return "requests"
         if SYNC_TIMER not in timers:
@@ -58,7 +54,7 @@ class PendingWorkCheck:
             return "checkpoint votes"
         return ""
 
-    def _engine_side(self, node: "SimulatedNode") -> str | None:
+    def _engine_side(self, node: WatchedMember) -> str | None:
         if node.replica.guard.epoch_closed:
             is_over = node.replica.epoch_end.position is not None or node.replica.fallback.genesis() is not None
             waits = is_over and EPOCH_TIMER not in node.timers.running

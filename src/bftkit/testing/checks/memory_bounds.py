@@ -6,16 +6,13 @@ emptied exceeds it within one run.
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 from bftkit.replica.outputs import STATES_KEPT
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.snapshots.store import SUFFIX
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.checks.watched_member import WatchedMember
 
 VOTES_OF_A_POSITION = 3
 """The most statements that a member signs about one position in one view."""
@@ -65,14 +62,14 @@ class Bounds:
         self.widest = 1
         """Batches of the largest position decided so far."""
 
-    def begins(self, node: "SimulatedNode") -> None:
+    def begins(self, node: WatchedMember) -> None:
         """Note the sizes with which a member starts, from its disk or from a snapshot."""
         self._charged_at_start[node.index] = list(node.replica.mempool.batches_by_member)
         self._decided_at_start[node.index] = node.replica.bodies.decided_count
         self._records_at_start[node.index] = _span(node)
         self._snapshots_at_start[node.index] = _snapshot_files(node)
 
-    def problem(self, node: "SimulatedNode") -> str | None:
+    def problem(self, node: WatchedMember) -> str | None:
         """Return the first size of a member that exceeds its bound, or None."""
         groups = (
             self._engine_side,
@@ -89,7 +86,7 @@ class Bounds:
                     return f"{size} {what}, and the bound is {limit}"
         return None
 
-    def _engine_side(self, node: "SimulatedNode") -> Iterator[tuple[str, int, int]]:
+    def _engine_side(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         replica = node.replica
         votes = VIEWS_AT_ONCE * VOTES_OF_A_POSITION * self._span + VOTES_OF_A_VIEW * (replica.engine.view + 1)
         yield "outputs held back", node.gate.depth, OUTPUTS_OF_A_POSITION * self._members * self._span
@@ -100,7 +97,7 @@ class Bounds:
         ends = 1 + sum(link.start.position >= commits.base for link in replica.transitions)
         yield "roots", commits.root_count, 2 + ends + (commits.position - commits.base) // commits.interval
 
-    def _batches(self, node: "SimulatedNode") -> Iterator[tuple[str, int, int]]:
+    def _batches(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         replica = node.replica
         commits, payloads = replica.commits, replica.bodies
         yield "executed positions", commits.executed - commits.base, (1 + LOST_SNAPSHOTS) * self._between
@@ -119,7 +116,7 @@ class Bounds:
         for member in range(len(replica.settings.membership)):
             yield f"bodies that n{member} offers", payloads.offered_count(member), OFFERED_BODIES
 
-    def _quotas(self, node: "SimulatedNode") -> Iterator[tuple[str, int, int]]:
+    def _quotas(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         mempool, tuning = node.replica.mempool, self._tuning
         at_start = dict(enumerate(self._charged_at_start.get(node.index, ())))
         # Commands that operators have signed are ordered outside the quota, each once at a time.
@@ -135,14 +132,14 @@ class Bounds:
         yield "own batches in flight", mempool.in_flight, tuning.max_batches_in_flight
         yield "bytes of requests waiting", mempool.waiting_bytes, tuning.collect_bytes
 
-    def _requests(self, node: "SimulatedNode") -> Iterator[tuple[str, int, int]]:
+    def _requests(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         mempool, download = node.replica.mempool, node.replica.state_transfer.download
         yield "requests in flight", mempool.known_requests, mempool.waiting_requests + mempool.batched_requests
         yield "readers", node.frontend.readers, READERS_AT_ONCE
         if download is not None:
             yield "chunks of a state in memory", download.waiting, CHUNKS_IN_MEMORY
 
-    def _disk(self, node: "SimulatedNode") -> Iterator[tuple[str, int, int]]:
+    def _disk(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         needless = sum(first <= node.trimmed_below for first in node.log.segments[1:])
         yield "segments that could be deleted", needless, 0
         positions = (2 + LOST_SNAPSHOTS) * self._between
@@ -151,7 +148,7 @@ class Bounds:
         files = max(SNAPSHOT_FILES, self._snapshots_at_start.get(node.index, 0))
         yield "snapshots on the disk", _snapshot_files(node), files
 
-    def _sessions(self, node: "SimulatedNode") -> Iterator[tuple[str, int, int]]:
+    def _sessions(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         sessions, limits = node.executor.sessions, self._limits
         yield "sessions", len(sessions), limits.max_sessions
         for session in sessions:
@@ -159,7 +156,7 @@ class Bounds:
             yield "kept results of a session", len(session.kept), limits.session_window
             yield "bytes of a session's results", session.kept_bytes, limits.session_reply_bytes
 
-    def _states(self, node: "SimulatedNode") -> Iterator[tuple[str, int, int]]:
+    def _states(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         kept, durable = node.application.kept, node.replica.serving.snapshot
         yield "states in memory", len(kept), STATES_KEPT
         if durable is not None:
@@ -167,11 +164,11 @@ class Bounds:
             yield "states in memory older than the durable one", needless, 0
 
 
-def _span(node: "SimulatedNode") -> int:
+def _span(node: WatchedMember) -> int:
     """Return the number of log records, without the oldest segment: part of that one may be trimmed."""
     return node.log.next_index - (node.log.segments[1:2] or (node.log.next_index,))[0]
 
 
-def _snapshot_files(node: "SimulatedNode") -> int:
+def _snapshot_files(node: WatchedMember) -> int:
     """Return the number of snapshots on a member's disk."""
     return sum(path.startswith(SNAPSHOT_DIRECTORY) and path.endswith(SUFFIX) for path in node.disk.paths)

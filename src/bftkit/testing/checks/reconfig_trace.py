@@ -1,6 +1,6 @@
 """Record the reconfiguration steps of a simulated run for the reference model."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel
@@ -12,9 +12,7 @@ from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.reconfig_model import Command, Group, ModelStep, refusal
 from bftkit.testing.checks.safety import Checkers
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.checks.watched_member import WatchedMember
 
 EVERY = 100
 """One seed in so many is also checked against the reference model."""
@@ -27,7 +25,7 @@ class ChangeTrace:
         self.steps: list[ModelStep] = []
         self.log: dict[int, Command] = {}
         """The reconfiguration commands in the log, by height."""
-        self._nodes: dict[ReplicaIndex, SimulatedNode] = {}
+        self._nodes: dict[ReplicaIndex, WatchedMember] = {}
         self._epochs: dict[ReplicaIndex, int] = {}
         """For each member, the epoch that it entered last."""
         self._open: dict[ReplicaIndex, str] = {}
@@ -76,7 +74,7 @@ class ChangeTrace:
             self._look(self._nodes[member])
             self._enter(self._nodes[member].replica, member, epoch)
 
-    def stepped(self, node: "SimulatedNode") -> None:
+    def stepped(self, node: WatchedMember) -> None:
         """Record what a member has learned from the log in its last step."""
         self._nodes[node.index] = node
         self._look(node)
@@ -93,7 +91,7 @@ class ChangeTrace:
         self._open.pop(member, None)
         self._ended.discard(member)
 
-    def _look(self, node: "SimulatedNode") -> None:
+    def _look(self, node: WatchedMember) -> None:
         member, replica = node.index, node.replica
         if member in self._restarted:
             self._restarted.discard(member)
@@ -174,7 +172,7 @@ class TracingCheckers(Checkers):
         self.trace.entered(member, settings.epoch)
         super().entered(member, settings)
 
-    def stepped(self, node: "SimulatedNode") -> None:
+    def stepped(self, node: WatchedMember) -> None:
         """Check the member that has just taken a step."""
         self.trace.stepped(node)
         super().stepped(node)

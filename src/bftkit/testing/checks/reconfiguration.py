@@ -4,7 +4,6 @@ The checks count and verify signatures themselves instead of calling the code un
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
@@ -14,9 +13,7 @@ from bftkit.reconfig.commands import ChangeState
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.checks.watched_member import WatchedMember
 
 
 def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify: VerifySignature) -> str | None:
@@ -116,7 +113,7 @@ class ChangeWatch:
         self._ends: dict[int, tuple[int, int]] = {}
         """For each epoch that has ended at a member, its last position and height."""
 
-    def stepped(self, node: "SimulatedNode") -> str | None:
+    def stepped(self, node: WatchedMember) -> str | None:
         """Check a member after a step."""
         member, replica, state = node.index, node.replica, node.executor.changes.state
         epoch, before = replica.settings.epoch, self._epochs.get(member, 0)

@@ -4,7 +4,7 @@ One object watches all members. The first broken rule raises `Violation`, which 
 """
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bftkit.core.batch import BatchRef, CommittedBatch
 from bftkit.core.certificate import QuorumCertificate
@@ -26,9 +26,7 @@ from bftkit.testing.checks.memory_bounds import Bounds
 from bftkit.testing.checks.reconfiguration import ChangeWatch
 from bftkit.testing.checks.reference_machine import ReferenceMachine
 from bftkit.testing.checks.reports import bad_report
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.checks.watched_member import WatchedMember
 
 WAKE_AGAIN = 7
 """Pending work is checked every so many steps, and always when the member has nothing left to do."""
@@ -422,14 +420,14 @@ class Checkers:
                     self.body_held(member, digest)
             self._appended[member] = [(at, digest) for at, digest in appended if at > index]
 
-    def recorded(self, node: "SimulatedNode") -> None:
+    def recorded(self, node: WatchedMember) -> None:
         """Note that all decisions and records of a member are durable."""
         replica = node.replica
         stable = replica.checkpoints.stable.position
         self._recorded[node.index] = (replica.settings.epoch, replica.commits.position, stable)
         self._watch.recorded(node)
 
-    def _begins(self, node: "SimulatedNode") -> None:
+    def _begins(self, node: WatchedMember) -> None:
         """Check that a member starts from at least the state that was durable, or that it has installed."""
         if self._bounds is not None:
             self._bounds.begins(node)
@@ -468,7 +466,7 @@ class Checkers:
 
     # -- after each step --------------------------------------------------------------------------
 
-    def stepped(self, node: "SimulatedNode") -> None:
+    def stepped(self, node: WatchedMember) -> None:
         """Check a member after a step: pending work continues, positions never decrease, and memory stays bounded."""
         member, commits, height = node.index, node.replica.commits, node.executor.height
         position, before = commits.position, self._reached.get(member)
