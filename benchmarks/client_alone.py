@@ -44,7 +44,7 @@ class FakeReplicas:
     def __init__(self) -> None:
         self._connections: list[ClientConnection] = []
 
-    async def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
+    def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
         """Reply to requests; other frames are ignored."""
         for frame in frames:
             if frame.type is FrameType.REQUEST:

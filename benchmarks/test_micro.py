@@ -13,13 +13,13 @@ from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Commit
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally
-from bftkit.network.priority_channel import CLIENTS, PROPOSALS, PriorityChannel
-from bftkit.node.ingress.shard_router import CACHED_LANES, ShardRouter
+from bftkit.member.shard_router import CACHED_LANES, ShardRouter
 from bftkit.replica.records import RecordKind
 from bftkit.storage.files import FileStorage
 from bftkit.storage.memory import MemoryStorage
 from bftkit.storage.wal.log import Log
 from bftkit.wire.codec import Codec
+from bftkit.wire.priority_channel import CLIENTS, PROPOSALS, PriorityChannel
 from bftkit_pbft.engine import SPEC, build
 from bftkit_pbft.messages import CommitVote, Prepare, PrePrepare, proposal_digest
 from tests.plugins.pbft.parts import START, batch, context_of, genesis_of, signature_of, signed
@@ -84,14 +84,15 @@ def test_a_message_finds_its_lane(benchmark, ids):
 
 @pytest.mark.parametrize("items", [1, 64])
 def test_items_go_through_a_channel(benchmark, items):
-    """A list of votes and one of client requests are sent and received together, without the event loop."""
+    """A list of votes and one of client requests are sent and received together."""
     channel: PriorityChannel[int] = PriorityChannel((items,) * 4)
     sent = list(range(items))
 
     def pass_on():
-        channel.send_many_nowait(CLIENTS, sent)
-        channel.send_many_nowait(PROPOSALS, sent)
-        return channel.receive_nowait()
+        for item in sent:
+            channel.send(CLIENTS, item)
+            channel.send(PROPOSALS, item)
+        return channel.receive()
 
     assert benchmark(pass_on) == sent * 2
 

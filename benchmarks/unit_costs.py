@@ -10,9 +10,10 @@ from collections.abc import Callable
 
 from py_arkworks_bls12381 import GT, G1Point, G2Point, Scalar
 
-from bftkit.testing.sim.codec import FrameCodec
+from bftkit.member.codec import PeerCodec
 from bftkit.testing.sim.world import World
 from bftkit.wire.auth import SigningKey, verify
+from bftkit.wire.framing import FrameDecoder
 from bftkit_pbft.messages import Prepare
 
 ROUNDS = 60
@@ -33,9 +34,9 @@ def fastest_us(step: Callable[[], object], repeat: int) -> float:
 
 def main() -> None:
     """Measure and print."""
-    codec = FrameCodec(World(0, "calm").settings, lambda *claim: True)
+    codec = PeerCodec(World(0, "calm").settings)
     vote = Prepare(0, 1, bytes(32), bytes(64))
-    frame = codec.frame(vote)
+    (frame,) = FrameDecoder().feed(b"".join(codec.encode(vote).buffers))
     key = SigningKey.generate()
     signature = key.sign(STATEMENT)
     secret, base = Scalar.from_be_bytes_mod_order(os.urandom(48)), G2Point()
@@ -50,8 +51,8 @@ def main() -> None:
             raise SystemExit("a signature does not hold")
 
     figures = {
-        "A vote: encode": fastest_us(lambda: codec.frame(vote), 200),
-        "A vote: decode and check its form": fastest_us(lambda: codec.open(1, frame), 200),
+        "A vote: encode": fastest_us(lambda: codec.encode(vote), 200),
+        "A vote: decode and check its form": fastest_us(lambda: codec.open(1, frame, lambda *claim: True), 200),
         "Ed25519: sign": fastest_us(lambda: key.sign(STATEMENT), 20),
         "Ed25519: verify one signature": fastest_us(lambda: verify(key.public_key, STATEMENT, signature), 20),
         "BLS12-381: sign": fastest_us(lambda: G1Point.hash_to_curve(STATEMENT, SUITE) * secret, 4),

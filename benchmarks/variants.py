@@ -35,7 +35,6 @@ from bftkit.wire.auth import SignatureVerifier, SigningKey
 
 SMALLEST_CACHE = 2
 """The smallest possible number of cached signatures: too few for any hit."""
-LANES = 4
 
 _BATCHES_PER_DECISION = ("batches_per_proposal", "batches_per_entry", "batches_per_block")
 """The names of this option in different engines."""
@@ -169,18 +168,11 @@ CHANGES: Mapping[str, Variant] = {
         description="each message between nodes is written to the socket alone",
         replaced=((node_files, "NetworkTuning", partial(NetworkTuning, write_bytes=1)),),
     ),
-    "gathering-1ms": Variant(
-        description="nodes collect messages for 1 ms and write them together", settings={"gather_ms": "1"}
-    ),
-    "gathering-10ms": Variant(
-        description="nodes collect messages for 10 ms and write them together", settings={"gather_ms": "10"}
-    ),
     "no-workers": Variant(description="nodes verify signatures without worker processes", settings={"workers": "0"}),
     "workers": Variant(
         description="each node has a worker process that verifies signatures ahead", settings={"workers": "1"}
     ),
     "uvloop": Variant(description="nodes use asyncio's event loop, not uvloop", settings={"uvloop": "false"}),
-    "lanes": Variant(description=f"{LANES} inbound queues, not one", settings={"lanes": str(LANES)}),
 }
 """The variants, by the name of the changed feature."""
 

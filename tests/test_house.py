@@ -33,6 +33,36 @@ LONGEST_FILE = 800
 LONGEST_FUNCTION = 70
 FULLEST_FOLDER = 22
 USUAL_FOLDER = 17
+CODE_LINES = {
+    "bftkit": 350,
+    "bftkit.admin": 3_550,
+    "bftkit.audit": 650,
+    "bftkit.batteries": 200,
+    "bftkit.bench": 2_850,
+    "bftkit.blocking": 150,
+    "bftkit.cli": 4_100,
+    "bftkit.client": 2_500,
+    "bftkit.config": 1_500,
+    "bftkit.core": 900,
+    "bftkit.embedding": 250,
+    "bftkit.execution": 1_350,
+    "bftkit.failpoints": 400,
+    "bftkit.member": 2_100,
+    "bftkit.network": 2_350,
+    "bftkit.node": 5_750,
+    "bftkit.observability": 750,
+    "bftkit.reconfig": 550,
+    "bftkit.replica": 5_350,
+    "bftkit.state": 800,
+    "bftkit.storage": 1_750,
+    "bftkit.testing": 11_550,
+    "bftkit.typed": 1_450,
+    "bftkit.wire": 750,
+    "bftkit_hotstuff": 2_100,
+    "bftkit_pbft": 2_050,
+    "bftkit_raft": 1_550,
+}
+"""The most lines of each package, without comments, docstrings and blank lines: explaining costs nothing."""
 HIDES_THE_ACTOR = re.compile(
     r"\b(?:(?:any|every|no|some)body|whom?ever|whatever|liars?|lying|strangers?|onlookers?|newcomers?)\b", re.IGNORECASE
 )
@@ -88,6 +118,24 @@ def test_folders_are_not_crowded():
     )
     crowded = [folder.name for folder, count in folders.items() if count > USUAL_FOLDER]
     assert len(crowded) <= len(folders) // 6, crowded
+
+
+def test_packages_stay_within_their_budgets():
+    """A folder of `bftkit` or an engine counts with its subfolders; `bftkit` itself is the files beside its folders."""
+    used = Counter[str]()
+    for source in product():
+        top, *folders = source.package.split(".")
+        used[f"{top}.{folders[0]}" if top == "bftkit" and folders else top] += source.code_lines
+    assert used.keys() == CODE_LINES.keys(), "Every package has a budget, and every budget a package."
+    check(
+        (f"{name}: {used[name]:,} of {most:,} lines" for name, most in CODE_LINES.items() if used[name] > most),
+        "Remove as much as you add, or raise the budget and give the reason in the commit.",
+    )
+
+
+def test_only_code_counts_against_a_budget():
+    text = '"""A module."""\n\n# why\nA = (  # how\n\n    """two\nlines"""\n)\n"""What A is."""\n'
+    assert Source(ROOT / "a.py", text, ast.parse(text)).code_lines == 4
 
 
 def test_a_class_name_means_one_thing():
@@ -357,12 +405,13 @@ def test_no_text_mentions_what_only_its_author_can_see():
     check(mentions(), "A text is for every reader.")
 
 
-def test_the_architecture_names_files_that_exist():
-    named = re.findall(r"`([\w/]+\.py)`", (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8"))
+@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "docs/explanation/where-things-are.md"])
+def test_the_architecture_names_files_that_exist(page):
+    named = re.findall(r"`([\w/]+\.py)`", (ROOT / page).read_text(encoding="utf-8"))
     places = [source.path.as_posix() for source in product()]
     check(
         (name for name in named if not any(place.endswith(f"/{name}") for place in places)),
-        "ARCHITECTURE.md leads a reader to each of these files.",
+        f"{page} leads a reader to each of these files.",
     )
 
 

@@ -26,7 +26,6 @@ from bftkit_pbft.config import PbftOptions
 from bftkit_pbft.messages import (
     COMMIT_KIND,
     NEW_VIEW_KIND,
-    PRE_PREPARE_KIND,
     PREPARE_KIND,
     VIEW_CHANGE_KIND,
     CommitVote,
@@ -200,7 +199,6 @@ SPEC = EngineSpec(
     is_redundant=is_redundant,
     suspects_leaders=True,
     signing={
-        PRE_PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),
         PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),
         COMMIT_KIND: SigningRule(guarded=True, raises_floor=0),
         VIEW_CHANGE_KIND: SigningRule(guarded=False, raises_floor=0),

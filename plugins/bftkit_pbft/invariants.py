@@ -12,7 +12,6 @@ from bftkit.core.statement import Statement
 from bftkit_pbft.messages import (
     COMMIT_KIND,
     NEW_VIEW_KIND,
-    PRE_PREPARE_KIND,
     PREPARE_KIND,
     VIEW_CHANGE_KIND,
     ViewChange,
@@ -23,7 +22,7 @@ from bftkit_pbft.state import State
 from bftkit_pbft.view_change import VIEWS_KEPT
 from bftkit_pbft.window import window_length
 
-_OF_A_VIEW = frozenset((PRE_PREPARE_KIND, PREPARE_KIND, COMMIT_KIND))
+_OF_A_VIEW = frozenset((PREPARE_KIND, COMMIT_KIND))
 
 
 class PbftInvariants:
@@ -61,8 +60,7 @@ class PbftInvariants:
             self._voted.setdefault(position, {})[view, statement.content] = None
             decided = self._decided.get(position)
             if decided is not None and view > decided[0] and statement.content != decided[1]:
-                does = "proposes" if kind == PRE_PREPARE_KIND else "votes"
-                return f"in view {view} it {does} against what view {decided[0]} decided at position {position}"
+                return f"in view {view} it votes against what view {decided[0]} decided at position {position}"
         return None
 
     def decided(self, position: int, certificate: QuorumCertificate) -> str | None:

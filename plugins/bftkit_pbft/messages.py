@@ -14,7 +14,6 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex, digest_of
 from bftkit.core.statement import SignedMessage, Statement
 
-PRE_PREPARE_KIND = "pre-prepare"
 PREPARE_KIND = "prepare"
 COMMIT_KIND = "commit"
 VIEW_CHANGE_KIND = "view-change"
@@ -34,7 +33,10 @@ class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class PrePrepare(SignedMessage, tag="pre-prepare", frozen=True):
-    """The primary's proposal for a position. It contains references to batches, not their bodies."""
+    """The primary's proposal for a position. It contains references to batches, not their bodies.
+
+    It is the primary's PREPARE too: its signature covers the same statement.
+    """
 
     view: int
     position: int
@@ -43,13 +45,13 @@ class PrePrepare(SignedMessage, tag="pre-prepare", frozen=True):
 
     def statement(self) -> Statement:
         """Return the statement that the primary signs."""
-        return Statement(PRE_PREPARE_KIND, self.view, self.position, proposal_digest(self.refs))
+        return Statement(PREPARE_KIND, self.view, self.position, proposal_digest(self.refs))
 
 
 class Prepare(SignedMessage, tag="prepare", frozen=True):
     """PREPARE: the sender holds the proposal and accepts no other for its view and position.
 
-    The primary sends it too.
+    The primary sends it only for the proposals in its NEW-VIEW.
     """
 
     view: int
@@ -222,7 +224,7 @@ PbftMessage = (
 
 
 class Accepted(WireStruct, tag="accepted", frozen=True):
-    """This proposal was accepted. Persisted before the PREPARE, and before a primary's PRE-PREPARE, is sent."""
+    """This proposal was accepted. Persisted before the PREPARE, or a primary's PRE-PREPARE, is sent."""
 
     view: int
     position: int

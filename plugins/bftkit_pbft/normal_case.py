@@ -98,24 +98,39 @@ def on_pre_prepare_copy(state: State, event: Received) -> list[EngineOutput]:
 def consider_proposal(
     state: State, sender: ReplicaIndex, signer: ReplicaIndex, message: PrePrepare
 ) -> list[EngineOutput]:
-    """Handle a PRE-PREPARE that `signer` signed and `sender` sent."""
+    """Handle a PRE-PREPARE that `signer` signed and `sender` sent; it counts as the PREPARE of its signer."""
     out: list[EngineOutput] = []
     slot = admit(state, sender, message, out)
     if slot is None:
         return out
-    digest = proposal_digest(message.refs)
+    statement = message.statement()
+    evidence = slot.prepares.add(signer, statement, message.signature)
+    if evidence is not None:
+        report_double_vote(slot, evidence, out)
     if slot.refs is None:
         if repeats_a_batch(state, message):
-            return suspect_costly_primary(state)
+            return out + suspect_costly_primary(state)
         slot.pre_prepare = message
-        accept(state, slot, message.refs, digest, out)
-    elif slot.digest != digest:
-        report_second_proposal(slot, signer, message, out)
-    elif slot.pre_prepare is None or not slot.pre_prepare.signature:
-        slot.pre_prepare = message  # this replica's own message has come back, signed
-    elif sender != state.own:
-        repeat_votes(state, slot, sender, out)  # it repeats its proposal only while it lacks votes
+        accept(state, slot, message.refs, statement.content, out)
+    elif slot.digest != statement.content:
+        if slot.pre_prepare is None:
+            out.append(Reject(signer, "a pre-prepare contradicts the new view"))
+    else:
+        if slot.pre_prepare is not None and slot.pre_prepare.signature:
+            if sender != state.own:
+                repeat_votes(state, slot, sender, out)  # it repeats its proposal only while it lacks votes
+        # Any member can make a PRE-PREPARE from the primary's PREPARE for a proposal of the NEW-VIEW. Stored, it would
+        # make the primary pay for those batches as for new ones.
+        elif not reproposed(state, slot.position):
+            slot.pre_prepare = message  # the own message has come back signed, or this replica has restarted
+        vote(state, slot, out)
     return out
+
+
+def reproposed(state: State, position: int) -> bool:
+    """Return whether the NEW-VIEW of the current view contains a proposal for a position."""
+    proposals = state.new_view.proposals if state.new_view is not None and state.new_view.view == state.view else ()
+    return bool(proposals) and proposals[0].position <= position <= proposals[-1].position
 
 
 def repeats_a_batch(state: State, message: PrePrepare) -> bool:
@@ -135,17 +150,6 @@ def suspect_costly_primary(state: State) -> list[EngineOutput]:
     view, heard = state.suspected[state.own]
     is_repeated = view == state.view and state.now - heard < state.options.retransmit_delay_ms
     return [] if is_repeated else [Broadcast(Suspect(state.view))]
-
-
-def report_second_proposal(slot: Slot, signer: ReplicaIndex, message: PrePrepare, out: list[EngineOutput]) -> None:
-    """Report a primary that has signed two proposals for one position."""
-    first = slot.pre_prepare
-    if first is None:
-        out.append(Reject(signer, "a pre-prepare contradicts the new view"))
-    elif not slot.accused >> signer & 1:
-        slot.accused |= 1 << signer
-        second = message.statement()
-        out.append(ReportEquivocation(Evidence(signer, first.statement(), first.signature, second, message.signature)))
 
 
 def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, out: list[EngineOutput]) -> None:
@@ -173,8 +177,8 @@ def request_bodies(state: State, slot: Slot) -> FetchBatches:
 def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
     """Send the PREPARE and the COMMIT that are due for a slot, each after its record.
 
-    A vote vouches for the bodies, so it waits for them. The primary sends a PREPARE too: "prepared" means a quorum of
-    equal PREPAREs, and its PRE-PREPARE does not count.
+    A vote vouches for the bodies, so it waits for them. "Prepared" means a quorum of equal PREPAREs, of which the
+    PRE-PREPARE is one.
     """
     if slot.refs is None or slot.missing or not may_vote(state, slot.position):
         return
@@ -182,9 +186,7 @@ def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
     if not slot.voted:
         slot.voted = True
         out.append(Persist(Accepted(state.view, slot.position, slot.refs)))
-        if state.primary == state.own and slot.pre_prepare is not None:
-            out.append(Broadcast(slot.pre_prepare))
-        out.append(Broadcast(Prepare(state.view, slot.position, slot.digest)))
+        out.append(Broadcast(own_prepare(state, slot)))
     # PBFT §4.2: COMMIT once prepared(m, v, n, i) holds. The certificate is this position's element of P.
     if not slot.commit_voted:
         certificate = slot.prepares.certificate(slot.digest, state.quorum.quorum)
@@ -193,6 +195,13 @@ def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
             slot.prepared = PreparedProof(certificate, slot.refs)
             out.append(Persist(Prepared(slot.prepared)))
             out.append(Broadcast(CommitVote(state.view, slot.position, slot.digest)))
+
+
+def own_prepare(state: State, slot: Slot) -> PrePrepare | Prepare:
+    """Return this replica's PREPARE for a slot, unsigned: at the primary, that is its PRE-PREPARE if it has one."""
+    if slot.pre_prepare is not None and state.primary == state.own:
+        return PrePrepare(state.view, slot.position, slot.pre_prepare.refs)
+    return Prepare(state.view, slot.position, slot.digest)
 
 
 def on_prepare(state: State, event: Received) -> list[EngineOutput]:
@@ -257,7 +266,7 @@ def notice_proposal(state: State, slot: Slot) -> None:
 
 
 def report_double_vote(slot: Slot, evidence: Evidence, out: list[EngineOutput]) -> None:
-    """Report a member that has voted twice, once for each slot."""
+    """Report a member that has voted or proposed twice, once for each slot."""
     if not slot.accused >> evidence.signer & 1:
         slot.accused |= 1 << evidence.signer
         out.append(ReportEquivocation(evidence))
@@ -410,5 +419,5 @@ def repeat_commit(state: State, slot: Slot, peer: ReplicaIndex, out: list[Engine
 def repeat_votes(state: State, slot: Slot, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
     """Send this replica's votes of this view to one member again."""
     if slot.voted and may_vote(state, slot.position):
-        out.append(Send(peer, Prepare(state.view, slot.position, slot.digest)))
+        out.append(Send(peer, own_prepare(state, slot)))
         repeat_commit(state, slot, peer, out)

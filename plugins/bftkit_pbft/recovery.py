@@ -24,7 +24,7 @@ from bftkit_pbft.messages import (
     ViewLeft,
 )
 from bftkit_pbft.new_view import begin_view
-from bftkit_pbft.normal_case import request_bodies
+from bftkit_pbft.normal_case import reproposed, request_bodies
 from bftkit_pbft.state import State, initial_state, place_again
 from bftkit_pbft.window import window_length
 
@@ -70,12 +70,6 @@ def _replay_accepted(state: State, record: Accepted) -> None:
             and not reproposed(state, slot.position)
         ):
             slot.pre_prepare = PrePrepare(record.view, record.position, record.refs)
-
-
-def reproposed(state: State, position: int) -> bool:
-    """Return whether the NEW-VIEW of the current view contains a proposal for a position."""
-    proposals = state.new_view.proposals if state.new_view is not None and state.new_view.view == state.view else ()
-    return bool(proposals) and proposals[0].position <= position <= proposals[-1].position
 
 
 def _replay_proof(state: State, proof: PreparedProof) -> None:

@@ -167,9 +167,9 @@ def cancel_timer(state: State, out: list[EngineOutput], timer: str) -> None:
 
 
 def arm_timers(state: State, out: list[EngineOutput]) -> None:
-    """Start the timers that pending work needs and stop the others; called after each step.
+    """Start the timers that pending work needs; called after each step.
 
-    The watch timer stays if its deadline moves away: its handler checks the deadline.
+    No timer is stopped or moved for a single batch. Its handler finds out that the work is done, or not due yet.
     """
     armed, active, undecided = state.armed, state.active, state.top > state.committed
     if state.sealed is not None:
@@ -178,24 +178,21 @@ def arm_timers(state: State, out: list[EngineOutput]) -> None:
         return
     offered = state.tracked_count > len(state.unforwarded)
     if undecided or offered or not active or state.candidates or state.committed < state.low:
+        if state.unsettled_since is None:
+            state.unsettled_since = state.now
         if RETRANSMIT not in armed:
             set_timer(state, out, RETRANSMIT, retransmit_delay(state))
-    elif RETRANSMIT in armed:
-        cancel_timer(state, out, RETRANSMIT)
-    if active and (undecided or state.tracked_count):
-        if WATCH not in armed:
-            set_timer(state, out, WATCH, watch_delay(state))
-    elif WATCH in armed:
-        cancel_timer(state, out, WATCH)
-    if active and state.unforwarded and state.primary != state.own:
-        if RELAY not in armed:
-            oldest = next(iter(state.unforwarded.values()))
-            begun = max(oldest.arrived, state.entered_at)
-            set_timer(state, out, RELAY, begun + state.options.relay_after_ms - state.now)
-    elif RELAY in armed:
-        cancel_timer(state, out, RELAY)
+    else:
+        state.unsettled_since = None
     if not active:
         start_view_change_timer(state, out)
+        return
+    if WATCH not in armed and (undecided or state.tracked_count):
+        set_timer(state, out, WATCH, watch_delay(state))
+    if RELAY not in armed and state.unforwarded and state.primary != state.own:
+        oldest = next(iter(state.unforwarded.values()))
+        begun = max(oldest.arrived, state.entered_at)
+        set_timer(state, out, RELAY, begun + state.options.relay_after_ms - state.now)
 
 
 def start_view_change_timer(state: State, out: list[EngineOutput]) -> None:

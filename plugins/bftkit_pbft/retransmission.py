@@ -1,7 +1,5 @@
 """Retransmission, and replies to members that fetch a message, since the network may lose any message."""
 
-import msgspec
-
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, ForwardBatches, Send, StartCatchUp
@@ -10,13 +8,12 @@ from bftkit_pbft.messages import (
     FetchNewView,
     FetchProposal,
     FetchViewChange,
-    Prepare,
     PrePrepareCopy,
     ViewChangeCopy,
 )
 from bftkit_pbft.new_view import missing_votes
-from bftkit_pbft.normal_case import may_resend, repeat_votes, request_bodies, send_new_view
-from bftkit_pbft.request_timers import oldest_tracked
+from bftkit_pbft.normal_case import may_resend, own_prepare, repeat_votes, request_bodies, send_new_view
+from bftkit_pbft.request_timers import RETRANSMIT, oldest_tracked, set_timer
 from bftkit_pbft.state import Slot, State
 
 REPEATED_POSITIONS = 32
@@ -29,6 +26,12 @@ CANDIDATE_ROUNDS = 16
 def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     """Send this replica's messages without effect again, and fetch missing ones."""
     out: list[EngineOutput] = []
+    if state.unsettled_since is None:
+        return out
+    remaining_ms = state.unsettled_since + state.options.retransmit_delay_ms - state.now
+    if remaining_ms > 0:  # the timer was set for earlier messages
+        set_timer(state, out, RETRANSMIT, remaining_ms)
+        return out
     state.retransmissions += 1
     if state.committed < state.low and state.stable.certificate is not None:
         sources = tuple(signer for signer in state.stable.certificate.signers if signer != state.own)
@@ -72,9 +75,7 @@ def repeat_position(state: State, position: int, slot: Slot | None, out: list[En
         out.append(request_bodies(state, slot))
     if slot.decision is not None or not slot.voted or position > state.vote_limit:
         return
-    if state.primary == state.own and slot.pre_prepare is not None:
-        out.append(Broadcast(msgspec.structs.replace(slot.pre_prepare, signature=b"")))
-    out.append(Broadcast(Prepare(state.view, position, slot.digest)))
+    out.append(Broadcast(own_prepare(state, slot)))
     if slot.commit_voted:
         out.append(Broadcast(CommitVote(state.view, position, slot.digest)))
 
@@ -114,10 +115,7 @@ def on_fetch_proposal(state: State, event: Received) -> list[EngineOutput]:
         return out
     if slot.pre_prepare is None:
         send_new_view(state, event.sender, out)  # the NEW-VIEW is the proposal
-    elif state.primary == state.own:
-        if slot.voted:
-            out.append(Send(event.sender, msgspec.structs.replace(slot.pre_prepare, signature=b"")))
-    else:
+    elif state.primary != state.own:
         out.append(Send(event.sender, PrePrepareCopy(state.primary, slot.pre_prepare)))
     repeat_votes(state, slot, event.sender, out)
     return out

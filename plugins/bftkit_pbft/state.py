@@ -163,6 +163,8 @@ class State:
     """For each member, the latest NEW-VIEW from it that can't be verified yet."""
     behind_reported: int = 0
     """Highest position for which this replica asked to catch up."""
+    unsettled_since: int | None = None
+    """Since when messages of this replica have waited for their effect without a break; None while none does."""
     retransmissions: int = 0
     armed: dict[str, int] = field(default_factory=dict)
     """Running timers, and when they were set."""

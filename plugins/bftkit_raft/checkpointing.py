@@ -5,6 +5,7 @@ from bftkit.core.outputs import EngineOutput, Persist
 from bftkit_raft.election import adopt_term, become_follower
 from bftkit_raft.follower import acknowledge, depose_stale_leader, drop_deferred_through
 from bftkit_raft.messages import CompactedState
+from bftkit_raft.replication import send_last_commit
 from bftkit_raft.state import Role, State
 from bftkit_raft.validation import term_of_proof, window_length
 
@@ -94,7 +95,10 @@ def leader_is_stale(state: State, position: int, term: int) -> bool:
 
 def on_sealed(state: State, event: EpochEnded) -> list[EngineOutput]:
     """Stop taking part at the end of the epoch; the replica proves the end to members that lag."""
+    out: list[EngineOutput] = []
+    if state.leads:
+        send_last_commit(state, out)
     become_follower(state, None)
     state.sealed = event.position
     state.reads.tokens.clear()
-    return []
+    return out

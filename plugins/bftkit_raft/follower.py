@@ -69,7 +69,9 @@ def on_append_entries(state: State, event: Received) -> list[EngineOutput]:
 def contradicts_decision(state: State, message: AppendEntries) -> bool:
     """Return whether the leader's log has another entry at a committed position; unknown terms are no evidence."""
     log, position = state.log, message.previous_position
-    for term in (message.previous_term, *(entry.term for entry in message.entries)):
+    if position > state.commit:
+        return False
+    for term in (message.previous_term, *[entry.term for entry in message.entries]):
         if position > state.commit:
             return False
         if position >= log.base and term and log.term_at(position) not in (0, term):
@@ -171,6 +173,8 @@ def append_complete(state: State, out: list[EngineOutput]) -> None:
         del deferred[:complete]
         state.matched = first + complete - 1
         out.append(Persist(Appended(first, previous_term, taken)))
+    if not deferred:
+        return
     missing = {ref.digest: ref for entry in deferred for ref in entry.refs if held.get(ref.digest) != ref}
     if missing and state.leader is not None:
         others = (index for index in state.others if index != state.leader)

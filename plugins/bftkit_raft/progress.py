@@ -27,6 +27,7 @@ class Progress:
     __slots__ = (
         "_bytes",
         "_in_flight",
+        "commit_due",
         "commit_sent",
         "heard_at",
         "match",
@@ -52,6 +53,8 @@ class Progress:
         """Newest round that it has replied to."""
         self.round_sent: int = 0
         self.commit_sent: int = 0
+        self.commit_due: int = 0
+        """The follower waits for the commit of this position, so it gets the commit index in a message of its own."""
         self.ticks: int = 0
         """Heartbeats without a new acknowledgement while entries are in flight."""
         self.match_at_tick: int = 0

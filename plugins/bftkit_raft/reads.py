@@ -81,6 +81,8 @@ def reply(state: State, confirmed: Confirmation, out: list[EngineOutput]) -> Non
     for token in confirmed.tokens:
         out.append(ReadIndexReady(token, confirmed.position))
     for follower, incarnation, number in confirmed.requests:
+        progress = state.progress[follower]
+        progress.commit_due = max(progress.commit_due, confirmed.position)
         out.append(Send(follower, ReadIndexReply(state.term, incarnation, number, confirmed.position)))
 
 

@@ -90,16 +90,25 @@ def message_for(state: State, progress: Progress) -> AppendEntries | SnapshotNee
         entries = () if progress.probe_sent else log.behind(progress.next - 1, options.entries_at_once)
         progress.probe_sent = True
         return entries_for(state, progress, progress.next - 1, entries)
-    if progress.next <= log.last and not progress.is_full(options.peer_messages, options.peer_bytes):
+    last = log.last
+    if progress.next <= last and not progress.is_full(options.peer_messages, options.peer_bytes):
         previous = progress.next - 1
         entries = log.behind(previous, options.entries_at_once)
         progress.sent(previous + len(entries), size_of(entries))
         return entries_for(state, progress, previous, entries)
-    if is_due(state, progress) or (progress.match == log.last and progress.commit_sent < state.commit):
+    if is_due(state, progress) or (progress.match == last and progress.commit_sent < progress.commit_due):
         # A heartbeat refers to the acknowledged position. After a later one, it could overtake entries on their way and
         # be rejected.
         return entries_for(state, progress, progress.match, ())
     return None
+
+
+def send_last_commit(state: State, out: list[EngineOutput]) -> None:
+    """Send the commit index to all followers that lack it, because no heartbeat will follow."""
+    for peer in state.others:
+        progress = state.progress[peer]
+        if progress.mode is Mode.REPLICATE and progress.commit_sent < state.commit:
+            out.append(Send(peer, entries_for(state, progress, progress.match, ()), early=True))
 
 
 def is_due(state: State, progress: Progress) -> bool:
@@ -136,7 +145,7 @@ def on_append_accepted(state: State, event: Received) -> list[EngineOutput]:
     if message.position > state.log.last:
         out.append(Reject(event.sender, "it acknowledges entries that were not sent"))
         return out
-    if progress.accepted(message.position):
+    if progress.accepted(message.position) and message.position > state.commit:
         commit_by_counting(state, out)
     return out
 

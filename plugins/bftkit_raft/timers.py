@@ -29,35 +29,35 @@ READ_AGAIN_HEARTBEATS = 4
 
 def arm_timers(state: State, out: list[EngineOutput]) -> None:
     """Start the timers that are needed now, and stop the others; called after each step."""
-    alive, options = state.sealed is None, state.options
-    if alive and state.leads and state.quorum.members > 1:
-        set_timer(state, out, HEARTBEAT, options.heartbeat_ms)
-    else:
+    alive, leads, armed, options = state.sealed is None, state.leads, state.armed, state.options
+    if alive and leads and state.quorum.members > 1:
+        if HEARTBEAT not in armed:
+            set_timer(state, out, HEARTBEAT, options.heartbeat_ms)
+    elif HEARTBEAT in armed:
         cancel_timer(state, out, HEARTBEAT)
-    if alive and not state.leads:
-        set_timer(state, out, ELECTION, election_delay_ms(state), options.election_timeout_ms)
-    else:
+    if alive and not leads:
+        if ELECTION not in armed:
+            set_timer(state, out, ELECTION, election_delay_ms(state), options.election_timeout_ms)
+    elif ELECTION in armed:
         cancel_timer(state, out, ELECTION)
-    if alive and not state.leads and state.leader is not None:
+    if alive and not leads and state.leader is not None:
         # The reasons for these two change with almost every message, so they are never stopped: they may fire in vain.
-        if len(state.pending):
+        if RELAY not in armed and len(state.pending):
             set_timer(state, out, RELAY, options.relay_after_ms)
-        if state.reads.sent is not None:
+        if READ not in armed and state.reads.sent is not None:
             set_timer(state, out, READ, READ_AGAIN_HEARTBEATS * options.heartbeat_ms)
 
 
 def set_timer(state: State, out: list[EngineOutput], timer: str, delay_ms: int, jitter_ms: int = 0) -> None:
-    """Start a timer, unless it is running."""
-    if timer not in state.armed:
-        state.armed[timer] = None
-        out.append(SetTimer(timer, max(1, delay_ms), jitter_ms))
+    """Start a timer that is not running."""
+    state.armed[timer] = None
+    out.append(SetTimer(timer, max(1, delay_ms), jitter_ms))
 
 
 def cancel_timer(state: State, out: list[EngineOutput], timer: str) -> None:
-    """Stop a timer if it is running."""
-    if timer in state.armed:
-        del state.armed[timer]
-        out.append(CancelTimer(timer))
+    """Stop a running timer."""
+    del state.armed[timer]
+    out.append(CancelTimer(timer))
 
 
 def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:

@@ -27,8 +27,8 @@ from bftkit.errors import (
     StorageFull,
     StorageLocked,
 )
+from bftkit.member import disk, handover
 from bftkit.node import apply_loop as application
-from bftkit.node import leadership_transfer, log_sync
 from bftkit.node.events import DiskFull, DiskHasSpace, Stopped
 from bftkit.node.frontend import local_client
 from bftkit.node.node import Node
@@ -220,10 +220,10 @@ async def test_a_node_whose_machine_has_no_memory_stops_and_the_others_go_on(mon
         with pytest.raises(ApplicationError, match="too much"), anyio.fail_after(60):
             await weak.run_until_stopped()
         assert isinstance(weak.runtime.failure, ApplicationError)
-        signed = weak.runtime.replica_loop.counters.signatures
+        signed = weak.runtime.member.counters.signatures
         for _ in range(3):
             await strong.submit(b"1")
-        assert weak.runtime.replica_loop.counters.signatures == signed, "it votes no more"
+        assert weak.runtime.member.counters.signatures == signed, "it votes no more"
         assert (await strong.status()).peers == ("n1", "n3")
         with pytest.raises(ApplicationError):
             await cluster.stop("n2")
@@ -391,7 +391,7 @@ async def test_a_failing_sync_stops_the_node_and_the_others_go_on():
 
 
 async def test_a_full_disk_stalls_its_node_alone_until_there_is_space(monkeypatch):
-    monkeypatch.setattr(log_sync, "FULL_DISK_RETRY_S", 0.005)
+    monkeypatch.setattr(disk, "FULL_DISK_RETRY_MS", 5)
     monkeypatch.setattr(application, "FULL_DISK_RETRY_S", 0.005)
     cluster, storage = with_moody_disk("n2", limits=Limits(checkpoint_interval=4))
     async with cluster:
@@ -414,14 +414,14 @@ async def test_a_full_disk_stalls_its_node_alone_until_there_is_space(monkeypatc
 
 
 async def test_a_leader_whose_disk_is_full_lets_another_one_lead(monkeypatch):
-    monkeypatch.setattr(leadership_transfer, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(handover, "CHECK_INTERVAL_MS", 10)
     cluster, storage = with_moody_disk("n2", engine="raft", options={}, limits=Limits(checkpoint_interval=4))
     async with cluster:
         full, other = cluster.nodes[2], cluster.nodes[0]
         await other.submit(b"1")
         while full.runtime.replica.engine.status().leader != 2:
             for node in cluster.nodes:
-                node.runtime.replica_loop.handle(TransferLeadership(0, 2))
+                node.runtime.driver.handle(TransferLeadership(0, 2))
             await anyio.sleep(0.02)
         storage.mood = StorageFull("no space")
         for _ in range(40):  # more than a leader may append behind its own checkpoint
@@ -433,7 +433,7 @@ async def test_a_leader_whose_disk_is_full_lets_another_one_lead(monkeypatch):
 
 
 async def _counted(node: Node) -> bool:
-    return node.runtime.replica_loop.counters.disk_full > 2
+    return node.runtime.member.counters.disk_full > 2
 
 
 async def test_a_node_that_cannot_start_says_why_and_leaves_the_rest_running():

@@ -12,7 +12,13 @@ from bftkit import Client
 from bftkit.admin.cluster_folder import ClusterFolder
 from bftkit.admin.member_changes import join, leave, member_of, rotate, with_weight, without_member
 from bftkit.admin.operator import Operator
-from bftkit.client.admin_messages import AdminResponse, EpochHistory, OperatorsCommand
+from bftkit.client.admin_messages import (
+    AdminOperation,
+    AdminResponse,
+    EpochHistory,
+    OperatorsCommand,
+    SubmitChange,
+)
 from bftkit.client.reconfigure import ChangeConditions, ChangePending
 from bftkit.errors import ConfigurationError, NotReady, Rejected
 from bftkit.node.node import Node
@@ -182,8 +188,8 @@ async def test_a_new_key_stays_if_the_answers_to_its_request_come_too_late(tmp_p
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         ask, folder = operator._replicas.ask, ClusterFolder(net.folder)
 
-        async def hurried(verb, body=b"", *, timeout):
-            return await ask(verb, body, timeout=0 if verb == "change" else timeout)
+        async def hurried(operation, *, timeout):
+            return await ask(operation, timeout=0 if isinstance(operation, SubmitChange) else timeout)
 
         monkeypatch.setattr(operator._replicas, "ask", hurried)
         with pytest.raises(ChangePending, match="one may have"):
@@ -268,8 +274,10 @@ async def test_a_new_key_stays_if_only_one_member_was_reached_and_refused_it(tmp
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         ask, folder = operator._replicas.ask, ClusterFolder(net.folder)
 
-        async def lied_to(verb: str, body: bytes = b"", *, timeout: float) -> dict[str, AdminResponse]:
-            return await ask(verb, b"no command" if verb == "change" else body, timeout=timeout)
+        async def lied_to(operation: AdminOperation, *, timeout: float) -> dict[str, AdminResponse]:
+            if isinstance(operation, SubmitChange):
+                operation = SubmitChange(msgspec.structs.replace(operation.command, epoch=99))
+            return await ask(operation, timeout=timeout)
 
         monkeypatch.setattr(operator._replicas, "ask", lied_to)
         for name in ("n1", "n2", "n3"):

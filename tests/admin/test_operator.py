@@ -20,6 +20,7 @@ from bftkit.admin.operator import Operator, next_engine
 from bftkit.client.admin_messages import AdminResponse, EpochHistory, OperatorsCommand
 from bftkit.client.reconfigure import ChangeConditions, SwapRequest, cancel
 from bftkit.errors import ConfigurationError, EngineError, NotReady, Rejected
+from bftkit.execution.requests import Reason
 from bftkit.plugins import load_engine
 from bftkit.reconfig.commands import ProposeChange
 from tests.client.epoch_chain import chain_of
@@ -149,11 +150,11 @@ async def test_another_operators_change_can_be_taken_back(tmp_path):
         while not node.runtime.changes.phase():
             await anyio.sleep(0.01)
         await operator.take_back()
-        assert node.runtime.changes.phase() == ""
+        assert node.runtime.changes.phase() is None
         report = await operator.swap(SwapRequest(engine="hotstuff", at=10**12, allow_missing=True))
         assert (report.live, report.sealed_at) == (False, 10**12), "a slip of the pen"
         await operator.take_back()
-        assert node.runtime.changes.phase() == ""
+        assert node.runtime.changes.phase() is None
         assert (await operator.swap(SwapRequest(engine="hotstuff", allow_missing=True))).live
 
 
@@ -207,22 +208,23 @@ async def test_a_number_that_only_one_replica_reports_is_not_confirmed():
 
 
 async def test_unreadable_answers_do_not_end_a_dry_run():
-    bodies = [(True, b"\xff"), (True, b"[]"), (True, b'{"problem": null}'), (False, b"\xff")]
+    answers = [AdminResponse(0, body) for body in (b"\xff", b"[]", b'{"problem": null}')]
+    answers.append(AdminResponse(0, refusal=Reason.invalid("no")))
 
     class ByzantineReplicas:
         async def ask(self, *question: object, timeout: float) -> dict[str, AdminResponse]:
-            return {f"n{index}": AdminResponse(0, ok, body) for index, (ok, body) in enumerate(bodies)}
+            return {f"n{index}": answer for index, answer in enumerate(answers)}
 
     operator = Operator(ByzantineReplicas(), PBFT)  # type: ignore[arg-type]
     results = await operator.dry_run(change_of(PBFT))
-    assert [answer["problem"] for answer in results.values()] == [*["its answer cannot be read"] * 3, "\ufffd"]
+    assert [answer["problem"] for answer in results.values()] == [*["its answer cannot be read"] * 3, "no"]
     with pytest.raises(NotReady, match="no replica answers"):
         await operator.refresh()
 
 
 async def test_a_change_that_only_one_replica_reports_is_not_pending():
     operator = Operator(None, PBFT)  # type: ignore[arg-type]
-    quiet = EpochHistory(0, 5, "", b"", 0, ())
+    quiet = EpochHistory(0, 5, None, b"", 0, ())
     faulty, honest = replace(quiet, change=b"lie"), replace(quiet, change=b"real")
     assert operator._pending([quiet, quiet, quiet, faulty]) == b""
     assert operator._pending([quiet, honest, honest, faulty]) == b"real"

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from bftkit.admin.wal_inspect import FATAL, FETCHED, TORN, inspect_folder, inspect_log, log_place
+from bftkit.admin.wal_inspect import inspect_folder, inspect_log, log_place
 from bftkit.errors import ConfigurationError, CorruptLog, StorageError, UnsupportedFormat
 from bftkit.node.safety.first_start import open_log
 from bftkit.replica.records import RecordKind
@@ -55,11 +55,11 @@ def test_each_kind_of_damage_is_reported_with_place_and_meaning(disk):
     disk.open_append(f"log/{segment_name(7)}").write((b"torn",))
     disk.overwrite("log/mark.1", 0, b"?")
     report = inspect_log(disk, "log")
-    found = [(damage.file, damage.offset, damage.index, damage.meaning) for damage in report.damage]
+    found = [(damage.file, damage.offset, damage.index, damage.severity) for damage in report.damage]
     assert found == [
-        (f"log/{segment_name(1)}", 104, 1, FETCHED),
-        (f"log/{segment_name(4)}", 104 + 92, 5, FATAL),
-        (f"log/{segment_name(7)}", 104 + 3 * 92, 10, TORN),
+        (f"log/{segment_name(1)}", 104, 1, "fetched"),
+        (f"log/{segment_name(4)}", 104 + 92, 5, "fatal"),
+        (f"log/{segment_name(7)}", 104 + 3 * 92, 10, "torn"),
     ]
     assert (report.ok, report.starts, report.damaged_marks) == (False, False, 1)
 
@@ -67,7 +67,7 @@ def test_each_kind_of_damage_is_reported_with_place_and_meaning(disk):
 def test_missing_files_and_a_lost_mark_are_reported(disk):
     disk.remove(f"log/{segment_name(4)}")
     (gap,) = inspect_log(disk, "log").damage
-    assert (gap.index, gap.meaning) == (7, FATAL)
+    assert (gap.index, gap.severity) == (7, "fatal")
     disk.remove(f"log/{segment_name(7)}")
     assert "missing" in inspect_log(disk, "log").damage[0].fault
     for slot in range(2):
@@ -111,7 +111,7 @@ def test_an_inspection_agrees_with_a_start():
         else:
             assert report.starts
             assert sum(count.records for count in report.records) == log.durable_index - log.first_index + 1
-            assert len(indexes) + sum(damage.meaning == FETCHED for damage in report.damage) <= held
+            assert len(indexes) + sum(damage.severity == "fetched" for damage in report.damage) <= held
     assert 10 < refused < 70
 
 

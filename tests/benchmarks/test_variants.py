@@ -45,7 +45,6 @@ def test_a_node_can_be_made_with_each_change(name, changed, tmp_path):
     config = load_node_config(tmp_path / "net" / "n0" / "bftkit.toml", load_engines())
     assert config.runtime.uvloop is (name != "uvloop")
     assert config.runtime.insecure is (name == "tls")
-    assert parts.lanes == (4 if name == "lanes" else 1)
     options = parts.settings.context.options
     assert options.in_flight == (1 if name == "pipelining" else type(options)().in_flight)
     is_one = name in ("batching", "vote-aggregation")

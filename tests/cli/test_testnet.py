@@ -49,7 +49,7 @@ def test_five_errors_are_reported_at_once(net, capsys):
     text = path.read_text()
     for key, wrong in [
         ("name", 'name = "n9"'),
-        ("lanes", "lanes = 7"),
+        ("insecure", "insecure = 7"),
         ("workers", "worker = 0"),
         ("outbox_bytes", 'outbox_bytes = "many"'),
         ("uvloop", "uvloop = 1"),

@@ -14,9 +14,11 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Rejected
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import (
+    OVERLOADED,
     Busy,
     ReadReply,
     ReadRequest,
+    Reason,
     Reply,
     SignedCommands,
     client_domain,
@@ -93,7 +95,7 @@ class World:
         self.log = []
         self.to_replicas = []
         self.to_client = []
-        self.busy: dict[int, tuple[str, int] | None] = dict.fromkeys(range(members))
+        self.busy: dict[int, tuple[Reason, int] | None] = dict.fromkeys(range(members))
         self.silent = set()
         self.byzantine = set(byzantine)
         self.sent = []
@@ -133,7 +135,7 @@ class World:
                 lie = Reply(request.session, request.first, request.count, 1, (b"lie",) * request.count)
                 self.to_client.append((replica, canonical(lie)))
             if any(command == BAD for command in decode_commands(request.commands)):
-                self.to_client.append((replica, canonical(Busy(*place, "a bad command", count=count))))
+                self.to_client.append((replica, canonical(Busy(*place, Reason.invalid("a bad command"), count=count))))
                 return
             executor = self.executors[replica]
             if executor.sessions.get(request.session) is None:
@@ -194,7 +196,7 @@ class World:
             self.send(self.session.on_connected(replica, self.now))
         else:
             replica = self.random.randrange(self.quorum.members)
-            self.busy[replica] = None if self.busy[replica] else ("overloaded", 100)
+            self.busy[replica] = None if self.busy[replica] else (OVERLOADED, 100)
 
     def heal(self):
         """Deliver everything and crash no replica from now on."""

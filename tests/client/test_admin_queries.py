@@ -10,12 +10,18 @@ import pytest
 
 from bftkit.client import admin_queries
 from bftkit.client.admin import STILL_HEARD, ClientAdmin, explanations, status_reports
-from bftkit.client.admin_messages import AdminResponse
+from bftkit.client.admin_messages import (
+    AdminResponse,
+    GetStatus,
+    LinearizableQuery,
+    StaleQuery,
+)
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.connector import NO_ANSWER
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ClientError, NotReady, Rejected
-from bftkit.observability.node_status import SilentNode
+from bftkit.execution.requests import Reason, RefusalCode
+from bftkit.observability.node_status import Silence, SilentNode
 from tests.cli.node_statuses import replica
 from tests.node.patience import refusal_says
 
@@ -46,9 +52,10 @@ def make(answers):
         if answer is SILENT:
             return True
         if isinstance(answer, Later):
-            replies.append((replica, AdminResponse(request.id, False, b"not yet", 0, retry=True)))
+            replies.append((replica, AdminResponse(request.id, refusal=Reason.unavailable("not yet"))))
             return True
-        replies.append((replica, AdminResponse(request.id, not isinstance(answer, str), _bytes(answer))))
+        body, refusal = (b"", Reason.invalid(answer)) if isinstance(answer, str) else (answer, None)
+        replies.append((replica, AdminResponse(request.id, body, refusal=refusal)))
         return True
 
     async def answer_all():
@@ -58,10 +65,6 @@ def make(answers):
                 queries.on_answer(*replies.pop(0))
 
     return queries, send, answer_all, sent
-
-
-def _bytes(answer):
-    return answer.encode() if isinstance(answer, str) else answer
 
 
 async def run(answers, function):
@@ -115,15 +118,17 @@ async def test_a_temporary_failure_is_no_refusal():
 
 async def test_all_replicas_are_queried_and_missing_answers_are_none():
     async def query_all(queries, send):
-        return await queries.ask_all("status", send, 5)
+        return await queries.ask_all(GetStatus(), send, 5)
 
     result, _ = await run([[b"a"], [None], [b"c"], ["broken"]], query_all)
-    assert [answer.body if answer else None for answer in result] == [b"a", None, b"c", b"broken"]
-    assert [answer.ok if answer else None for answer in result] == [True, None, True, False]
+    assert [answer.body if answer else None for answer in result] == [b"a", None, b"c", b""]
+    assert [answer and answer.refusal for answer in result] == [None, None, None, Reason.invalid("broken")]
 
 
 async def test_a_frozen_replica_does_not_delay_the_others():
-    result, _ = await run([[b"a"], [b"b"], [b"c"], [None]], lambda queries, send: queries.ask_all("x", send, math.inf))
+    result, _ = await run(
+        [[b"a"], [b"b"], [b"c"], [None]], lambda queries, send: queries.ask_all(GetStatus(), send, math.inf)
+    )
     assert [answer and answer.body for answer in result] == [b"a", b"b", b"c", None]
 
 
@@ -132,7 +137,7 @@ async def test_a_query_does_not_wait_for_disconnected_replicas():
     result = []
 
     async def ask_each():
-        result.extend(await queries.ask_all("status", lambda replica, request: True, 60))
+        result.extend(await queries.ask_all(GetStatus(), lambda replica, request: True, 60))
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(ask_each)
@@ -143,15 +148,15 @@ async def test_a_query_does_not_wait_for_disconnected_replicas():
 
 
 async def _agree(queries, send, timeout=60.0):
-    return await queries.quorum_reply("query", b"q", send, timeout)
+    return await queries.quorum_reply(StaleQuery(b"q"), send, timeout)
 
 
 async def first(answers, timeout=60.0):
     async def query_twice(queries, send):
         queries._preferred = 0
-        result = [await queries.first_reply("read", b"q", send, timeout) for _ in range(2)]
+        result = [await queries.first_reply(LinearizableQuery(b"q"), send, timeout) for _ in range(2)]
         assert not queries._pending
-        return [answer.body for answer in result]
+        return [answer.refusal or answer.body for answer in result]
 
     return await run(answers, query_twice)
 
@@ -178,7 +183,7 @@ async def test_the_client_pauses_after_all_replicas_refused(monkeypatch):
             counted.append(replica)
             return send(replica, request)
 
-        return await queries.first_reply("read", b"q", counting, 0.1)
+        return await queries.first_reply(LinearizableQuery(b"q"), counting, 0.1)
 
     with pytest.raises(NotReady, match="not yet"):
         await run([[Later()]] * 4, ask_once)
@@ -186,8 +191,9 @@ async def test_the_client_pauses_after_all_replicas_refused(monkeypatch):
 
 
 async def test_one_final_refusal_suffices_for_a_first_reply():
-    with pytest.raises(Rejected, match="no queries here"):
-        await first([["no queries here"], [b"a"], [b"a"], [b"a"]])
+    result, sent = await first([["no queries here"], [b"a"], [b"a"], [b"a"]])
+    assert result == [Reason.invalid("no queries here")] * 2
+    assert [replica for replica, _ in sent] == [0, 0]
 
 
 async def test_a_timeout_names_the_last_refusal(monkeypatch):
@@ -205,14 +211,30 @@ async def test_a_timeout_names_the_last_refusal(monkeypatch):
 @pytest.mark.parametrize("body", [b"", b"\xff", b'{"id": "\xff"}', b"7", b"[" * 100_000, b'{"view": 1}', b'{"id": 7}'])
 def test_an_undecodable_answer_is_reported_for_its_replica(body):
     status = replica("n0")
-    answers = {"n0": AdminResponse(0, True, msgspec.json.encode(status)), "n1": AdminResponse(0, True, body)}
+    answers = {"n0": AdminResponse(0, msgspec.json.encode(status)), "n1": AdminResponse(0, body)}
     unreadable = "its answer cannot be read"
     assert status_reports(answers) == [status, SilentNode("n1", unreadable)]
     assert explanations(answers)["n1"] == [f"It does not answer: {unreadable}."]
 
 
+@pytest.mark.parametrize(
+    ("code", "body", "cause", "command"),
+    [
+        (RefusalCode.STALLED, b"[6,2]", Silence.STALLED, (6, 2)),
+        (RefusalCode.STALLED, b"null", Silence.STALLED, None),
+        (RefusalCode.STALLED, b"[%s,0]" % (b"9" * 5000), Silence.STALLED, None),
+        (RefusalCode.NOT_DIALLED, b"", Silence.NOT_DIALLED, None),
+        (RefusalCode.UNAVAILABLE, b"[6,2]", Silence.OTHER, None),
+    ],
+    ids=["a command", "no command", "a huge height", "not dialled", "another refusal"],
+)
+def test_the_cause_of_a_missing_status_follows_from_the_code(code, body, cause, command):
+    answer = AdminResponse(0, body, refusal=Reason(code, "in any words"))
+    assert status_reports({"n0": answer}) == [SilentNode("n0", "in any words", cause, command)]
+
+
 def test_a_member_cannot_report_in_the_name_of_another():
-    answers = {name: AdminResponse(0, True, msgspec.json.encode(replica("n0"))) for name in ("n0", "n1")}
+    answers = {name: AdminResponse(0, msgspec.json.encode(replica("n0"))) for name in ("n0", "n1")}
     assert status_reports(answers) == [replica("n0"), SilentNode("n1", "its status has the name of another member")]
 
 
@@ -222,7 +244,7 @@ def test_a_member_cannot_report_in_the_name_of_another():
         ("busy", True, 60, None),
         ("connecting", True, 60, None),
         ("hung", True, 0.5, STILL_HEARD),
-        ("hung", False, math.inf, NO_ANSWER),
+        ("hung", False, math.inf, NO_ANSWER.text),
     ],
 )
 async def test_the_status_waits_for_a_replica_that_the_others_hear(monkeypatch, n3, is_heard, timeout, error):
@@ -234,7 +256,7 @@ async def test_the_status_waits_for_a_replica_that_the_others_hear(monkeypatch, 
         if index == 3:
             await anyio.sleep(math.inf if n3 == "hung" else 0.1)
         status = replica(names[index], silent_peers=() if is_heard else ("n3",))
-        queries.on_answer(index, AdminResponse(request.id, True, msgspec.json.encode(status)))
+        queries.on_answer(index, AdminResponse(request.id, msgspec.json.encode(status)))
 
     def send(index, request):
         if index == 3 and n3 == "connecting" and anyio.current_time() < ready_at:
@@ -249,4 +271,4 @@ async def test_the_status_waits_for_a_replica_that_the_others_hear(monkeypatch, 
             timeout=timeout
         )
         tasks.cancel_scope.cancel()
-    assert statuses[3] == (replica("n3") if error is None else SilentNode("n3", error))
+    assert statuses[3] == (replica("n3") if error is None else SilentNode("n3", error, Silence.NO_ANSWER))

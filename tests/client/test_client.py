@@ -16,7 +16,13 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.ids import canonical
 from bftkit.errors import ClientError, CommandFailed, NotReady, OutcomeUnknown, Overloaded, Rejected
 from bftkit.execution import ordered_queries as log_reads
-from bftkit.execution.requests import UNKNOWN_SESSION, Busy, decode_request
+from bftkit.execution.requests import (
+    OVERLOADED,
+    UNKNOWN_SESSION,
+    Busy,
+    Reason,
+    decode_request,
+)
 from tests.client.client_world import BAD, World, envelope_of
 from tests.node.patience import refusal_says
 
@@ -37,7 +43,7 @@ class WorldConnector:
         self.sink = sink
         for replica in range(self.world.quorum.members):
             if replica in self.unreachable:
-                sink.on_down(replica, "connection refused")
+                sink.on_down(replica, Reason.unavailable("connection refused"))
             elif replica not in self.frozen:
                 sink.on_up(replica)
         task_status.started()
@@ -199,7 +205,7 @@ async def test_use_from_another_thread_is_refused():
 async def test_a_failed_opening_names_the_reason():
     async def open_one(seconds):
         client, connector, world = make(open_timeout_s=seconds)
-        world.busy = dict.fromkeys(range(4), ("the signature is not valid", 0))
+        world.busy = dict.fromkeys(range(4), (Reason.invalid("the signature is not valid"), 0))
         connector.unreachable = {2}
         async with client:
             pass
@@ -241,8 +247,10 @@ async def test_the_outcome_of_a_command_in_a_lost_session_is_unknown_for_good():
             outcomes.append(caught.value.command_id)
 
         async with anyio.create_task_group() as tasks:
+            connector.batches.clear()
             tasks.start_soon(submit)
-            await anyio.wait_all_tasks_blocked()
+            while not connector.batches:
+                await anyio.sleep(0)
             for replica in range(3):
                 connector.sink.on_replies(replica, [canonical(Busy(session.id, 1, UNKNOWN_SESSION, 100, count=1))])
         with pytest.raises(OutcomeUnknown):
@@ -313,7 +321,7 @@ async def test_a_rejected_command_does_not_affect_its_envelope():
 async def test_overload_is_raised_before_anything_is_sent():
     client, connector, world = make()
     async with client:
-        world.busy = dict.fromkeys(range(4), ("overloaded", 60_000))
+        world.busy = dict.fromkeys(range(4), (OVERLOADED, 60_000))
         with pytest.raises(OutcomeUnknown):
             await client.submit(b"x", timeout=0.05)
         await anyio.wait_all_tasks_blocked()
@@ -417,13 +425,13 @@ async def test_an_exception_in_a_query_reaches_the_client():
 async def test_a_read_that_all_replicas_refuse_times_out_with_the_reason():
     client, _, world = make()
     async with client:
-        world.busy = dict.fromkeys(range(4), ("overloaded", 10))
+        world.busy = dict.fromkeys(range(4), (OVERLOADED, 10))
         await refusal_says(
             NotReady, "no answer in time: overloaded", lambda seconds: client.query(b"q", timeout=seconds), 0.1
         )
         world.busy = dict.fromkeys(range(4))
         assert await client.query(b"q") == b"0 entries, q"
-        world.busy = dict.fromkeys(range(4), ("the signature is not valid", 0))
+        world.busy = dict.fromkeys(range(4), (Reason.invalid("the signature is not valid"), 0))
         with pytest.raises(Rejected, match="the signature is not valid"):
             await client.query(b"q")
 

@@ -3,7 +3,7 @@
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.client.session import NotAccepted, RunExecuted, RunRefused, Split
 from bftkit.core.quorum import FaultModel
-from bftkit.execution.requests import Busy, Reply
+from bftkit.execution.requests import OVERLOADED, Busy, Reason, Reply
 from tests.client.client_world import BAD, World, opened, outcome_of, reply_to
 
 CRASH = FaultModel.CRASH
@@ -11,7 +11,7 @@ CRASH = FaultModel.CRASH
 
 def test_a_refused_request_goes_to_the_next_replica():
     world = opened()
-    world.busy[0] = ("overloaded", 100)
+    world.busy[0] = (OVERLOADED, 100)
     run, _ = world.session.submit_one(b"x")
     world.flush()
     world.settle()
@@ -21,11 +21,11 @@ def test_a_refused_request_goes_to_the_next_replica():
 
 def test_a_refusal_by_all_replicas_is_final_in_a_crash_tolerant_group():
     world = opened(members=3, fault_model=CRASH)
-    world.busy = dict.fromkeys(range(3), ("overloaded", 70))
+    world.busy = dict.fromkeys(range(3), (OVERLOADED, 70))
     run, _ = world.session.submit_one(b"x")
     world.flush()
     world.settle()
-    assert run.outcome == NotAccepted("overloaded", 70)
+    assert run.outcome == NotAccepted(OVERLOADED, 70)
     assert world.session.congested_until == world.now + 70
 
 
@@ -36,7 +36,7 @@ def test_a_request_that_a_crashed_replica_had_may_still_be_ordered():
     world.flush()
     world.to_replicas.clear()  # replica 0 has accepted it
     world.sent.clear()
-    world.busy = dict.fromkeys(range(3), ("overloaded", 70))
+    world.busy = dict.fromkeys(range(3), (OVERLOADED, 70))
     world.send(world.session.on_disconnected(0, world.now))
     world.settle()
     world.connect(0)
@@ -50,7 +50,7 @@ def test_a_request_that_a_crashed_replica_had_may_still_be_ordered():
 
 def test_a_refusal_by_all_replicas_is_retried_in_a_byzantine_group():
     world = opened()
-    world.busy = dict.fromkeys(range(4), ("overloaded", 70))
+    world.busy = dict.fromkeys(range(4), (OVERLOADED, 70))
     run, _ = world.session.submit_one(b"x")
     world.flush()
     world.settle()
@@ -85,7 +85,7 @@ def test_one_byzantine_replica_cannot_refuse_a_command_for_good():
     run, _ = world.session.submit_one(b"x")
     world.flush()
     for _ in range(3):
-        reply_to(world, 0, Busy((1, 0), 1, "a bad command"))
+        reply_to(world, 0, Busy((1, 0), 1, Reason.invalid("a bad command")))
     assert run.outcome is None
 
 
@@ -94,11 +94,11 @@ def test_a_late_refusal_of_an_envelope_does_not_refuse_its_first_command():
     world = opened(members=3, fault_model=CRASH)
     (good, place), _ = (world.session.submit_one(command) for command in (b"good", BAD))
     world.flush()
-    reply_to(world, 1, Busy((1, 0), 1, "a bad command", count=2))
+    reply_to(world, 1, Busy((1, 0), 1, Reason.invalid("a bad command"), count=2))
     assert isinstance(good.outcome, Split)
-    reply_to(world, 2, Busy((1, 0), 1, "a bad command", count=2))
+    reply_to(world, 2, Busy((1, 0), 1, Reason.invalid("a bad command"), count=2))
     assert outcome_of(good, place)[0] is None
-    reply_to(world, 2, Busy((1, 0), 1, "a bad command", count=1))
+    reply_to(world, 2, Busy((1, 0), 1, Reason.invalid("a bad command"), count=1))
     assert outcome_of(good, place)[0] == RunRefused("a bad command")
 
 
@@ -108,7 +108,7 @@ FOR_EVER_MS = 2**62
 def test_a_byzantine_replica_cannot_prevent_the_opening_by_refusing_it():
     world = World()
     world.connect(3)
-    reply_to(world, 3, Busy((0, 0), 0, "overloaded", FOR_EVER_MS))
+    reply_to(world, 3, Busy((0, 0), 0, OVERLOADED, FOR_EVER_MS))
     world.connect(0, 1, 2)
     world.settle()
     assert world.session.is_open
@@ -117,7 +117,7 @@ def test_a_byzantine_replica_cannot_prevent_the_opening_by_refusing_it():
 
 def test_a_byzantine_replica_cannot_delay_retries_while_others_are_overloaded():
     world = opened()
-    world.busy = {replica: ("overloaded", FOR_EVER_MS if replica == 3 else 70) for replica in range(4)}
+    world.busy = {replica: (OVERLOADED, FOR_EVER_MS if replica == 3 else 70) for replica in range(4)}
     run, _ = world.session.submit_one(b"x")
     world.flush()
     world.settle()
@@ -131,7 +131,7 @@ def test_a_byzantine_replica_cannot_delay_retries_while_others_are_overloaded():
 def test_the_pause_is_bounded_if_only_byzantine_replicas_are_reachable():
     world = World()
     world.connect(3)
-    reply_to(world, 3, Busy((0, 0), 0, "overloaded", FOR_EVER_MS))
+    reply_to(world, 3, Busy((0, 0), 0, OVERLOADED, FOR_EVER_MS))
     world.sent.clear()
     world.tick(SessionPolicy().longest_retry_ms)
     assert [send.replicas for send in world.sent] == [(3,)]
@@ -142,9 +142,9 @@ def test_final_refusals_count_together_if_their_reasons_differ():
     world = opened()
     (good, place), (bad, other) = (world.session.submit_one(command) for command in (b"good", BAD))
     world.flush()
-    reply_to(world, 0, Busy((1, 0), 1, "it is none of a, b", count=2))
+    reply_to(world, 0, Busy((1, 0), 1, Reason.invalid("it is none of a, b"), count=2))
     assert good.outcome is None
-    reply_to(world, 1, Busy((1, 0), 1, "it is none of b, a", count=2))
+    reply_to(world, 1, Busy((1, 0), 1, Reason.invalid("it is none of b, a"), count=2))
     assert isinstance(good.outcome, Split)
     world.settle()
     assert isinstance(outcome_of(good, place)[0], RunExecuted)

@@ -10,11 +10,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit.client import epoch_tracker
-from bftkit.client.admin_messages import EPOCH_HISTORIES, NOTIFICATION, AdminResponse, EpochHistory
+from bftkit.client.admin_messages import (
+    EPOCH_HISTORIES,
+    NOTIFICATION,
+    AdminResponse,
+    EpochHistory,
+)
 from bftkit.client.epoch_tracker import EpochTracker, changed_indices, stable_indices
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import MalformedMessage
+from bftkit.execution.requests import Reason
 from tests.client.client_world import make_genesis
 from tests.client.epoch_chain import chain_of
 
@@ -25,7 +31,7 @@ CONFIG = make_genesis(4).config
 
 
 def history(epoch, links=()):
-    return AdminResponse(NOTIFICATION, True, EPOCH_HISTORIES.encode(EpochHistory(epoch, 10, "", b"", 0, tuple(links))))
+    return AdminResponse(NOTIFICATION, EPOCH_HISTORIES.encode(EpochHistory(epoch, 10, None, b"", 0, tuple(links))))
 
 
 def tracker_of(*engines, quorum=CRASH):
@@ -95,8 +101,8 @@ def test_an_invalid_transition_ends_the_connection():
     with pytest.raises(MalformedMessage, match="does not follow"):
         tracker.on_history(0, history(1, [forged]))
     with pytest.raises(MalformedMessage):
-        tracker.on_history(0, AdminResponse(NOTIFICATION, True, b"what?"))
-    tracker.on_history(0, AdminResponse(NOTIFICATION, False, b"the node is not running", retry=True))
+        tracker.on_history(0, AdminResponse(NOTIFICATION, b"what?"))
+    tracker.on_history(0, AdminResponse(NOTIFICATION, refusal=Reason.unavailable("the node is not running")))
     assert tracker.quorum.weak == 2
 
 

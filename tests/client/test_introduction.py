@@ -17,7 +17,7 @@ FOREIGN = chain_of("raft", "pbft", "raft")[1]
 
 def claim(monkeypatch, links):
     """Let the replicas claim a late epoch and send these links."""
-    monkeypatch.setattr(admin_handler, "epoch_history", lambda *_: EpochHistory(99, 0, "", b"", 0, links))
+    monkeypatch.setattr(admin_handler, "epoch_history", lambda *_: EpochHistory(99, 0, None, b"", 0, links))
 
 
 async def test_epochs_that_do_not_follow_the_genesis_are_refused(tmp_path, monkeypatch):

@@ -7,7 +7,14 @@ import pytest
 from bftkit.client.ordered_reads import LONGEST_RETRY_MS, RETRY_MS, OrderedReads
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.requests import Busy, ReadReply, decode_request, request_statement
+from bftkit.execution.requests import (
+    OVERLOADED,
+    Busy,
+    ReadReply,
+    Reason,
+    decode_request,
+    request_statement,
+)
 from bftkit.wire.auth import verify
 from tests.replica.parts import CLIENT, DOMAIN
 
@@ -33,7 +40,7 @@ class Rig:
         reply = ReadReply(nonce, height, answer)
         self.reads.on_reply(replica, reply, canonical(reply))
 
-    def busy(self, replica: int, reason: str = "overloaded", retry_ms: int = 100) -> list[tuple[int, ...]]:
+    def busy(self, replica: int, reason: Reason = OVERLOADED, retry_ms: int = 100) -> list[tuple[int, ...]]:
         return receivers(self.reads.on_busy(replica, Busy((0, 0), 0, reason, retry_ms, NONCE), self.now))
 
     def tick(self, ms: int) -> list[tuple[int, ...]]:
@@ -104,7 +111,7 @@ def test_replies_to_unknown_reads_are_ignored():
     for replica in range(4):
         rig.reply(replica, nonce=b"x" * 16)
     assert read.outcome is None
-    assert rig.reads.on_busy(0, Busy((0, 0), 0, "no", 0, b"x" * 16), rig.now) == []
+    assert rig.reads.on_busy(0, Busy((0, 0), 0, Reason.invalid("no"), 0, b"x" * 16), rig.now) == []
 
 
 def test_a_read_without_replies_goes_to_all_replicas_with_growing_delays():
@@ -132,10 +139,10 @@ def test_a_refused_read_goes_to_each_replica_and_then_pauses():
 def test_f_plus_one_final_refusals_conclude_a_read():
     rig = Rig()
     read, _ = rig.start()
-    assert rig.busy(0, "no", 0) == [(1,)]
+    assert rig.busy(0, Reason.invalid("no"), 0) == [(1,)]
     assert read.outcome is None
-    assert rig.busy(1, "no", 0) == []
-    assert read.outcome == Busy((0, 0), 0, "no", 0, NONCE)
+    assert rig.busy(1, Reason.invalid("no"), 0) == []
+    assert read.outcome == Busy((0, 0), 0, Reason.invalid("no"), 0, NONCE)
 
 
 def test_a_read_moves_on_when_its_only_replica_disconnects():

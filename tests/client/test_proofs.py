@@ -14,13 +14,17 @@ from bftkit.admin.cluster import Cluster
 from bftkit.admin.operator import Operator
 from bftkit.admin.proof_file import judge_proof, read_proof, write_proof
 from bftkit.cli.main import FINE, run
-from bftkit.client.admin_messages import AdminRequest
+from bftkit.client.admin_messages import (
+    AdminRequest,
+    ProveBatch,
+)
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.config.loader import LimitsSection
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
 from bftkit.execution.command_proof import verify_command_proof
+from bftkit.execution.requests import Reason, RefusalCode
 from bftkit.node.frontend import proofs as proving
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.wire.auth import verify
@@ -136,12 +140,10 @@ async def test_a_trimmed_height_cannot_be_proved():
         node = cluster.nodes[0]
         for number in range(24):
             receipt = await node.submit(put(b"k", b"%d" % number))
-        answer = await admin_answer(node, AdminRequest(1, "prove", b"1"))
-        assert (answer.ok, answer.retry, answer.body) == (False, False, b"height 1 is trimmed from the log")
-        answer = await admin_answer(node, AdminRequest(1, "prove", b"%d" % (receipt.height + 1)))
-        assert (answer.ok, answer.retry) == (False, True)
-        answer = await admin_answer(node, AdminRequest(1, "prove", b"-1"))
-        assert (answer.ok, answer.body) == (False, b"a height is written in decimal digits")
+        answer = await admin_answer(node, AdminRequest(1, ProveBatch(1)))
+        assert answer.refusal == Reason.invalid("height 1 is trimmed from the log")
+        answer = await admin_answer(node, AdminRequest(1, ProveBatch(receipt.height + 1)))
+        assert answer.refusal.code is RefusalCode.UNAVAILABLE
 
 
 async def test_a_proof_that_is_too_long_is_not_sent(monkeypatch):
@@ -150,5 +152,5 @@ async def test_a_proof_that_is_too_long_is_not_sent(monkeypatch):
         node = cluster.nodes[0]
         for number in range(8):
             await node.submit(put(b"k", b"%d" % number))
-        answer = await admin_answer(node, AdminRequest(1, "prove", b"1"))
-        assert b"and an answer at most 100" in answer.body
+        answer = await admin_answer(node, AdminRequest(1, ProveBatch(1)))
+        assert "and an answer at most 100" in answer.refusal.text

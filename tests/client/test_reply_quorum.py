@@ -11,7 +11,7 @@ from bftkit.client.reply_quorum import (
     reply_digest,
 )
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.requests import Busy
+from bftkit.execution.requests import OVERLOADED, Busy, Reason, RefusalCode
 
 BYZANTINE, CRASH = Quorum.of(FaultModel.BYZANTINE, 4), Quorum.of(FaultModel.CRASH, 3)
 
@@ -30,11 +30,12 @@ def test_f_plus_one_equal_replies_are_accepted(quorum, replies, accepted):
 
 
 def test_f_plus_one_final_refusals_count_with_different_reasons():
-    final, temporary = (Busy((0, 0), 1, reason, pause) for reason, pause in (("too long", 0), ("overloaded", 100)))
+    final = Busy((0, 0), 1, Reason.invalid("too long"))
+    temporary = Busy((0, 0), 1, Reason(RefusalCode.OVERLOADED, "in other words"), 100)
     assert not has_refusal_quorum({0: final, 1: temporary, 2: temporary}, BYZANTINE)
-    assert has_refusal_quorum({0: final, 1: Busy((0, 0), 1, "malformed", 0)}, BYZANTINE)
-    assert refusal_reason({0: final, 1: temporary, 2: final}) == "overloaded"
-    assert refusal_reason({0: final}) == "too long"
+    assert has_refusal_quorum({0: final, 1: Busy((0, 0), 1, Reason.invalid("malformed"), 0)}, BYZANTINE)
+    assert refusal_reason({0: final, 1: temporary, 2: final}) == OVERLOADED
+    assert refusal_reason({0: final}) == final.reason
 
 
 def test_long_replies_are_compared_by_a_digest():

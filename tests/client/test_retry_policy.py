@@ -18,6 +18,7 @@ from bftkit.client.retry_policy import (
 )
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Overloaded
+from bftkit.execution.requests import Reason, RefusalCode
 
 POLICY = SessionPolicy(open_retry_ms=250, longest_retry_ms=10_000)
 
@@ -59,10 +60,10 @@ def test_a_policy_is_reduced_to_the_limits_of_the_group():
 
 
 def test_only_an_overload_passes_by_itself():
-    overload = refusal_error("overloaded", 250)
+    overload = refusal_error(Reason(RefusalCode.OVERLOADED, "in other words"), 250)
     assert isinstance(overload, Overloaded)
     assert overload.retry_after == 0.25
-    other = refusal_error("the node is stopping", 250)
+    other = refusal_error(Reason.unavailable("the node is stopping"), 250)
     assert isinstance(other, NotReady)
     assert str(other) == "the node is stopping"
 

@@ -17,7 +17,16 @@ from bftkit.client.session import (
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage
-from bftkit.execution.requests import SESSION_NOT_OPEN_YET, UNKNOWN_SESSION, Busy, Refusal, Reply, SessionOpened
+from bftkit.execution.requests import (
+    SESSION_NOT_OPEN_YET,
+    UNKNOWN_SESSION,
+    Busy,
+    Reason,
+    Refusal,
+    RefusalCode,
+    Reply,
+    SessionOpened,
+)
 from tests.client.client_world import World, envelope_of, opened, outcome_of, reply_to
 
 CRASH = FaultModel.CRASH
@@ -64,10 +73,10 @@ def test_the_opening_is_sent_to_all_replicas_if_the_contact_is_silent():
 
 def test_a_refused_opening_has_a_reason():
     world = World()
-    world.busy = dict.fromkeys(range(4), ("the signature is not valid", 0))
+    world.busy = dict.fromkeys(range(4), (Reason.invalid("the signature is not valid"), 0))
     world.connect()
     world.settle()
-    assert world.session.refusal == "the signature is not valid"
+    assert world.session.refusal == Reason.invalid("the signature is not valid")
 
 
 def test_command_ids_of_two_unopened_sessions_differ():
@@ -182,7 +191,7 @@ def test_replies_with_another_number_of_commands_are_ignored():
     world.flush()
     for replica in range(4):
         reply_to(world, replica, Reply((1, 0), 1, 2, 7, (b"yes", b"yes")))
-        reply_to(world, replica, Refusal((1, 0), 1, 2, "no"))
+        reply_to(world, replica, Refusal((1, 0), 1, 2, Reason.invalid("no")))
     assert run.outcome is None
     for replica in range(4):
         reply_to(world, replica, Reply((1, 0), 1, 1, 7, (b"yes", b"yes")))
@@ -193,9 +202,9 @@ def test_f_plus_one_refusals_are_final():
     world = opened()
     run, _ = world.session.submit_one(b"x")
     world.flush()
-    reply_to(world, 0, Refusal((1, 0), 1, 1, "too long"))
+    reply_to(world, 0, Refusal((1, 0), 1, 1, Reason.invalid("too long")))
     assert run.outcome is None
-    reply_to(world, 1, Refusal((1, 0), 1, 1, "too long"))
+    reply_to(world, 1, Refusal((1, 0), 1, 1, Reason.invalid("too long")))
     assert run.outcome == RunRefused("too long")
 
 
@@ -204,7 +213,7 @@ def test_a_command_executed_without_a_result_is_not_refused():
     run, _ = world.session.submit_one(b"x")
     world.flush()
     for replica in (0, 1):
-        reply_to(world, replica, Refusal((1, 0), 1, 1, "the results are no longer kept", True))
+        reply_to(world, replica, Refusal((1, 0), 1, 1, Reason(RefusalCode.EXECUTED, "the results are no longer kept")))
     assert isinstance(run.outcome, NoAnswer)
 
 

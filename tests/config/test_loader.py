@@ -274,7 +274,6 @@ def test_unknown_tables_are_refused(folder):
         ('[node]\nname = "n0"\ngenesis = ["x"]', "genesis must be a text, not an array"),
         ('[node]\nname = "n0"\n[runtime]\nworkers = true', 'workers must be a whole number or "auto"'),
         ('[node]\nname = "n0"\n[runtime]\nworkers = 17', 'a node has from 0 to 16 workers, or "auto"'),
-        ('[node]\nname = "n0"\n[runtime]\nlanes = 12', "12 is not a power of two; the nearest are 8 and 16"),
         (
             '[node]\nname = "n0"\nlog_level = "warnning_"',
             'log_level must be one of "debug", "info", "warning", "error"',

@@ -9,16 +9,6 @@ import pytest
 from bftkit.audit.entry import AuditAction
 from bftkit.observability.code_areas import AREAS
 from tests.docs.pages import text_of
-from tests.observability.stand_in_sampler import system_allows_it
-
-LOAD = """
-from bftkit.batteries.dictionary import Dict
-from bftkit.blocking import Client
-
-with Client.open("net") as client:
-    while True:
-        client.within(60).call(Dict.put, "colour", "red")
-"""
 
 
 def test_the_pages_name_every_action_and_every_area():
@@ -47,15 +37,5 @@ def test_a_command_is_proved_at_the_height_that_it_got(page):
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.page("docs/operate/profile.md")
-def test_a_node_under_load_is_profiled_if_the_system_allows_it(page):
-    page.run(before="debug profile")
-    (page.folder / "load.py").write_text(LOAD, encoding="utf-8")
-    page.shell("python load.py &")
-    if system_allows_it():
-        page.run(before="--stages")
-        page.shell("bftkit debug profile n2 --seconds 2 --out n2.json")
-        assert [bool(json.loads(file.read_bytes())["profiles"]) for file in page.folder.glob("*.json")] == [True, True]
-    else:
-        assert "does not let py-spy look" in page.shell(f"! {page.steps.popleft().line}")
-    page.run()
-    page.shell("kill $!")
+def test_the_stages_of_a_running_cluster_are_shown(page):
+    assert "storage" in page.run()

@@ -28,17 +28,17 @@ class Waiting(Replicated):
 
 HANGING_DISK = """
 import os, sys, threading
-from bftkit.node import log_sync, process
+from bftkit.node import disk, inline_work, process
 
-sync = log_sync.LogSync._sync_and_trim
+sync = disk.ReplicaDisk.sync
 
 def hang_on_the_event_loop(self, trim_below):
     while os.path.exists(sys.argv[1] + ".hangs") and threading.current_thread() is threading.main_thread():
         threading.Event().wait(0.05)
     return sync(self, trim_below)
 
-log_sync.LogSync._sync_and_trim = hang_on_the_event_loop
-log_sync.BlockingWorker.runs_inline = lambda self, size=1: not self._limiter.borrowed_tokens
+disk.ReplicaDisk.sync = hang_on_the_event_loop
+inline_work.BlockingWorker.runs_inline = lambda self, size=1: not self._limiter.borrowed_tokens
 process.main(sys.argv[1:])
 """
 

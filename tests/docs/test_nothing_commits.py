@@ -5,7 +5,7 @@ import re
 import pytest
 
 from bftkit.observability.causes import FINDERS, Survey, diagnose
-from bftkit.observability.node_status import Freeze, SilentNode
+from bftkit.observability.node_status import Freeze, Silence, SilentNode
 from bftkit.observability.stall_reasons import command_stall, disk_stall, loop_stall
 from tests.cli.node_statuses import replica, silent
 from tests.docs.pages import text_of
@@ -16,7 +16,7 @@ CLUSTERS = [
     four(),
     four(n2=silent("n2"), n3=silent("n3")),
     four(n3=silent("n3")),
-    four(n3=SilentNode("n3", "no connection within 3000 ms")),
+    four(n3=SilentNode("n3", "no connection within 3000 ms", Silence.NOT_DIALLED)),
     linked("01 02 03"),
     linked("01 02 12"),
     [replica(name, silent_peers=tuple(other for other in NAMES if other != name)) for name in NAMES],
@@ -24,10 +24,10 @@ CLUSTERS = [
     four(n1=replica("n1", awaits_confirmation=True, waiting_for="confirmations")),
     four(n1=replica("n1", disk_full=True)),
     [replica(name, disk_full=True) for name in NAMES],
-    four(n1=SilentNode("n1", disk_stall(4))),
-    four(n1=SilentNode("n1", loop_stall("f", 4))),
-    four(n1=SilentNode("n1", command_stall(4, 0, 9))),
-    [SilentNode(name, command_stall(6, 2, 9)) for name in NAMES],
+    four(n1=SilentNode("n1", disk_stall(4), Silence.STALLED)),
+    four(n1=SilentNode("n1", loop_stall("f", 4), Silence.STALLED)),
+    four(n1=SilentNode("n1", command_stall(4, 0, 9), Silence.STALLED, (4, 0))),
+    [SilentNode(name, command_stall(6, 2, 9), Silence.STALLED, (6, 2)) for name in NAMES],
     four(n2=FROZEN),
     four(n2=replica("n2", frozen=Freeze(forgot=True))),
     with_states("a", "b", "c", "d"),

@@ -460,7 +460,7 @@ def test_results_that_no_reply_can_hold_are_refused_alike_now_and_later():
     (first,), (again,) = runner.run(large), runner.run(large)
     assert isinstance(first.reply, Refusal)
     assert first.reply.executed
-    assert "larger than a reply" in first.reply.reason
+    assert "larger than a reply" in first.reply.reason.text
     assert again.reply == first.reply
     assert len(runner.application.commands) == 4
     restored = Runner(Loud())

@@ -13,6 +13,7 @@ from bftkit.execution.requests import (
     CommandFailure,
     ReadReply,
     ReadRequest,
+    Reason,
     Reply,
     SessionOpened,
     decode_request,
@@ -97,7 +98,7 @@ def test_a_read_changes_neither_state_nor_sessions():
     ("request_", "problem"),
     [
         (b"size %d" % (MAX_RESULTS_BYTES + 1), ANSWER_TOO_LARGE),
-        (b"x" * (LIMITS.max_command_bytes + 1), "a query is longer than 64 bytes"),
+        (b"x" * (LIMITS.max_command_bytes + 1), Reason.invalid("a query is longer than 64 bytes")),
     ],
 )
 def test_what_cannot_be_answered_is_said_in_the_same_words_everywhere(request_, problem):
@@ -130,10 +131,10 @@ def test_the_answers_of_one_batch_have_so_much_room_and_the_next_batch_has_as_mu
     executor = executor_of()
     replies = run(executor, *(named(number, b"size 40") for number in range(3)), named(9, b"size 20"), named(10))
     assert [(len(reply.answer), reply.problem) for reply in replies] == [
-        (40, ""),
-        (40, ""),
+        (40, None),
+        (40, None),
         (0, CROWDED),
-        (20, ""),
+        (20, None),
         (0, CROWDED),
     ]
     (reply,) = run(executor, named(11, b"size 40"))

@@ -26,6 +26,7 @@ from bftkit.execution.user_code import (
     SKIPPED,
     CommandRunner,
     FailedCall,
+    run_near_fixed_depth,
 )
 
 HEIGHT = 7
@@ -240,6 +241,7 @@ def test_a_recursion_ends_at_the_same_depth_wherever_the_node_calls(kind):
         return entered
 
     counts = {nest(calls, count) for calls in (0, 1, 7, 30)}
+    counts.add(run_near_fixed_depth(count))
     assert len(counts) == 1
     assert HEADROOM - 20 < counts.pop() <= HEADROOM
 

@@ -28,9 +28,9 @@ from bftkit.execution.requests import (
     client_domain,
     request_statement,
 )
+from bftkit.member.codec import ENGINE_KIND, PeerCodec
 from bftkit.network.addresses.record import AddressRecord
 from bftkit.node.components import NodeComponents
-from bftkit.node.ingress.peer_codec import ENGINE_KIND, PeerCodec
 from bftkit.replica.messages import (
     MAX_LISTED,
     CheckpointVote,

@@ -31,6 +31,7 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import combinations, count, cycle
 from typing import Any
 
@@ -44,11 +45,10 @@ from bftkit.clock import SystemClock
 from bftkit.core.batch import BatchRef, decode_header
 from bftkit.core.batch_queue import PendingBatches
 from bftkit.core.inputs import CaughtUp, Received
-from bftkit.errors import HandshakeRefused, WireError
+from bftkit.errors import HandshakeRefused
 from bftkit.execution.requests import MAX_REQUESTS
-from bftkit.network.connection import NetworkTuning
+from bftkit.network.connection import FramedConnection, NetworkTuning
 from bftkit.network.dialer import dial
-from bftkit.network.priority_channel import CONTROL, PROPOSALS
 from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import die_with_parent, log_refusal, run_node
@@ -59,6 +59,7 @@ from bftkit.replica.messages import FetchBodies
 from bftkit.replica.replica import Replica
 from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
+from bftkit.wire.priority_channel import CONTROL, PROPOSALS
 from tests.integration.hostile_floods import FLOODS, Flood, Knowledge, invalid_request, longest_request, valid_reads
 
 BEGIN, END = signal.SIGUSR1, signal.SIGUSR2
@@ -68,8 +69,8 @@ MOST_QUEUED = 1_048_576
 """Bytes that may wait for one receiver. More would go on after the attack has ended."""
 LATE_S = 0.9
 """Delay of the proposals of a slow leader: the others give up after a second."""
-PROPOSAL_KINDS = frozenset({"proposal", "pre-prepare"})
-"""Statements of the engines' proposals."""
+PROPOSALS_BY_NAME = frozenset({"Proposal", "PrePrepare"})
+"""Types of the engines' proposals."""
 CRAWL_S = 1.0
 """A slow reader's pause after each read, of 256 KiB at most."""
 CONNECTED_S = 1.5
@@ -129,6 +130,8 @@ class HostileTransport:
         """Messages sent, withheld, delayed or left unread for the attack."""
         self._headers: set[bytes] = set()
         """Those of the batches that have arrived during a flood of requests, or that a hoarding leader has kept."""
+        self._paused: set[str] = set()
+        self._crawling: set[str] = set()
         self._late: deque[tuple[float, str, int, Sequence[bytes | memoryview]]] = deque()
 
     # --- The interface of a transport ---------------------------------------------------------------------------------
@@ -163,11 +166,22 @@ class HostileTransport:
         frames = _frames_in(buffers) if priority in (CONTROL, PROPOSALS) else []
         if self._attack == "withholding-leader":
             return any(frame.type is FrameType.BODY for frame in frames)
-        return any(message.statement().kind in PROPOSAL_KINDS for message in self._known.signed_messages(frames))
+        return any(type(message).__name__ in PROPOSALS_BY_NAME for message in self._known.signed_messages(frames))
 
     def flush(self) -> None:
         """Write the queued messages."""
         self._inner.flush()
+
+    def pause_reading(self, peer: str) -> None:
+        """Read nothing from a peer, for the node."""
+        self._paused.add(peer)
+        self._inner.pause_reading(peer)
+
+    def resume_reading(self, peer: str) -> None:
+        """Read from a peer again, unless the attack is to read slowly."""
+        self._paused.discard(peer)
+        if peer not in self._crawling:
+            self._inner.resume_reading(peer)
 
     def change_members(self, members: Mapping[str, bytes]) -> None:
         """Apply a change of the group."""
@@ -180,8 +194,9 @@ class HostileTransport:
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled, and attack between the two signals."""
         runtime: Any = handler
-        runtime.limits.batches._may_make_batches = lambda: True  # a correct node would limit itself
+        runtime.member.limits.batches._may_make_batches = lambda: True  # a correct node would limit itself
         async with anyio.create_task_group() as tasks:
+            self._tasks = tasks
             tasks.start_soon(self._obey)
             if self._flood is not None:
                 tasks.start_soon(self._pour, self._flood)
@@ -199,8 +214,8 @@ class HostileTransport:
 
     # --- The attack ---------------------------------------------------------------------------------------------------
 
-    async def receive(self, peer: str, frames: list[Frame]) -> list[Frame]:
-        """Return the frames for the node; the connection is read again when this returns."""
+    def receive(self, peer: str, frames: list[Frame]) -> list[Frame]:
+        """Return the frames for the node."""
         if not self._is_attacking:
             return frames
         if self._flood is not None:
@@ -211,10 +226,18 @@ class HostileTransport:
             return [frame for frame in frames if not self._is_answer(frame)]
         if self._attack in READER_ATTACKS:
             self._messages += len(frames)
-            await anyio.sleep(CRAWL_S)
-            while self._is_attacking and self._attack == "deaf":
-                await anyio.sleep(TURN_S)
+            self._crawling.add(peer)
+            self._inner.pause_reading(peer)
+            self._tasks.start_soon(self._crawl, peer)
         return frames
+
+    async def _crawl(self, peer: str) -> None:
+        await anyio.sleep(CRAWL_S)
+        while self._is_attacking and self._attack == "deaf":
+            await anyio.sleep(TURN_S)
+        self._crawling.discard(peer)
+        if peer not in self._paused:
+            self._inner.resume_reading(peer)
 
     def _pretend_to_lack(self, peer: str, frames: list[Frame]) -> None:
         """Request the batches that a member offers; as if cut off, also the last block after each of its proposals."""
@@ -271,10 +294,8 @@ class HostileTransport:
             with suppress(HandshakeRefused):
                 connection = await dial(inner._endpoint, inner._addresses.known()[name], name)
                 self._messages += 1
-                with suppress(WireError), anyio.move_on_after(TURN_S):
-                    await connection.receive()
-                connection.close("closed for the attack")
-                await connection.run()
+                with anyio.move_on_after(TURN_S):
+                    await connection.run(partial(_close, connection))
 
     async def _fail_handshakes(self, name: str) -> None:
         """Let a member do TLS and sign its proof again and again, and then refuse it for its name."""
@@ -306,7 +327,7 @@ class HostileTransport:
             now, missing = SystemClock().now_ms(), runtime.replica.bodies.missing if batches else ()
             bodies = [batches[ref.digest] for ref in missing if ref.digest in batches]
             if bodies:
-                runtime.replica_loop.handle(*(Received(now, settings.others[0], body) for body in bodies))
+                runtime.driver.handle(*(Received(now, settings.others[0], body) for body in bodies))
 
     async def _submit_invalid(self, runtime: Any) -> None:
         """Give the replica invalid batches of requests, as if the node had verified them."""
@@ -323,7 +344,7 @@ class HostileTransport:
             has_made = True
             requests = [*reads[1:], invalid_request(self._known)]
             submissions = tuple(Submission(-1, os.urandom(16), request, 1) for request in requests)
-            runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), submissions))
+            runtime.driver.handle(Submitted(SystemClock().now_ms(), submissions))
             self._messages += 1
 
     async def _repeat(self, runtime: Any) -> None:
@@ -345,7 +366,7 @@ class HostileTransport:
                 await anyio.sleep(TURN_S)
                 full[:] = filter(bodies.holds, full)
             submissions = tuple(Submission(-1, os.urandom(16), request, 1) for request in reads)
-            runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), submissions))
+            runtime.driver.handle(Submitted(SystemClock().now_ms(), submissions))
             await anyio.sleep(REPEATED_BATCH_S)
             full[:] = (ref for ref in bodies._held.values() if bodies.price_us(ref.digest) > DEAREST_BATCH_US // 4)
 
@@ -356,7 +377,7 @@ class HostileTransport:
             await anyio.sleep(TURN_S)
             while self._is_attacking and runtime.replica.mempool.waiting_bytes < len(request):
                 submission = Submission(-1, os.urandom(16), request, 1)
-                runtime.replica_loop.handle(Submitted(SystemClock().now_ms(), (submission,)))
+                runtime.driver.handle(Submitted(SystemClock().now_ms(), (submission,)))
                 self._messages += 1
                 await anyio.lowlevel.checkpoint()
 
@@ -395,6 +416,10 @@ class HostileTransport:
         return list(groups[next(self._turns) % len(groups)]) if groups else []
 
 
+def _close(connection: FramedConnection, frames: list[Frame]) -> None:
+    connection.close("closed for the attack")
+
+
 def _undecided_requests(replica: Replica) -> int:
     return replica.mempool.waiting_requests + replica.mempool.batched_requests
 
@@ -421,9 +446,9 @@ class _Reader:
         self.on_peer_down = handler.on_peer_down
         self.on_refused = handler.on_refused
 
-    async def on_frames(self, peer: str, frames: list[Frame]) -> None:
+    def on_frames(self, peer: str, frames: list[Frame]) -> None:
         """Pass frames on."""
-        await self._handler.on_frames(peer, await self._attack.receive(peer, frames))
+        self._handler.on_frames(peer, self._attack.receive(peer, frames))
 
 
 def main(arguments: list[str]) -> int:

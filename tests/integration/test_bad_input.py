@@ -32,6 +32,7 @@ from bftkit.execution.requests import (
     envelope_statement,
     open_session_statement,
 )
+from bftkit.member.codec import PeerCodec
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import FramedConnection
 from bftkit.network.credentials import (
@@ -45,7 +46,6 @@ from bftkit.network.credentials import (
 from bftkit.network.dialer import connect_client, dial
 from bftkit.network.tls_stream import TlsStream
 from bftkit.node.from_files import node_parts
-from bftkit.node.ingress.peer_codec import PeerCodec
 from bftkit.plugins import load_engines
 from bftkit.replica.messages import StableCheckpoint
 from bftkit.wire.auth import SigningKey
@@ -386,7 +386,7 @@ async def test_an_oversized_command_past_the_clients_own_check(tmp_path: Path) -
         refusal = await raw.ask(raw.envelope(session, 1, [bytes(limit + 1)]))
         assert isinstance(refusal, Busy)
         assert (refusal.session, refusal.first) == (session, 1)
-        assert refusal.reason == f"a command is longer than {limit} bytes"
+        assert refusal.reason.text == f"a command is longer than {limit} bytes"
         await net.refused("n0", f"a command is longer than {limit} bytes")
         # One command too long refuses the whole run; the same sequences are still free for a good one.
         refusal = await raw.ask(raw.envelope(session, 1, [put(b"a", b"1"), bytes(limit + 1)]))

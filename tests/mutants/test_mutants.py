@@ -192,9 +192,10 @@ def test_there_are_enough_and_every_package_has_some():
 def test_most_are_looked_for_in_simulated_groups():
     """What only a direct check finds, no simulated run shows. The simulator runs neither the node nor its network.
 
+    Its loads are too small for the limits of a member.
     Most rules of tables and their proofs concern one call, and break alike on all members of a group.
     """
-    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.")
+    elsewhere = ("bftkit.node.", "bftkit.member.limits.", "bftkit.network.", "bftkit.state.", "bftkit.typed.")
     simulated = [each for each in KNOWN.values() if not each.target.startswith(elsewhere)]
     alone = [each.name for each in simulated if all(isinstance(one, DirectCheck) for one in each.hunts)]
     assert len(alone) <= len(simulated) // 5, alone

@@ -12,16 +12,12 @@ class Recorder:
         self.downs = []
         self.refused = []
         self.refusal = None
-        self.waiting = False
+        self.on_each = lambda peer: None
+        """Called within each `on_frames`."""
         self._changed = anyio.Event()
-        self._open = anyio.Event()
-        self._open.set()
 
-    async def on_frames(self, peer, frames):
-        self.waiting = not self._open.is_set()
-        self._note()
-        await self._open.wait()
-        self.waiting = False
+    def on_frames(self, peer, frames):
+        self.on_each(peer)
         if self.refusal is not None:
             raise self.refusal
         self.frames += [(peer, frame) for frame in frames]
@@ -38,12 +34,6 @@ class Recorder:
     def on_refused(self, address, reason):
         self.refused.append((address, reason))
         self._note()
-
-    def pause(self):
-        self._open = anyio.Event()
-
-    def resume(self):
-        self._open.set()
 
     async def until(self, condition):
         """Wait until the condition holds; it is checked after each event."""

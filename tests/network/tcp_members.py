@@ -11,12 +11,12 @@ from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.connection import NetworkTuning
 from bftkit.network.credentials import create_authority, issue, read_credentials, write_credentials
 from bftkit.network.dialer import RedialDelays
-from bftkit.network.priority_channel import CONTROL
 from bftkit.network.tcp import TcpTransport
 from bftkit.storage.memory import MemoryStorage
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import FrameType, encode_frame
 from bftkit.wire.handshake import LocalIdentity
+from bftkit.wire.priority_channel import CONTROL
 from tests.network.recording_peers import Recorder
 
 GENESIS = bytes(32)

@@ -14,11 +14,11 @@ from bftkit.network.addresses.exchange import ADDRESSES_FILE
 from bftkit.network.addresses.record import LAST_COUNTER, RECORDS, AddressRecord, addresses_frame
 from bftkit.network.addresses.search import MemberSearch
 from bftkit.network.authenticator import Authenticator, NoHandshake
-from bftkit.network.priority_channel import CONTROL
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.memory import MemoryStorage
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import CAPS, HEADER_BYTES, FrameType, encode_frame
+from bftkit.wire.priority_channel import CONTROL
 from tests.network.tcp_members import GENESIS, QUICK, QUICK_REDIAL, Cluster, free_address, running
 from tests.network.test_tcp import all_up
 

@@ -1,5 +1,8 @@
 """Framed connections after the handshake: what ends them, for which reason, and what must not."""
 
+import asyncio
+import contextvars
+import sys
 import time
 from contextlib import asynccontextmanager
 
@@ -7,13 +10,14 @@ import anyio
 import msgspec
 import pytest
 
+from bftkit.embedding.background import is_trio
 from bftkit.errors import WireError
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import SIGNAL_BYTES, SIGNAL_PAUSE_S, STALLED_WRITE_MS, NetworkTuning
 from bftkit.network.dialer import dial
 from bftkit.network.listener import Listener, Refusals, host_and_port
-from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS
 from bftkit.wire.framing import Frame, FrameType, encode_frame
+from bftkit.wire.priority_channel import BULK, CONTROL, PROPOSALS
 from tests.network.tcp_members import QUICK, Cluster, running, vote
 from tests.node.parts import Hands
 
@@ -26,8 +30,8 @@ def cluster(request, tmp_path):
 
 
 @asynccontextmanager
-async def linked(cluster, tuning=QUICK, *, other_tuning=None, other_clock=None):
-    """Yield the two running ends of one connection."""
+async def linked(cluster, tuning=QUICK, *, other_tuning=None, other_clock=None, on_frames=None):
+    """Yield the two running ends of one connection; the second one passes its frames to `on_frames`."""
     ends = {
         name: Authenticator(
             cluster.identity(name), cluster.members, credentials=cluster.files("node", name), tuning=own, clock=clock
@@ -40,7 +44,7 @@ async def linked(cluster, tuning=QUICK, *, other_tuning=None, other_clock=None):
     async def serve(connection):
         accepted.append(connection)
         arrived.set()
-        await connection.run()
+        await connection.run(on_frames)
 
     def refused(address, reason):
         raise AssertionError(reason)
@@ -74,6 +78,71 @@ async def test_both_sides_are_authenticated_and_exchange_frames(cluster):
         second.send(vote(b"to n0"))
         assert [frame.payload for frame in await first.receive()] == [b"to n0"]
         assert [frame.payload for frame in await second.receive()] == [b"to n1"]
+
+
+async def test_frames_come_from_the_read_event_and_their_handler_can_use_anyio(cluster):
+    seen = list[tuple[object, float]]()
+
+    async def exchange():
+        async with linked(cluster, on_frames=on_frames) as (first, _):
+            await anyio.wait_all_tasks_blocked()
+            first.send(vote())
+            await came.wait()
+
+    def on_frames(frames):
+        seen.append((None if is_trio() else asyncio.current_task(), anyio.current_time()))
+        came.set()
+
+    came = anyio.Event()
+    # As under `asyncio.run`, where the context does not name the event loop.
+    await (exchange() if is_trio() else asyncio.create_task(exchange(), context=contextvars.Context()))
+    assert [task for task, _ in seen] == [None]
+
+
+async def test_a_short_frame_costs_few_calls_on_both_sides(cluster, anyio_backend_name):
+    calls, came, frame = list[str](), anyio.Event(), vote()
+
+    def count(frame, event, _):
+        if event == "call" and frame.f_globals["__name__"].startswith("bftkit."):
+            calls.append(frame.f_code.co_qualname)
+
+    async with linked(cluster, NetworkTuning(ping_interval_ms=60_000), on_frames=lambda _: came.set()) as (first, _):
+        await anyio.wait_all_tasks_blocked()
+        sys.setprofile(count)
+        try:
+            first.send(frame)
+            await came.wait()
+        finally:
+            sys.setprofile(None)
+    resumed_coroutines = 3 if anyio_backend_name == "trio" else 0
+    assert len(calls) <= 13 + resumed_coroutines, calls
+
+
+async def test_no_frame_comes_during_a_pause_and_none_is_lost(cluster):
+    got, is_paused, changed = list[int](), False, anyio.Event()
+
+    def on_frames(frames):
+        nonlocal is_paused
+        assert not is_paused
+        got.extend(int.from_bytes(frame.payload[:4]) for frame in frames)
+        second.pause_reading()
+        is_paused = True
+        changed.set()
+
+    async with linked(cluster, on_frames=on_frames) as (first, second):
+        for number in range(300):
+            first.send(vote(number.to_bytes(4) + bytes(20_000)))
+        while len(got) < 300:
+            await changed.wait()
+            changed = anyio.Event()
+            for turns in range(4):
+                second.resume_reading()
+                second.pause_reading()
+                for _ in range(turns):
+                    await anyio.sleep(0)
+            second.resume_reading()
+            is_paused = False
+        assert got == list(range(300))
 
 
 async def test_messages_beyond_one_write_follow_at_once(cluster):
@@ -189,7 +258,8 @@ async def test_pings_keep_an_idle_connection_open(cluster):
 
 
 async def test_a_peer_that_does_not_read_is_disconnected(cluster):
-    async with linked(cluster, NetworkTuning(write_timeout_ms=200)) as (first, _):
+    async with linked(cluster, NetworkTuning(write_timeout_ms=200)) as (first, other):
+        other.pause_reading()
         for _ in range(24):
             first.send(encode_frame(FrameType.BULK, bytes(1024 * 1024)))
         assert await ended(first) == "the other side did not read for 200 ms"

@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from bftkit.errors import ConfigurationError, HandshakeRefused
-from bftkit.network.authenticator import NoHandshake
+from bftkit.network.authenticator import NotDialled
 from bftkit.network.connection import NetworkTuning
 from bftkit.network.dialer import RedialDelays, dial, keep_connected
 
@@ -83,5 +83,5 @@ async def test_a_name_that_the_event_loop_does_not_resolve_any_more_is_unreachab
         raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
     monkeypatch.setattr(anyio, "connect_tcp", connect_tcp)
-    with pytest.raises(NoHandshake, match="cannot connect: cannot schedule"):
+    with pytest.raises(NotDialled, match="cannot connect: cannot schedule"):
         await dial(SimpleNamespace(tuning=NetworkTuning()), "localhost:7000", None)

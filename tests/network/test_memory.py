@@ -5,8 +5,8 @@ import pytest
 
 from bftkit.errors import ConfigurationError, MalformedMessage
 from bftkit.network.memory import MemoryNetwork
-from bftkit.network.priority_channel import BULK, CONTROL
 from bftkit.wire.framing import FrameType, encode_frame
+from bftkit.wire.priority_channel import BULK, CONTROL
 from tests.network.recording_peers import Recorder
 
 pytestmark = pytest.mark.anyio
@@ -98,21 +98,37 @@ async def test_a_stopped_node_is_down_and_may_start_again(pair):
             tasks.cancel_scope.cancel()
 
 
-async def test_a_slow_handler_fills_only_the_outbox_of_its_sender(pair):
+async def test_a_pause_fills_only_the_outbox_of_the_paused_sender(pair):
     _, a, b = pair
     with anyio.fail_after(60):
-        b.seen.pause()
+        b.seen.on_each = b.transport.pause_reading
         a.say("b", b"first")
         a.transport.flush()
-        await b.seen.until(lambda: b.seen.waiting)
+        await b.seen.payloads(1)
         assert [a.say("b", bytes(100)) for _ in range(12)].count(True) == 9
         b.say("a", b"free")
         b.transport.flush()
         await a.seen.payloads(1)
-        b.seen.resume()
         a.transport.flush()
+        await anyio.wait_all_tasks_blocked()
+        b.transport.resume_reading("a")
+        assert len(b.seen.frames) == 1
         assert len(await b.seen.payloads(10)) == 10
     assert a.transport.statistics()["b"].dropped_full == 3
+
+
+async def test_a_new_link_is_not_paused(pair):
+    network, a, b = pair
+    b.transport.pause_reading("a")
+    network.disconnect("a", "b")
+    for peer in ("a", "unknown"):
+        b.transport.resume_reading(peer)
+        b.transport.pause_reading(peer)
+    network.heal()
+    a.say("b")
+    a.transport.flush()
+    with anyio.fail_after(60):
+        await b.seen.payloads(1)
 
 
 async def test_malformed_bytes_end_only_their_link(pair):

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from bftkit.errors import ConfigurationError
 from bftkit.network.outbox import FAIR_EVERY, Outbox
-from bftkit.network.priority_channel import BULK, CLIENTS, CONTROL, PROPOSALS
+from bftkit.wire.priority_channel import BULK, CLIENTS, CONTROL, PROPOSALS
 
 
 def test_take_joins_all_messages_the_most_urgent_first():
@@ -154,48 +154,3 @@ async def test_the_writer_is_woken_by_wake_and_by_close_and_not_by_push():
             assert woken == [b"one"]
             outbox.close()
     assert woken == [b"one", True]
-
-
-@pytest.mark.anyio
-async def test_gathering_ends_with_a_long_message_or_a_full_write():
-    outbox = Outbox(write_bytes=20)
-    written: list[bytes] = []
-
-    async def write():
-        while not outbox.closed:
-            await outbox.wait()
-            await outbox.gather(60)
-            written.append(outbox.take())
-
-    def send(priority: int, text: bytes) -> None:
-        outbox.push(priority, [text])
-        outbox.wake()
-
-    with anyio.fail_after(60):
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(write)
-            for priority, text, expected in (
-                (CONTROL, b"vote", []),
-                (CONTROL, b"vote", []),
-                (PROPOSALS, b"body", [b"votevotebody"]),
-                (CONTROL, b"vote", [b"votevotebody"]),
-                (CONTROL, b"0123456789abcdef", [b"votevotebody", b"vote0123456789abcdef"]),
-                (PROPOSALS, b"body", [b"votevotebody", b"vote0123456789abcdef", b"body"]),
-            ):
-                await anyio.wait_all_tasks_blocked()
-                send(priority, text)
-                await anyio.wait_all_tasks_blocked()
-                assert written == expected
-            outbox.push(CONTROL, [b"last"])
-            outbox.wake()
-            await anyio.wait_all_tasks_blocked()
-            outbox.close()
-
-
-@pytest.mark.anyio
-async def test_gathering_ends_after_its_time_limit():
-    outbox = Outbox()
-    outbox.push(CONTROL, [b"vote"])
-    with anyio.fail_after(60):
-        await outbox.gather(0.001)
-    assert outbox.take() == b"vote"

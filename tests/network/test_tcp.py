@@ -15,6 +15,7 @@ from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
 from bftkit.wire.handshake import Handshake
 from bftkit.wire.shared_settings import PROGRAM_SETTING
+from tests.network.recording_peers import Recorder
 from tests.network.tcp_members import QUICK, QUICK_REDIAL, Cluster, Member, running
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -103,18 +104,45 @@ async def test_messages_to_disconnected_peers_are_counted(cluster):
             assert any("cannot connect" in reason for reason in alone.reasons())
 
 
-async def test_a_slow_handler_delays_only_its_peer(cluster):
+async def test_a_pause_delays_only_its_peer(cluster):
     with anyio.fail_after(60):
         async with running(*map(cluster.transport, cluster.members)) as members:
-            slow, quick, other = members
+            slow, paused, other = members
             await all_up(members)
-            slow.seen.pause()
-            quick.say("n0")
-            await slow.seen.until(lambda: slow.seen.waiting)
-            other.say("n1", b"free")
-            assert await quick.seen.payloads(1) == [("n2", b"free")]
-            slow.seen.resume()
-            assert await slow.seen.payloads(1) == [("n1", b"vote")]
+            slow.seen.on_each = slow.transport.pause_reading
+            paused.say("n0", b"first")
+            await slow.seen.payloads(1)
+            slow.transport.pause_reading("n1")
+            paused.say("n0", b"second")
+            other.say("n0", b"free")
+            await slow.seen.payloads(2)
+            await anyio.wait_all_tasks_blocked()
+            slow.transport.resume_reading("n1")
+            assert len(slow.seen.frames) == 2
+            assert await slow.seen.payloads(3) == [("n1", b"first"), ("n2", b"free"), ("n1", b"second")]
+
+
+async def test_an_error_of_the_handler_ends_the_transport(cluster):
+    seen = Recorder()
+    seen.refusal = OSError("the disk is gone")
+    with anyio.fail_after(60), pytest.RaisesGroup(pytest.RaisesExc(OSError, match="disk"), flatten_subgroups=True):
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(cluster.transport("n1").run, seen)
+            sender = await Member(cluster.transport("n0")).start(tasks)
+            await sender.seen.until(lambda: sender.seen.ups)
+            sender.say("n1")
+
+
+async def test_a_flush_touches_only_links_with_new_messages(cluster, monkeypatch):
+    with anyio.fail_after(60):
+        async with running(*map(cluster.transport, cluster.members)) as members:
+            await all_up(members)
+            flushed = list[str]()
+            with monkeypatch.context() as patch:
+                patch.setattr(FramedConnection, "flush", lambda self: flushed.append(self.peer.name))
+                members[0].say("n2")
+                members[0].transport.flush()
+            assert flushed == ["n2"]
 
 
 @pytest.fixture
@@ -134,22 +162,23 @@ def connections(monkeypatch):
     gc.unfreeze()
 
 
-async def test_connections_that_were_replaced_do_not_pile_up_behind_a_slow_handler(cluster, connections):
+async def test_a_new_connection_is_not_paused_and_those_that_were_replaced_do_not_pile_up(cluster, connections):
     with anyio.fail_after(60):
         async with running(cluster.transport("n1")) as (slow,):
-            slow.seen.pause()
+            slow.seen.on_each = slow.transport.pause_reading
+            for peer in ("n0", "unknown"):
+                slow.transport.resume_reading(peer)
+                slow.transport.pause_reading(peer)
             for times in range(1, 5):
                 async with running(cluster.transport("n0")) as (again,):
-                    await slow.seen.until(lambda times=times: len(slow.seen.ups) == times)
                     await again.seen.until(lambda again=again: again.seen.ups)
                     again.say("n1", bytes([times]))
-                    await slow.seen.until(lambda: slow.seen.waiting)
-                    while sum(connection.peer.name == "n0" for connection in connections) > 2:
+                    await slow.seen.payloads(times)
+                    again.say("n1", b"never read")
+                    while sum(connection.peer.name == "n0" for connection in connections) > 1:
                         await anyio.sleep(0.01)
                         gc.collect()
-                    if times == 4:
-                        slow.seen.resume()
-                        assert await slow.seen.payloads(2) == [("n0", b"\x01"), ("n0", b"\x04")]
+            assert await slow.seen.payloads(4) == [("n0", bytes([times])) for times in range(1, 5)]
 
 
 async def test_an_unresolvable_name_does_not_affect_other_links(cluster):
@@ -222,15 +251,14 @@ async def test_a_member_with_a_new_key_is_disconnected_at_once(cluster):
     with anyio.fail_after(60):
         async with running(cluster.transport("n0"), cluster.transport("n1")) as (changed, staying):
             await all_up([changed, staying])
-            staying.seen.pause()
+            staying.transport.pause_reading("n0")
             changed.say("n1")
-            await staying.seen.until(lambda: staying.seen.waiting)
             staying.transport.change_members(rekeyed)
             assert staying.seen.downs == [("n0", "it is known by a new key")]
-            staying.seen.resume()
-            await staying.seen.payloads(1)
+            staying.transport.resume_reading("n0")
+            await changed.seen.until(lambda: changed.seen.downs)
             await anyio.wait_all_tasks_blocked()
-            assert len(staying.seen.downs) == 1
+            assert (len(staying.seen.downs), staying.seen.frames) == (1, [])
 
 
 async def test_a_key_replaced_during_the_handshake_is_refused(tmp_path):

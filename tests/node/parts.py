@@ -41,6 +41,17 @@ class Channel:
     def __init__(self, public_key: bytes) -> None:
         self.public_key = public_key
         self.writes: list[list[bytes]] = []
+        self.is_paused = False
+        self.reason: str | None = None
+
+    def pause_reading(self) -> None:
+        self.is_paused = True
+
+    def resume_reading(self) -> None:
+        self.is_paused = False
+
+    def close(self, reason: str) -> None:
+        self.reason = reason
 
     def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
         self.writes.append([bytes(buffer) for buffer in buffers])

@@ -19,7 +19,7 @@ from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.state.in_files import StateInFiles
 from bftkit.node.state.keeper import Restored
-from bftkit.replica.inputs import FURTHER_ALREADY, Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
 from bftkit.replica.records import RecordKind, SnapshotManifest
 from bftkit.storage.memory import MemoryStorage
@@ -342,7 +342,8 @@ def test_an_older_snapshot_is_refused():
     source, rig = filled(4), filled(6)
     certificate, data = transferred(source)
     (event,) = rig.stage.work([arrived(rig, certificate, data)]).events
-    assert event.problem == FURTHER_ALREADY
+    assert event.problem
+    assert event.is_outdated
     assert rig.executor.height == 6
 
 

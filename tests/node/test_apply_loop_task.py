@@ -10,16 +10,14 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
-from bftkit.core.ids import canonical
 from bftkit.execution.requests import SESSION_NOT_OPEN_YET
 from bftkit.node import apply_loop as application
-from bftkit.node.frontend.request_handler import RequestHandler
 from bftkit.node.inline_work import BlockingWorker
+from bftkit.replica.inputs import Submitted
 from bftkit.replica.outputs import SaveSnapshot
-from bftkit.wire.auth import SignatureVerifier
-from tests.node.parts import Channel
-from tests.node.test_apply_loop import GENESIS, Full, Rig, arrived, filled, transferred
-from tests.replica.parts import CLIENT, Journal, batch_of, envelope
+from tests.member.parts import Driven, only
+from tests.node.test_apply_loop import Full, Rig, arrived, filled, transferred
+from tests.replica.parts import Journal, batch_of, envelope
 
 
 async def wait_for(condition) -> None:
@@ -148,19 +146,15 @@ async def test_clients_do_not_see_an_unchecked_snapshot():
     certificate, _ = transferred(filled(4))
     _, without_sessions = transferred(byzantine)
     job = arrived(rig, certificate, without_sessions)
-    submitted = []
-
-    async def submit(submissions) -> None:
-        submitted.extend(submissions)
-
-    edge = RequestHandler(GENESIS, SignatureVerifier(), submit, rig.executor, None)
-    edge.connect(channel := Channel(CLIENT.public_key))
-    request = canonical(envelope((1, 0), 9, [b"a"]))
+    driven = Driven(executor=rig.executor)
+    line, request = driven.connect(), envelope((1, 0), 9, [b"a"])
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(anyio.to_thread.run_sync, rig.stage.work, [job])
         await wait_for(rig.machine.begun.is_set)
-        await edge.take(channel, [request])
+        driven.send(line, request)
+        driven.turn()
         rig.machine.may_end.set()
-    assert [(busy.reason, busy.retry_after_ms > 0) for busy in channel.replies] == [(SESSION_NOT_OPEN_YET, True)]
-    await edge.take(channel, [request])
-    assert len(submitted) == 1, "the state was refused, and the session is there as before"
+    assert [(busy.reason, busy.retry_after_ms > 0) for busy in line.replies] == [(SESSION_NOT_OPEN_YET, True)]
+    driven.send(line, request)
+    driven.turn()
+    assert len(only(Submitted, driven.inputs)) == 1, "the state was refused, and the session is there as before"

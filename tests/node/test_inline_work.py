@@ -8,7 +8,8 @@ from typing import Any
 import anyio
 import pytest
 
-from bftkit.node.inline_work import SHORT_S, BlockingWorker
+from bftkit.errors import StorageError
+from bftkit.node.inline_work import SHORT_S, BlockingWorker, JobQueue
 
 pytestmark = pytest.mark.anyio
 QUICK_S = SHORT_S / 100
@@ -111,3 +112,30 @@ async def test_errors_are_raised_to_the_caller():
             await timed.place.do(lambda: 1 / 0, is_little=True)
         timed.now_s += 1
     assert await timed.is_in_place()
+
+
+async def test_a_slow_disk_delays_only_the_queued_jobs_in_order():
+    jobs, is_ready, seen = JobQueue(BlockingWorker()), threading.Event(), []
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(jobs.run)
+        jobs.put(lambda: is_ready.wait(5), seen.append)
+        jobs.put(lambda: "second", seen.append)
+        for _ in range(10):
+            await anyio.sleep(0.001)
+        assert seen == [], "and yet this task has had its turns"
+        is_ready.set()
+        with anyio.fail_after(60):
+            while len(seen) < 2:
+                await anyio.sleep(0.001)
+        tasks.cancel_scope.cancel()
+    assert seen == [True, "second"]
+
+
+async def test_a_disk_error_ends_the_queue():
+    def fail() -> None:
+        raise StorageError("the disk is gone")
+
+    jobs = JobQueue(BlockingWorker())
+    jobs.put(fail, lambda nothing: None)
+    with pytest.raises(StorageError, match="gone"), anyio.fail_after(60):
+        await jobs.run()

@@ -8,7 +8,12 @@ import pytest
 
 from bftkit.admin.cluster import Cluster
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.client.admin_messages import AdminRequest
+from bftkit.client.admin_messages import (
+    AdminRequest,
+    GetExplanation,
+    GetStatus,
+    StaleQuery,
+)
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError, NotReady, StorageError, StorageLocked
@@ -42,7 +47,7 @@ STATUS_KEYS = {
     "last_rejection", "last_refusal", "audit", "change", "damage", "frozen", "insecure", "quorum", "refusals", "tls",
     "application", "application_version",
     "versions", "unconnected", "awaits_confirmation", "disk_full", "different_states", "address", "client_address",
-    "peer_addresses", "stall", "silent_peers", "fault_model", "view_for_each_position",
+    "peer_addresses", "stall", "stalled_command", "silent_peers", "fault_model", "view_for_each_position",
 }  # fmt: skip
 
 
@@ -51,6 +56,7 @@ class Quiet:
 
     def __init__(self) -> None:
         self.broken = anyio.Event()
+        self.paused: set[str] = set()
         self.refuses: Exception | None = None
 
     def send(self, peer, priority, buffers) -> bool:
@@ -58,6 +64,12 @@ class Quiet:
 
     def flush(self) -> None:
         pass
+
+    def pause_reading(self, peer) -> None:
+        self.paused.add(peer)
+
+    def resume_reading(self, peer) -> None:
+        self.paused.discard(peer)
 
     def statistics(self) -> dict:
         return {}
@@ -89,8 +101,8 @@ async def test_calls_before_start_and_after_stop_raise_not_ready():
         ):
             with pytest.raises(NotReady):
                 await call()
-        answer = await admin_answer(node, AdminRequest(1, "status"))
-        assert not answer.ok
+        answer = await admin_answer(node, AdminRequest(1, GetStatus()))
+        assert answer.refusal is not None
 
     await calls()
     async with node:
@@ -120,26 +132,23 @@ async def test_the_status_has_fixed_keys():
     assert (status.engine, status.leader, status.peers) == ("scripted", "n0", ())
 
 
-async def test_admin_requests_are_answered_and_unknown_ones_refused():
+async def test_admin_requests_are_answered():
     node, _ = lone()
     async with node:
-        status = await admin_answer(node, AdminRequest(1, "status"))
-        assert status.ok
+        status = await admin_answer(node, AdminRequest(1, GetStatus()))
+        assert status.refusal is None
         assert msgspec.json.decode(status.body)["id"] == "n0"
-        explained = await admin_answer(node, AdminRequest(2, "explain"))
+        explained = await admin_answer(node, AdminRequest(2, GetExplanation()))
         assert "view 0" in msgspec.json.decode(explained.body)[0]
-        query = await admin_answer(node, AdminRequest(3, "query", b""))
-        assert (query.id, query.ok, decode_result(query.body)) == (3, True, b"0")
-        unknown = await admin_answer(node, AdminRequest(4, "x" * 100))
-        assert not unknown.ok
-        assert b"unknown request" in unknown.body
+        query = await admin_answer(node, AdminRequest(3, StaleQuery(b"")))
+        assert (query.id, query.refusal, decode_result(query.body)) == (3, None, b"0")
 
 
 async def test_a_failed_query_does_not_stop_the_node():
     node, _ = lone()
     async with node:
         node.runtime._application.query = lambda request: 1 // 0
-        answer = await admin_answer(node, AdminRequest(1, "query", b""))
+        answer = await admin_answer(node, AdminRequest(1, StaleQuery(b"")))
         assert decode_result(answer.body) == CommandFailure("ZeroDivisionError")
         assert node.runtime.failure is None
 
@@ -152,8 +161,9 @@ async def test_stop_ends_run_until_stopped():
             await anyio.lowlevel.checkpoint()
             node.stop()
         channel = Channel(CLIENT.public_key)
-        node.runtime.request_handler.connect(channel)
-        await node.runtime.request_handler.take(channel, [canonical(open_session())])
+        node.runtime.clients.connect(channel)
+        node.runtime.clients.take(channel, [canonical(open_session())])
+        node.runtime.driver.turn()
         assert isinstance(channel.replies[0], Busy)
 
 
@@ -248,7 +258,7 @@ async def test_connections_of_non_members_are_ignored():
     node, _ = lone()
     async with node:
         node.runtime.on_peer_up("outsider")
-        await node.runtime.on_frames("outsider", [])
+        node.runtime.on_frames("outsider", [])
         node.runtime.on_peer_down("outsider", "")
         node.runtime.on_peer_up("n2")
         assert (await node.status()).peers == ("n2",)
@@ -257,24 +267,19 @@ async def test_connections_of_non_members_are_ignored():
 
 
 async def test_frames_that_wait_for_a_debt_are_dropped_when_their_member_disconnects():
-    node, _ = lone(clock=Hands())  # The clock stands still, so a debt never ends.
+    node, transport = lone(clock=Hands())  # The clock stands still, so a debt never ends.
     async with node:
-        runtime, returned = node.runtime, anyio.Event()
-
-        async def receive() -> None:
-            await runtime.on_frames("n2", [Frame(FrameType.PROPOSAL, b"nonsense")])
-            returned.set()
-
+        runtime = node.runtime
         runtime.on_peer_up("n2")
-        runtime.limits._contention.is_alone = lambda peer: False
-        runtime.limits.charge("n2", 10_000_000)
+        runtime.member.limits._contention.is_alone = lambda peer: False
+        runtime.member.limits.charge("n2", 10_000_000)
         with anyio.fail_after(10):
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(receive)
-                await anyio.wait_all_tasks_blocked()
-                assert not returned.is_set()
-                runtime.on_peer_down("n2", "gone")
-        assert (await node.status()).counters["rejected"] == 0, "the frame has not reached the pipeline"
+            runtime.on_frames("n2", [Frame(FrameType.PROPOSAL, b"nonsense")])
+            while transport.paused != {"n2"}:
+                await anyio.sleep(0.001)
+        runtime.on_peer_down("n2", "gone")
+        assert runtime.member.ingress.depth == 0
+        assert (await node.status()).counters["rejected"] == 0, "the frame was not opened"
 
 
 async def test_all_local_calls_share_one_session():
@@ -283,12 +288,12 @@ async def test_all_local_calls_share_one_session():
         node = cluster.nodes[1]
         key = SigningKey.generate()
         channel = Channel(key.public_key)
-        node.runtime.request_handler.connect(channel)
-        domain = node.runtime.request_handler.domain
+        node.runtime.clients.connect(channel)
+        domain = node.runtime.member.requests.domain
         statement = open_session_statement(domain, key.public_key, bytes(16))
         request = canonical(OpenSession(key.public_key, bytes(16), key.sign(statement)))
         for expected in (1, 2):
-            await node.runtime.request_handler.take(channel, [request])
+            node.runtime.clients.take(channel, [request])
             with anyio.fail_after(60):
                 while len(channel.replies) < expected:
                     await anyio.sleep(0.002)

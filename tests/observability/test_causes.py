@@ -4,7 +4,7 @@ import pytest
 
 from bftkit.core.quorum import FaultModel
 from bftkit.observability.causes import diagnose, not_joined, refused_connections
-from bftkit.observability.node_status import Freeze, MissingLink, SilentNode
+from bftkit.observability.node_status import Freeze, MissingLink, Silence, SilentNode
 from bftkit.observability.stall_reasons import command_stall, disk_stall
 from bftkit.plugins import load_engine
 from bftkit.testing.engines.group import EngineGroup
@@ -59,10 +59,16 @@ FROZEN = replica("n2", peers=(), waiting_for="an operator", frozen=Freeze(height
         (four(n2=replica("n2", frozen=Freeze(forgot=True))), "n2's disk was rolled back"),
         (four(n1=replica("n1", disk_full=True)), "n1's disk is full; nothing is pending"),
         (four(n1=replica("n1", stall=disk_stall(4))), "n1 is stalled (its disk hangs: a sync"),
-        (four(n1=SilentNode("n1", disk_stall(4))), f"n1 is stalled ({disk_stall(4)}); nothing is pending"),
-        (four(n1=SilentNode("n1", command_stall(4, 0, 9)), n0=replica("n0", applied=5)), "n1 is stalled (command 4/0"),
-        (four(n1=SilentNode("n1", command_stall(99, 0, 9))), "n1 is stalled (command 99/0"),
-        (four(n1=SilentNode("n1", f"command {'9' * 5000}/0 has not returned")), "n1 does not answer"),
+        (
+            four(n1=SilentNode("n1", disk_stall(4), Silence.STALLED)),
+            f"n1 is stalled ({disk_stall(4)}); nothing is pending",
+        ),
+        (
+            four(n1=SilentNode("n1", command_stall(4, 0, 9), Silence.STALLED, (4, 0)), n0=replica("n0", applied=5)),
+            "n1 is stalled (command 4/0",
+        ),
+        (four(n1=SilentNode("n1", command_stall(99, 0, 9), Silence.STALLED, (99, 0))), "n1 is stalled (command 99/0"),
+        (four(n1=SilentNode("n1", command_stall(4, 0, 9))), "n1 does not answer"),
         (four(n0=replica("n0", silent_peers=("n2", "n3"))), "n0 does not hear n2 and n3"),
         (n3_is_refused(), f"n3 is refused (n0 to n3: {SETTING}); nothing is pending"),
         (four(n0=replica("n0", quorum=4)), "nothing is pending"),
@@ -86,8 +92,14 @@ def test_a_cluster_that_can_decide(statuses, summary):
         (four(n0=silent("n0"), n1=silent("n1"), n2=FROZEN), "no quorum is reachable"),
         (four(n0=silent("n0"), n2=FROZEN), "n2's state machine is not deterministic: see check-app"),
         (with_states("a", "b", "c", "d"), f"the state machine is not deterministic: see check-app ({DIFFER})"),
-        ([SilentNode(name, command_stall(6, 2, 9)) for name in NAMES], "no member gets past command 6/2 (it has not"),
-        ([replica(name, stall=command_stall(6, 2, 9)) for name in NAMES], "no member gets past command 6/2"),
+        (
+            [SilentNode(name, command_stall(6, 2, 9), Silence.STALLED, (6, 2)) for name in NAMES],
+            "no member gets past command 6/2 (it has not",
+        ),
+        (
+            [replica(name, stall=command_stall(6, 2, 9), stalled_command=(6, 2)) for name in NAMES],
+            "no member gets past command 6/2",
+        ),
         (with_states("a", "a", "b", "b"), "the state machine is not deterministic"),
         (with_states("a", "b", "a", "c"), "n1's and n3's state machine is not deterministic"),
         ([replica(name, disk_full=name < "n2") for name in NAMES], "the disks of n0 and n1 are full; 2 of 4"),
@@ -145,7 +157,7 @@ def test_new_members_that_wait_for_a_refused_one_cannot_decide():
 
 
 def test_members_that_only_the_client_cannot_dial_still_count():
-    hidden = {name: SilentNode(name, "no connection within 3000 ms") for name in ("n2", "n3")}
+    hidden = {name: SilentNode(name, "no connection within 3000 ms", Silence.NOT_DIALLED) for name in ("n2", "n3")}
     diagnosis = diagnose(four(**hidden))
     assert diagnosis.can_decide
     assert diagnosis.summary.startswith("n2 is connected to members, but not reachable for this client")

@@ -1,14 +1,10 @@
-"""CPU profiles: their encoding, and the file for speedscope."""
+"""CPU profiles: the file for speedscope."""
 
 from __future__ import annotations
 
 import json
-import zlib
 
-import pytest
-
-from bftkit.errors import MalformedMessage
-from bftkit.observability.cpu_profile import PROFILES, CpuProfile, speedscope
+from bftkit.observability.cpu_profile import CpuProfile, speedscope
 
 PROFILE = CpuProfile(
     "n0",
@@ -21,15 +17,8 @@ PROFILE = CpuProfile(
 )
 
 
-def test_a_profile_survives_its_encoding():
-    assert PROFILES.decode(PROFILES.encode(PROFILE)) == PROFILE
+def test_the_samples_of_all_stacks_are_counted():
     assert PROFILE.samples == 15
-
-
-@pytest.mark.parametrize("data", [b"", b"no profile", zlib.compress(b"no profile"), zlib.compress(b"\x93\xa0\x00\x90")])
-def test_other_bytes_are_malformed(data):
-    with pytest.raises(MalformedMessage):
-        PROFILES.decode(data)
 
 
 def test_speedscope_gets_a_view_for_each_thread():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from bftkit.network.priority_channel import PriorityChannel
 from bftkit.observability import stage_times
 from bftkit.observability.stage_times import StageTimes
 
@@ -33,19 +32,3 @@ def test_items_that_arrive_during_work_wait_at_most_that_long(clock):
     clock[0] += 1
     times.take(5)
     assert sums(times) == (2, 7, 3 + 41, 40)
-
-
-@pytest.mark.anyio
-async def test_a_channel_reads_the_clock_for_lists_and_not_for_items(clock, monkeypatch):
-    channel: PriorityChannel[int] = PriorityChannel([1000])
-    reads = []
-    monkeypatch.setattr(stage_times, "perf_counter_ns", lambda: reads.append(1) or clock[0])
-    for _ in range(3):
-        channel.send_many_nowait(0, range(100))
-        for item in range(100):
-            channel.send_nowait(0, item)
-        clock[0] += 7
-        assert len(await channel.receive()) == 200
-        clock[0] += 20
-    assert len(reads) <= 3 * 3
-    assert sums(channel.times) == (3, 600, 7 + 27 + 27, 27 + 27)

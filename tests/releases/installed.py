@@ -76,9 +76,9 @@ def try_command() -> None:
         command("submit put colour blue")
         command("engine swap hotstuff")
         assert json.loads(command("query get colour --json"))["result"] == '"blue"'
-        assert "pip install 'bftkit[profile]'" in command("debug profile n0 --seconds 1", 1)
     finally:
         command("down net")
+    assert "pip install 'bftkit[profile]'" in command("node run net/n0 --profile", 2)
     assert "pip install 'bftkit[dask]'" in command("sim run --engine raft --seeds 0:1 --dask tcp://127.0.0.1:1", 2)
 
 

@@ -41,7 +41,6 @@ from bftkit.replica.outputs import (
     Execute,
     InstallSnapshot,
     Refuse,
-    Report,
     SaveSnapshot,
     SendBody,
     SendSnapshotChunk,
@@ -431,9 +430,6 @@ class Host:
     def of(self, kind: type) -> list[Any]:
         """Everything of a type that was performed so far."""
         return [output for output in self.outputs if isinstance(output, kind)]
-
-    def reports(self, event: str) -> list[Report]:
-        return [report for report in self.of(Report) if report.event == event]
 
     def messages(self, kind: type) -> list[tuple[int, Any]]:
         """What waits to be delivered."""

@@ -7,7 +7,11 @@ from hypothesis import strategies as st
 
 from bftkit.core.outputs import Broadcast, CancelTimer, Send, SetTimer
 from bftkit.replica.durability_gate import DurabilityGate
-from bftkit.replica.outputs import Append, DeleteBodies, EnterEpoch, Report
+from bftkit.replica.outputs import Append, DeleteBodies, EnterEpoch
+from bftkit.replica.reports import (
+    ChangeReport,
+    ViewReport,
+)
 from tests.replica.epochs.changes import governed, link_from, place
 
 
@@ -48,8 +52,8 @@ def test_what_follows_a_barrier_waits_for_it_across_steps():
 def test_early_outputs_and_timers_overtake_a_barrier():
     gate = DurabilityGate(Disk().append, 0)
     early = [Send(1, "a", early=True), Broadcast("b", early=True), SetTimer("t", 5), CancelTimer("t")]
-    assert gate.submit([barrier(), *early, Broadcast("late"), Report("view", "")]) == early
-    assert gate.durable(1) == [Broadcast("late"), Report("view", "")]
+    assert gate.submit([barrier(), *early, Broadcast("late"), ViewReport("", 0, None)]) == early
+    assert gate.durable(1) == [Broadcast("late"), ViewReport("", 0, None)]
 
 
 def test_timers_wait_for_the_beginning_of_an_epoch_and_for_nothing_behind_it():
@@ -85,7 +89,7 @@ BEGINNING = EnterEpoch(place(0), link_from(governed()))
 def test_what_is_early_or_invisible_does_not_overtake_the_beginning_of_an_epoch():
     """The message belongs to that epoch, so the runtime can encode it only there."""
     gate = DurabilityGate(Disk().append, 0)
-    first, later = Broadcast("old", early=True), [Broadcast("new", early=True), SetTimer("t", 5), Report("epoch", "")]
+    first, later = Broadcast("old", early=True), [Broadcast("new", early=True), SetTimer("t", 5), ChangeReport("")]
     assert gate.submit([barrier(), first, BEGINNING, *later]) == [first]
     assert gate.submit([Send(1, "newer", early=True), DeleteBodies((b"d",))]) == [DeleteBodies((b"d",))]
     assert gate.durable(1) == [BEGINNING, *later, Send(1, "newer", early=True)]

@@ -180,7 +180,8 @@ def test_an_engine_is_asked_about_messages_of_its_own_epoch_only():
 
     before = ReplicaSettings(0, replace(HERE.spec, is_redundant=is_redundant), FIRST, Options())
     now = before.after(CHAIN[0].genesis(), replace(SPECS["other"], is_redundant=is_redundant))
-    says = partial(Replica.is_redundant, SimpleNamespace(settings=now, engine="the next engine"))
+    replica = SimpleNamespace(context=SimpleNamespace(settings=now), host=SimpleNamespace(engine="the next engine"))
+    says = partial(Replica.is_redundant, replica)
     assert validate_message(before, verify, 1, Note("a"), says) == Note("a")
     assert asked == []
     assert validate_message(now, verify, 1, Note("a"), says) is REDUNDANT

@@ -16,6 +16,10 @@ from bftkit.errors import ConfigurationError, CorruptLog
 from bftkit.replica.messages import FetchBodies, StableCheckpoint
 from bftkit.replica.records import RecordKind, StepRecord, split_body
 from bftkit.replica.recovery import LoggedRecord, recover
+from bftkit.replica.reports import (
+    DivergedReport,
+    UnsignedReport,
+)
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.epochs.changes import SPECS, Journey, change_of, governed, link_from, next_config, place
 from tests.replica.parts import (
@@ -129,7 +133,7 @@ def test_signatures_are_remembered_in_every_prefix():
         assert again.engine.records == [Mark(number) for number in range(1, length + 1)]
         for position in range(1, 6):
             again.do(Broadcast(Vote(0, position, B)))
-        assert len(again.reports("unsigned")) == length
+        assert len(again.of(UnsignedReport)) == length
 
 
 def test_a_record_that_replaces_earlier_ones_is_all_that_the_engine_gets():
@@ -142,7 +146,7 @@ def test_a_record_that_replaces_earlier_ones_is_all_that_the_engine_gets():
     assert again.replica.context.step_index == 2
     again.start()
     again.do(Broadcast(Vote(0, 1, B)))
-    assert len(again.reports("unsigned")) == 1
+    assert len(again.of(UnsignedReport)) == 1
 
 
 def test_batches_that_are_not_decided_are_offered_to_the_engine_again():
@@ -260,8 +264,8 @@ def test_who_has_diverged_compares_again_when_the_log_is_executed_once_more():
     assert own is not None
     theirs = msgspec.structs.replace(own, state_root=A)
     host.hear(1, StableCheckpoint(certified(theirs)))
-    (report,) = host.reports("diverged")
-    assert (report.data.own, report.data.certified) == (own, theirs)
+    (report,) = host.of(DivergedReport)
+    assert (report.states.own, report.states.certified) == (own, theirs)
 
     again = host.restarted()
     again.start()

@@ -31,7 +31,7 @@ from bftkit.core.outputs import (
 )
 from bftkit.core.statement import Statement
 from bftkit.core.votes import Evidence
-from bftkit.execution.requests import Reply, SessionOpened
+from bftkit.execution.requests import OVERLOADED, Reply, SessionOpened
 from bftkit.replica.inputs import Executed, Submission
 from bftkit.replica.messages import (
     CheckpointVote,
@@ -43,6 +43,14 @@ from bftkit.replica.messages import (
 )
 from bftkit.replica.outputs import Append, Execute, SendBody
 from bftkit.replica.records import RecordKind, StepRecord
+from bftkit.replica.reports import (
+    AccusedReport,
+    DivergedReport,
+    QuotaFullReport,
+    RejectedReport,
+    UnsignedReport,
+    ViewReport,
+)
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.parts import (
     SIGNATURE,
@@ -118,8 +126,8 @@ def test_a_signature_that_is_refused_is_dropped_and_reported_and_the_rest_goes_o
     raw_step(host, Broadcast(Vote(0, 1, A)))
     out = raw_step(host, Persist(Mark(1)), Broadcast(Vote(0, 1, B)), Send(1, Note("x")))
     assert [output.message for output in out if isinstance(output, Send | Broadcast)] == [Note("x")]
-    (report,) = [output for output in out if getattr(output, "event", "") == "unsigned"]
-    assert report.data == Statement("vote", 0, 1, B)
+    (report,) = [output for output in out if isinstance(output, UnsignedReport)]
+    assert report.statement == Statement("vote", 0, 1, B)
 
 
 def test_two_contents_in_one_step_are_one_too_many():
@@ -160,12 +168,12 @@ def test_rejections_accusations_and_views_are_reported():
     host = fresh()
     evidence = Evidence(2, Statement("v", 0, 1, A), SIGNATURE, Statement("v", 0, 1, B), SIGNATURE)
     host.do(Reject(3, "nonsense"), ReportEquivocation(evidence))
-    assert [(report.detail, report.data) for report in host.reports("rejected")] == [("nonsense", 3)]
-    assert [report.data for report in host.reports("accused")] == [evidence]
+    assert [(report.detail, report.sender) for report in host.of(RejectedReport)] == [("nonsense", 3)]
+    assert [report.evidence for report in host.of(AccusedReport)] == [evidence]
     host.engine.status_now = EngineStatus(4, 0, 0, "view change")
     host.do(CancelTimer("view"))
     host.do(CancelTimer("view"))
-    assert [report.detail for report in host.reports("view")] == ["view 0, normal", "view 4, view change"]
+    assert [report.detail for report in host.of(ViewReport)] == ["view 0, normal", "view 4, view change"]
 
 
 def test_reads_and_transfers_go_to_the_engine():
@@ -222,7 +230,7 @@ def test_an_origin_beyond_its_quota_is_refused_but_what_is_wanted_is_taken():
     for body in bodies[:3]:
         host.hear(1, body)
     assert not host.replica.bodies.is_known(bodies[2].ref.digest)
-    assert len(host.reports("quota full")) == 1
+    assert len(host.of(QuotaFullReport)) == 1
     host.do(FetchBatches((bodies[3].ref,), (1,)))
     host.hear(1, bodies[3])
     assert host.replica.bodies.holds(bodies[3].ref)
@@ -389,9 +397,7 @@ def test_who_makes_room_for_another_client_is_told_when_to_come_again():
     assert host.replica.dissemination.overload_ms(b"flood", b"4", 30) == 250
     assert host.replica.dissemination.overload_ms(b"calm", b"5", 30) == 0
     out = host.submit(Submission(5, b"5", bytes(30), 1, b"calm"))
-    assert [(refuse.token, refuse.reason, refuse.retry_after_ms) for refuse in refusals(out)] == [
-        (3, "overloaded", 250)
-    ]
+    assert [(refuse.token, refuse.reason, refuse.retry_after_ms) for refuse in refusals(out)] == [(3, OVERLOADED, 250)]
     assert refusals(host.submit()) == []
 
 
@@ -401,7 +407,7 @@ def test_while_execution_lags_clients_are_refused():
     for _ in range(3):
         host.commit()
     assert host.replica.dissemination.overload_ms(b"", b"key", 1) > 0
-    assert [refuse.reason for refuse in refusals(host.request(open_session(), token=9))] == ["overloaded"]
+    assert [refuse.reason for refuse in refusals(host.request(open_session(), token=9))] == [OVERLOADED]
     host.step(Executed(0, 3))
     assert refusals(host.request(open_session(), token=9)) == []
 
@@ -458,7 +464,7 @@ def test_a_state_that_differs_from_the_certified_one_halts_the_replica():
     for _ in range(4):
         host.commit()
     host.hear(1, StableCheckpoint(certified(checkpoint_at(4))))
-    assert host.reports("diverged")
+    assert host.of(DivergedReport)
     assert "position 4" in host.replica.halted
     assert host.engine.told(CheckpointStable) == []
     assert host.replica.step(TimerFired(9, "engine/x")) == []
@@ -469,8 +475,8 @@ def test_two_votes_of_a_member_are_accused():
     host = fresh()
     for root in (A, B):
         host.hear(2, CheckpointVote(checkpoint_at(4, root=root), SIGNATURE))
-    (report,) = host.reports("accused")
-    assert report.data.signer == 2
+    (report,) = host.of(AccusedReport)
+    assert report.evidence.signer == 2
 
 
 def test_execution_that_is_reported_twice_or_too_early_changes_nothing():

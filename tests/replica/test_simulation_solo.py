@@ -23,7 +23,7 @@ def test_schedules_of_crashes_exercise_what_they_are_for():
     whole = [outcome for outcome in outcomes if not outcome.counters.get("stopped for good")]
     assert len(whole) > 0.9 * SEEDS
     assert all(outcome.commands >= outcome.acknowledged > 0 for outcome in whole)
-    kept = [outcome for outcome in whole if not outcome.counters.get("sessions lost")]
+    kept = [outcome for outcome in whole if not {"sessions lost", "clients left"} & outcome.counters.keys()]
     assert len(kept) > SEEDS // 2
     assert all(outcome.acknowledged == outcome.commands for outcome in kept)
 

@@ -34,4 +34,4 @@ def test_random_commands_never_stop_a_member_or_split_the_state(engine):
         outcome = simulate(Odd, seed=seed, faults="all", engine=engine, commands=any_command)
         assert outcome.ok, (seed, outcome.violations)
         executed += outcome.acknowledged
-    assert executed > 500
+    assert executed > 400

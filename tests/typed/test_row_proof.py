@@ -17,7 +17,9 @@ from bftkit.admin.cluster_folder import ClusterFolder
 from bftkit.admin.member_changes import join, leave
 from bftkit.admin.operator import Operator
 from bftkit.cli.main import CHECK_FAILED, FINE, run
-from bftkit.client.admin_messages import RowRequest
+from bftkit.client.admin_messages import (
+    ProveRow,
+)
 from bftkit.client.reconfigure import ChangeConditions, SwapRequest
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.node.frontend import proofs
@@ -120,13 +122,13 @@ async def test_a_lying_member_is_passed_over(tmp_path, lie):
         await net.nodes["n0"].prove(Bank.accounts, 0, timeout=PATIENCE_S)
         prover, lies = net.nodes["n0"].runtime.prover, []
         honest = prover.prove_row
-        older = await honest(RowRequest(Bank.accounts.row_of(0), 1))
+        older = await honest(ProveRow(Bank.accounts.row_of(0), 1))
 
-        async def lying(request: RowRequest) -> Any:
+        async def lying(request: ProveRow) -> Any:
             lies.append(request)
             if lie == "an older state":
                 return older
-            answer = await honest(RowRequest(Bank.accounts.row_of(1), request.height))
+            answer = await honest(ProveRow(Bank.accounts.row_of(1), request.height))
             return answer if lie == "another row" else msgspec.structs.replace(answer, steps=())
 
         prover.prove_row = lying

@@ -50,12 +50,12 @@ if TYPE_CHECKING:
         StatesDiffer,
     )
     from bftkit.node.process import run_node
-    from bftkit.observability.cpu_profile import CpuProfile
     from bftkit.observability.node_status import (
         AuditHead,
         FirstDifference,
         Freeze,
         MissingLink,
+        Silence,
         SilentNode,
         Stage,
         Versions,
@@ -83,7 +83,6 @@ __all__ = [
     "ClientAdmin",
     "ClientCommand",
     "CommandProof",
-    "CpuProfile",
     "CredentialFiles",
     "Credentials",
     "DiskDamaged",
@@ -115,6 +114,7 @@ __all__ = [
     "RequestFile",
     "SignatureVerifier",
     "SignatureWithheld",
+    "Silence",
     "SilentNode",
     "Stage",
     "StallEnded",

@@ -23,14 +23,21 @@ import msgspec
 
 from bftkit.admin.request_file import RequestFile, keys_of_operators, read_operator_keys
 from bftkit.admin.testnet import OPERATOR_FOLDER
-from bftkit.client.admin import ClientAdmin, read_answer
-from bftkit.client.admin_messages import COMMANDS, EPOCH_HISTORIES, AdminResponse, EpochHistory, OperatorsCommand
+from bftkit.client.admin import UNREADABLE, ClientAdmin, read_answer
+from bftkit.client.admin_messages import (
+    EPOCH_HISTORIES,
+    AdminResponse,
+    ChangeStep,
+    EpochHistory,
+    GetEpochs,
+    IsChangeClosed,
+    OperatorsCommand,
+    SubmitChange,
+    TryChange,
+)
 from bftkit.client.client import Client
 from bftkit.client.config import client_parts
 from bftkit.client.reconfigure import (
-    ENDS_WITH,
-    NOT_READY,
-    WAITS_FOR,
     ChangeConditions,
     ChangePending,
     EpochRecord,
@@ -49,9 +56,7 @@ from bftkit.clock import SystemClock
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.network.addresses.book import AddressBook
-from bftkit.node.monitoring.profiler import ORDERS, ProfileOrder
-from bftkit.node.reconfig.dry_run import CHANGES, DryRun, engine_problem
-from bftkit.observability.cpu_profile import PROFILES, CpuProfile
+from bftkit.node.reconfig.dry_run import DryRun, engine_problem
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change, change_problem
@@ -69,12 +74,9 @@ UNREADY_S = 1.5
 """How long a replica must report that it cannot join the next epoch, before the change is taken back."""
 TAKE_BACK_S = 5.0
 """How long it may take until a change is taken back."""
-PROFILE_KNOWN_S = 15.0
-"""How long the answer with a profile may take, beyond the profiled time."""
 PAUSE_KNOWN_S = 1.0
 """How long to wait for measured pauses: a replica knows its own once it has executed in the new epoch."""
 
-CANCELLED_OR_LAPSED = "was cancelled, or has lapsed"
 OTHER_FIRST = "another change is under way, which was ordered first"
 NO_KEY = f"there is no operator's key in the folder {OPERATOR_FOLDER} of the cluster"
 
@@ -96,10 +98,9 @@ class Operator:
         replicas: ClientAdmin,
         genesis: Genesis,
         keys: Sequence[SigningKey] = (),
-        connects_as: bytes = b"",
         book: AddressBook | None = None,
     ) -> None:
-        """Start from the genesis of the first epoch; `connects_as` is the public key of the client."""
+        """Start from the genesis of the first epoch."""
         self.first = genesis
         self.genesis: Genesis = genesis
         """The genesis of the newest known epoch."""
@@ -108,7 +109,6 @@ class Operator:
         self._replicas = replicas
         self._book = book or AddressBook(genesis.cluster_digest())
         self._keys = tuple(keys)
-        self._connects_as = connects_as
         self._pauses: dict[int, dict[str, tuple[int, int]]] = {}
         """Measured pauses by epoch and replica."""
 
@@ -125,7 +125,7 @@ class Operator:
         settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)
         async with Client(**{**parts, "settings": settings}) as client:
             keys, book = read_operator_keys(Path(where)), parts["connector"].book
-            yield cls(client.admin, parts["settings"].genesis, keys, parts["key"].public_key, book)
+            yield cls(client.admin, parts["settings"].genesis, keys, book)
 
     @property
     def configs(self) -> list[EpochConfig]:
@@ -141,11 +141,12 @@ class Operator:
         """
         while True:
             known = self.genesis.config.epoch
-            answers = await self._replicas.ask("lineage", b"%d" % known, timeout=ANSWER_S)
+            answers = await self._replicas.ask(GetEpochs(known), timeout=ANSWER_S)
             histories = dict(_readable(answers))
             if not histories:
                 reasons = "; ".join(
-                    f"{name}: {answer.body.decode('utf-8', 'replace')}" for name, answer in answers.items()
+                    f"{name}: {answer.refusal.text if answer.refusal else UNREADABLE}"
+                    for name, answer in answers.items()
                 )
                 raise NotReady(f"no replica answers: {reasons}")
             for name, history in histories.items():
@@ -191,7 +192,7 @@ class Operator:
 
     async def _is_over(self, change: bytes) -> bool:
         """Return whether a correct replica reports that the change with this digest cannot begin any more."""
-        answers = await self._replicas.ask("over", change, timeout=ANSWER_S)
+        answers = await self._replicas.ask(IsChangeClosed(change), timeout=ANSWER_S)
         reports = [read_answer(answer, bool)[0] for answer in answers.values()]
         return reports.count(True) >= self.genesis.config.membership().quorum.weak
 
@@ -202,26 +203,6 @@ class Operator:
     async def status(self) -> list[NodeStatus | SilentNode]:
         """Return the status of every replica; see `ClientAdmin.status`."""
         return await self._replicas.status()
-
-    async def profile(self, node: str, seconds: int) -> CpuProfile:
-        """Profile a running replica for some seconds. Raises Rejected or NotReady with the reason if that fails.
-
-        One operator's key is enough, even if a change needs several.
-        """
-        if not self._keys:
-            raise ConfigurationError(NO_KEY)
-        await self.refresh()
-        # The signature binds the client's key, so that no other client can repeat the order.
-        order = ProfileOrder(node, seconds).signed(self.genesis, self._connects_as, self._signing_keys()[0])
-        if node not in self._replicas.names:
-            raise Rejected(f"there is no replica {node!r}; there are {', '.join(self._replicas.names)}")
-        # Not `ask`: the other replicas would refuse at once, and their quorum would end the wait.
-        deadline = anyio.current_time() + seconds + PROFILE_KNOWN_S
-        answer = (await self._replicas.ask_patiently((node,), "profile", ORDERS.encode(order), deadline))[node]
-        if not answer.ok:
-            reason = f"{node}: {answer.body.decode('utf-8', 'replace')}"
-            raise NotReady(reason) if answer.retry else Rejected(reason)
-        return PROFILES.decode(answer.body)
 
     # -- the next epoch ---------------------------------------------------------------------------
 
@@ -238,7 +219,7 @@ class Operator:
 
     async def dry_run(self, change: Change) -> dict[str, dict[str, Any]]:
         """Let every replica try a change without making it; return `DryRun` as a dict, or `problem` alone, by name."""
-        answers = await self._replicas.ask("rehearse", CHANGES.encode(change), timeout=ANSWER_S)
+        answers = await self._replicas.ask(TryChange(change), timeout=ANSWER_S)
         results = {name: read_answer(answer, DryRun) for name, answer in answers.items()}
         return {
             name: {"problem": problem} if result is None else msgspec.to_builtins(result)
@@ -341,8 +322,8 @@ class Operator:
         outcome = await self._outcome(change, timeout)
         if isinstance(outcome, EpochRecord):
             return outcome
-        if outcome == CANCELLED_OR_LAPSED:
-            raise Rejected(f"the change {outcome}")
+        if outcome is None:
+            raise Rejected("the change was cancelled, or has lapsed")
         try:
             await self._order(cancel(self.genesis, change.digest(), self._signing_keys()))
         except Rejected as refusal:
@@ -352,7 +333,7 @@ class Operator:
         final = await self._outcome(change, TAKE_BACK_S, is_cancelled=True)
         if isinstance(final, EpochRecord):
             return final
-        if final == CANCELLED_OR_LAPSED:
+        if final is None:
             raise Rejected(f"{outcome}; the change is taken back")
         raise ChangePending(f"{outcome}; the change may still come")
 
@@ -377,10 +358,11 @@ class Operator:
                 await anyio.sleep(POLL_S)
         raise Rejected("the epoch ended before that, or too few replicas answer")
 
-    async def _outcome(self, change: Change, timeout: float, *, is_cancelled: bool = False) -> EpochRecord | str:
+    async def _outcome(self, change: Change, timeout: float, *, is_cancelled: bool = False) -> EpochRecord | str | None:
         """Wait until a change is live, or ordered for later; return that epoch, or else the reason why it is neither.
 
-        `is_cancelled`: a cancellation was sent, so only the end of the change counts.
+        Returns None if the change was cancelled or has lapsed. `is_cancelled`: a cancellation was sent, so only the end
+        of the change counts.
         """
         deadline, unready_since = time.monotonic() + timeout, math.inf
         while True:
@@ -397,12 +379,12 @@ class Operator:
             other_first = not is_cancelled and self._pending(reports) not in (b"", change.digest())
             is_changing = self._confirmed([bool(history.phase) for history in reports])
             if histories and is_over and (is_cancelled or not is_changing):
-                return CANCELLED_OR_LAPSED
-            is_unready = any(history.phase.startswith(NOT_READY) for history in reports) and not is_cancelled
+                return None
+            is_unready = any(_is_at(history, ChangeStep.NOT_READY) for history in reports) and not is_cancelled
             unready_since = min(unready_since, now) if is_unready else math.inf
             ends_at = self._confirmed([history.ends_at for history in own]) if not is_cancelled else 0
-            is_waiting = self._confirmed([history.phase.startswith(WAITS_FOR) for history in own]) and not is_cancelled
-            is_later = any(history.phase.startswith((WAITS_FOR, ENDS_WITH)) for history in reports)
+            is_waiting = self._confirmed([_is_at(each, ChangeStep.WAITS_FOR_TIME) for each in own]) and not is_cancelled
+            is_later = any(_is_at(history, ChangeStep.WAITS_FOR_TIME, ChangeStep.END_ORDERED) for history in reports)
             if (change.at and ends_at) or is_waiting or (other_first and is_later):
                 deadline = min(deadline, now + SCHEDULED_S)
             if now > deadline or now - unready_since > UNREADY_S:
@@ -414,7 +396,7 @@ class Operator:
             from_time = None if ends_at else date_of(change.not_before_ms)
             return epoch_record(change.config, ends_at, live=False, from_time=from_time)
         silent = [f"{name} does not answer" for name in self._replicas.names if name not in histories]
-        phases = [f"{name}: {history.phase}" for name, history in histories.items() if history.phase]
+        phases = [f"{name}: {history.phase.text}" for name, history in histories.items() if history.phase]
         return "; ".join([*silent, *phases]) or "the change was not ordered in time"
 
     def _live_record(self, change: Change) -> EpochRecord:
@@ -443,19 +425,24 @@ class Operator:
         """
         # Before the request is sent: a replica may accept it and then disconnect.
         reached = self._replicas.connected_names()
-        answers = await self._replicas.ask("change", COMMANDS.encode(command), timeout=ANSWER_S)
-        if not any(answer.ok for answer in answers.values()):
-            reasons = "; ".join(dict.fromkeys(answer.body.decode("utf-8", "replace") for answer in answers.values()))
+        answers = await self._replicas.ask(SubmitChange(command), timeout=ANSWER_S)
+        refusals = [answer.refusal.text for answer in answers.values() if answer.refusal is not None]
+        if len(refusals) == len(answers):
+            reasons = "; ".join(dict.fromkeys(refusals))
             may_all_be_faulty = 0 < len(reached) < self.genesis.config.membership().quorum.weak
-            if may_all_be_faulty or any(answer.retry for name, answer in answers.items() if name in reached):
+            if may_all_be_faulty or any(not answer.is_final for name, answer in answers.items() if name in reached):
                 raise ChangePending(f"no replica has confirmed the request, and one may have accepted it: {reasons}")
             raise Rejected(reasons)
+
+
+def _is_at(history: EpochHistory, *steps: ChangeStep) -> bool:
+    return history.phase is not None and history.phase.step in steps
 
 
 def _readable(answers: Mapping[str, AdminResponse]) -> Iterator[tuple[str, EpochHistory]]:
     for name, answer in answers.items():
         try:
-            if answer.ok:
+            if answer.refusal is None:
                 yield name, EPOCH_HISTORIES.decode(answer.body)
         except MalformedMessage:
             continue  # from a faulty replica: as good as no answer

@@ -7,6 +7,7 @@ also works on the log of a running node: records that are being written may be m
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -24,12 +25,16 @@ from bftkit.storage.wal.record import RecordHeader
 from bftkit.storage.wal.recovery import MARK_NAME, Mark, read_mark
 from bftkit.storage.wal.segment import SegmentReader, list_segments, read_segment_header, segment_name
 
-TORN = "an unfinished flush, under way or cut short by a crash: it was never relied on, and the next start removes it"
-FETCHED = "a batch that other members have: the node starts without it, and fetches it if needed"
-FATAL = (
-    "this was durable, and may have recorded a vote: the node does not start. Replace the member by one with "
-    "a new identity, as `bftkit cluster replace` does"
-)
+Severity = Literal["torn", "fetched", "fatal"]
+"""What a damaged place means for the node."""
+
+_MEANINGS: dict[Severity, str] = {
+    "torn": "an unfinished flush, under way or cut short by a crash: it was never relied on, and the next start "
+    "removes it",
+    "fetched": "a batch that other members have: the node starts without it, and fetches it if needed",
+    "fatal": "this was durable, and may have recorded a vote: the node does not start. Replace the member by one with "
+    "a new identity, as `bftkit cluster replace` does",
+}
 
 _ATTEMPTS = 3
 """How often to inspect a log again whose files have changed during the inspection."""
@@ -45,7 +50,9 @@ class Damage(msgspec.Struct, frozen=True):
     index: int
     """The first affected record."""
     fault: str
+    severity: Severity
     meaning: str
+    """The severity in words."""
 
 
 class SegmentSummary(msgspec.Struct, frozen=True):
@@ -87,12 +94,12 @@ class LogReport(msgspec.Struct):
     @property
     def ok(self) -> bool:
         """Whether all durable records are intact."""
-        return all(damage.meaning == TORN for damage in self.damage)
+        return all(damage.severity == "torn" for damage in self.damage)
 
     @property
     def starts(self) -> bool:
         """Whether a node would start from this log."""
-        return all(damage.meaning != FATAL for damage in self.damage)
+        return all(damage.severity != "fatal" for damage in self.damage)
 
 
 def log_place(path: Path) -> Path:
@@ -168,7 +175,7 @@ class _Inspection:
             slot = DurableMark(self._storage, self._directory, MARK_NAME, self._identity)
         except CorruptLog as error:
             self.report.damaged_marks = 2
-            self._note(error.path, 0, 0, "both copies of the mark are damaged", FATAL)
+            self._note(error.path, 0, 0, "both copies of the mark are damaged", "fatal")
             return Mark()
         self.report.damaged_marks = slot.damaged
         return read_mark(slot) or Mark()
@@ -177,7 +184,7 @@ class _Inspection:
         """Yield the segments, and report those that the mark refers to and that are missing."""
         for needed in (self._mark.first_index, self._mark.newest_segment):
             if needed and needed not in firsts:
-                self._note(self._path(needed), 0, needed, "the file is missing", FATAL)
+                self._note(self._path(needed), 0, needed, "the file is missing", "fatal")
         yield from firsts
 
     def _segment(self, first: int, before: SegmentReader | None, *, last: bool) -> SegmentReader | None:
@@ -186,18 +193,18 @@ class _Inspection:
         try:
             reader = SegmentReader(self._storage, self._directory, first, self._identity)
         except CorruptLog as error:
-            self._note(path, 0, first, str(error), FATAL)
+            self._note(path, 0, first, str(error), "fatal")
             self.report.segments.append(SegmentSummary(path, first, first - 1, self._storage.size(path)))
             return None
         place = reader.header.first_index, reader.header.previous
         # `before` is None for the first segment, and behind damage, where the hash chain is unknown.
         if before is not None and place != (before.next_index, before.chain):
-            self._note(path, 0, first, f"it does not follow from {before.path}", FATAL)
+            self._note(path, 0, first, f"it does not follow from {before.path}", "fatal")
         for scanned in reader.walk(can_lack=lambda header: self._can_lack(reader, header, last)):
             header = scanned.header
             self._counts[header.epoch, header.kind] += 1
             if scanned.payload is None:
-                self._note(path, scanned.offset, header.index, "its payload is damaged", FETCHED)
+                self._note(path, scanned.offset, header.index, "its payload is damaged", "fetched")
             elif header.kind == RecordKind.COMMIT:
                 self._take_position(_commits.decode(scanned.payload).position)
         self.report.segments.append(SegmentSummary(path, first, reader.next_index - 1, reader.size))
@@ -205,7 +212,7 @@ class _Inspection:
         if reader.fault or (last and reader.next_index <= self._mark.durable_index):
             torn = last and not self._was_durable(reader, reader.next_index)
             fault = reader.fault or "the file ends before it"
-            self._note(path, reader.end, reader.next_index, fault, TORN if torn else FATAL)
+            self._note(path, reader.end, reader.next_index, fault, "torn" if torn else "fatal")
             return None
         return reader
 
@@ -221,8 +228,8 @@ class _Inspection:
         report.first_position = position if report.first_position is None else min(position, report.first_position)
         report.last_position = position if report.last_position is None else max(position, report.last_position)
 
-    def _note(self, file: str, offset: int, index: int, fault: str, meaning: str) -> None:
-        self.report.damage.append(Damage(file, offset, index, fault, meaning))
+    def _note(self, file: str, offset: int, index: int, fault: str, severity: Severity) -> None:
+        self.report.damage.append(Damage(file, offset, index, fault, severity, _MEANINGS[severity]))
 
     def _path(self, first: int) -> str:
         return f"{self._directory}/{segment_name(first)}" if self._directory else segment_name(first)

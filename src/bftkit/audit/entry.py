@@ -33,8 +33,6 @@ class AuditAction(Enum):
     """The node has started; with the digests of its files."""
     STOPPED = "node.stopped"
     """The node has stopped, in order or because of a failure. After a crash or a kill this entry is missing."""
-    PROFILED = "node.profiled"
-    """An operator has requested a profile of the running node."""
     SNAPSHOT_READ = "snapshot.read"
     """An operator has begun to fetch a snapshot, and with it the whole state, for a backup."""
     FILE_CHANGED = "file.changed"
@@ -72,7 +70,6 @@ class AuditAction(Enum):
 CONTROLS: dict[AuditAction, str] = {
     AuditAction.STARTED: "A.8.15",
     AuditAction.STOPPED: "A.8.15",
-    AuditAction.PROFILED: "A.8.18",
     AuditAction.SNAPSHOT_READ: "A.8.13",
     AuditAction.FILE_CHANGED: "A.8.9",
     AuditAction.ENGINE_REQUESTED: "A.8.9",

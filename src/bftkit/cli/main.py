@@ -128,7 +128,6 @@ class Bftkit(LazyGroup):
         "config": "config:config",
         "audit": "audit:audit",
         "wal": "wal:wal",
-        "debug": "debug:debug",
         "bench": "bench:bench",
         "sim": "sim:sim",
     }

@@ -1,12 +1,17 @@
 """`bftkit node`: run one node in the foreground."""
 
+import json
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import rich_click as click
 
 from bftkit.cli.main import VerbGroup
 from bftkit.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from bftkit.observability.cpu_profile import CpuProfile
 
 
 @click.group(cls=VerbGroup)
@@ -28,7 +33,6 @@ def run(folder: Path, log_format: str, profile: bool) -> int:
 
 
 def _run_profiled(folder: Path) -> int:
-    from bftkit.cli.debug.profile import report_text, write_profile
     from bftkit.observability.sampler import ENDING_S, Sampler
 
     name = (folder if folder.is_dir() else folder.parent).resolve().name
@@ -41,6 +45,36 @@ def _run_profiled(folder: Path) -> int:
         profile = sampler.result(ENDING_S)
     click.echo(report_text(profile, write_profile(profile)))
     return code
+
+
+def write_profile(profile: "CpuProfile") -> Path:
+    """Write a profile to NODE.speedscope.json, and return the path; raises ConfigurationError if that fails."""
+    from bftkit.observability.cpu_profile import speedscope
+
+    file = Path(f"{profile.process}.speedscope.json")
+    try:
+        file.write_text(json.dumps(speedscope(profile)) + "\n", encoding="utf-8")
+    except OSError as error:
+        raise ConfigurationError(f"{file} cannot be written: {error.strerror}") from error
+    return file
+
+
+def report_text(profile: "CpuProfile", file: Path) -> str:
+    """Return the summary of a profile as lines of text."""
+    from bftkit.observability.code_areas import shares_by_area
+    from bftkit.observability.cpu_profile import RATE
+
+    seconds, busy_s = profile.elapsed_ms / 1_000, profile.samples / RATE
+    return "\n".join(
+        [
+            f"{profile.process} was profiled for {seconds:.1f} s: {busy_s:.1f} s of work",
+            "",
+            "share   area",
+            *(f"{share:6.1%}  {area}" for area, share in shares_by_area(profile).items()),
+            "",
+            f"{file} has every function: open it at https://www.speedscope.app, or with `speedscope {file}`",
+        ]
+    )
 
 
 def _run(folder: Path) -> int:

@@ -1,6 +1,5 @@
 """`bftkit up` and `bftkit down`: start and stop all nodes of a folder on this machine."""
 
-import signal
 import sys
 import time
 from pathlib import Path
@@ -17,7 +16,6 @@ if TYPE_CHECKING:
     from bftkit.bench.load.cluster import NodeProcess
     from bftkit.reconfig.policy import EngineProposal
 
-STOP_TIMEOUT_S = 5.0
 WATCH_S = 0.2
 """Pause between two checks of the nodes and the genesis file."""
 
@@ -88,6 +86,7 @@ def _require_client(directory: Path, folders: list[Path]) -> None:
 
 
 def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: bool) -> int:
+    from bftkit.bench.load.cluster import stop_nodes
     from bftkit.config.loader import GENESIS_FILE
     from bftkit.node.reconfig.config_watch import RequestedEngines
 
@@ -113,7 +112,7 @@ def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: 
         return FINE
     finally:
         if not detach:
-            _stop(nodes)
+            stop_nodes(nodes)
     return CHECK_FAILED
 
 
@@ -145,26 +144,17 @@ async def _swap(directory: Path, requested: "EngineProposal") -> None:
         print_progress(f"the engine was not swapped: {error}")
 
 
-def _stop(nodes: "list[NodeProcess]") -> None:
-    # Signal all nodes first, so that they stop at the same time.
-    for node in nodes:
-        node.signal(signal.SIGTERM)
-    for node in nodes:
-        if not node.wait(STOP_TIMEOUT_S):
-            node.signal(signal.SIGKILL)
-            node.wait(STOP_TIMEOUT_S)
-
-
 def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool) -> bool:
     """Wait for the nodes, and print which have joined; return whether all have.
 
     Nodes that turn out to be no members any more are stopped, and removed from the list.
     """
     from bftkit.admin.retirement import retired_folders
+    from bftkit.bench.load.cluster import stop_nodes
     from bftkit.bench.load.joining import wait_until_joined
 
     outcome = anyio.run(wait_until_joined, _cluster_around(directory), nodes)
-    _stop([node for node in nodes if node.name in outcome.removed])
+    stop_nodes([node for node in nodes if node.name in outcome.removed])
     nodes[:] = [node for node in nodes if node.name not in outcome.removed]
     retired = sorted({*outcome.removed, *(folder.name for folder in retired_folders(directory))})
     joined = len(nodes) - len(outcome.not_joined)

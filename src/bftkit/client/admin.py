@@ -1,12 +1,19 @@
 """What tools ask the replicas of a cluster, outside its log: their status, explanations and proofs."""
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from typing import TypeVar
 
 import anyio
 import msgspec
 
-from bftkit.client.admin_messages import AdminRequest, AdminResponse
+from bftkit.client.admin_messages import (
+    AdminOperation,
+    AdminRequest,
+    AdminResponse,
+    GetExplanation,
+    GetStatus,
+)
 from bftkit.client.admin_queries import LAST_REPLIES_S, RETRY_S, AdminQueries, SendQuery
 from bftkit.client.connector import NO_ANSWER, Reachability
 from bftkit.client.epoch_tracker import EpochTracker
@@ -14,12 +21,19 @@ from bftkit.client.ordered_reads import ClientReads
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt
 from bftkit.execution.command_proof import CommandProof
+from bftkit.execution.requests import Reason, RefusalCode
 from bftkit.observability.causes import Survey
-from bftkit.observability.node_status import NodeStatus, SilentNode
+from bftkit.observability.node_status import NodeStatus, Silence, SilentNode
 
 UNREADABLE = "its answer cannot be read"
 """The problem of a replica whose response has the wrong form."""
-STILL_HEARD = f"{NO_ANSWER}, but members hear it: it is busy, or has just hung"
+STILL_HEARD = f"{NO_ANSWER.text}, but members hear it: it is busy, or has just hung"
+
+_SILENCES = {
+    RefusalCode.NO_ANSWER: Silence.NO_ANSWER,
+    RefusalCode.NOT_DIALLED: Silence.NOT_DIALLED,
+    RefusalCode.STALLED: Silence.STALLED,
+}
 
 T = TypeVar("T")
 
@@ -70,22 +84,20 @@ class ClientAdmin:
         self._require_open()
         await self._epochs.wait_until_known()
         deadline = anyio.current_time() + timeout
-        answers = await self.ask("status", timeout=timeout)
+        answers = await self.ask(GetStatus(), timeout=timeout)
         first = Survey(status_reports(answers))
-        if late := [each.id for each in first.silent if each.id in first.heard and each.error == NO_ANSWER]:
-            answers |= await self.ask_patiently(late, "status", b"", deadline)
+        if late := [each.id for each in first.silent if each.id in first.heard and each.cause is Silence.NO_ANSWER]:
+            answers |= await self.ask_patiently(late, GetStatus(), deadline)
             # What the others have said about those replicas is old by now.
-            answers |= await self._ask_some([each.id for each in first.answering], "status", b"", LAST_REPLIES_S)
+            answers |= await self._ask_some([each.id for each in first.answering], GetStatus(), LAST_REPLIES_S)
         reports = status_reports(answers)
-        heard = Survey(reports).heard
-        return [
-            SilentNode(each.id, STILL_HEARD) if each.id in heard and each == SilentNode(each.id, NO_ANSWER) else each
-            for each in reports
-        ]
+        last = Survey(reports)
+        busy = {each.id for each in last.silent if each.id in last.heard and each.cause is Silence.NO_ANSWER}
+        return [SilentNode(each.id, STILL_HEARD, Silence.NO_ANSWER) if each.id in busy else each for each in reports]
 
     async def explain(self, *, timeout: float = 2.0, expected: Collection[str] = ()) -> dict[str, list[str]]:
         """Return, by name, what each replica waits for, in sentences; `expected` is as for `ask`."""
-        return explanations(await self.ask("explain", timeout=timeout, expected=expected))
+        return explanations(await self.ask(GetExplanation(), timeout=timeout, expected=expected))
 
     async def prove(self, command: Receipt | tuple[int, bytes], *, timeout: float = 10.0) -> CommandProof:
         """Return a proof that a command of this client is in the log; it can be verified without any member.
@@ -112,12 +124,12 @@ class ClientAdmin:
         self._require_open()
         return int((await self._reads.read(None, timeout)).answer)
 
-    async def ask_one(self, name: str, verb: str, body: bytes, *, timeout: float) -> AdminResponse | None:
+    async def ask_one(self, name: str, operation: AdminOperation, *, timeout: float) -> AdminResponse | None:
         """Send an `AdminRequest` to one replica; return None if it does not respond within `timeout` seconds."""
-        return (await self._ask_some((name,), verb, body, timeout)).get(name)
+        return (await self._ask_some((name,), operation, timeout)).get(name)
 
     async def ask(
-        self, verb: str, body: bytes = b"", *, timeout: float = 2.0, expected: Collection[str] = ()
+        self, operation: AdminOperation, *, timeout: float = 2.0, expected: Collection[str] = ()
     ) -> dict[str, AdminResponse]:
         """Send an `AdminRequest` to every replica; return the responses by name, also a failed one for each timeout.
 
@@ -126,13 +138,13 @@ class ClientAdmin:
         """
         self._require_open()
         deadline = anyio.current_time() + timeout
-        responses = await self._queries.ask_all(verb, self._send, timeout, body)
+        responses = await self._queries.ask_all(operation, self._send, timeout)
         answers = {name: each or self._failed(name) for name, each in zip(self.names, responses, strict=True)}
         late = [name for name, each in zip(self.names, responses, strict=True) if each is None and name in expected]
-        return answers | await self.ask_patiently(late, verb, body, deadline)
+        return answers | await self.ask_patiently(late, operation, deadline)
 
     async def ask_patiently(
-        self, names: Collection[str], verb: str, body: bytes, deadline: float
+        self, names: Collection[str], operation: AdminOperation, deadline: float
     ) -> dict[str, AdminResponse]:
         """Ask these replicas until each has responded or proved unreachable; their handshakes may be under way.
 
@@ -140,17 +152,19 @@ class ClientAdmin:
         """
         answers: dict[str, AdminResponse] = {}
         while (left_s := deadline - anyio.current_time()) > 0:
-            missing = [name for name in names if name not in answers and self._problem_of(name) == NO_ANSWER]
+            missing = [
+                name for name in names if name not in answers and self._problem_of(name).code is RefusalCode.NO_ANSWER
+            ]
             if not missing:
                 break
-            arrived = await self._ask_some(missing, verb, body, left_s)
+            arrived = await self._ask_some(missing, operation, left_s)
             answers |= arrived
             if not arrived:
                 await anyio.sleep(RETRY_S)
         return {name: answers.get(name) or self._failed(name) for name in names}
 
     async def _ask_some(
-        self, names: Collection[str], verb: str, body: bytes, timeout: float
+        self, names: Collection[str], operation: AdminOperation, timeout: float
     ) -> dict[str, AdminResponse]:
         """Ask these replicas once, and return the responses that arrive."""
         self._require_open()
@@ -160,30 +174,40 @@ class ClientAdmin:
             asked[replica] = self.names[replica]
             return asked[replica] in names and self._send(replica, request)
 
-        responses = await self._queries.ask_all(verb, send, timeout, body)
+        responses = await self._queries.ask_all(operation, send, timeout)
         return {asked[replica]: each for replica, each in enumerate(responses) if each is not None}
 
-    def _problem_of(self, name: str) -> str:
-        return self._reachability.problem_of(self.names.index(name)) if name in self.names else "it has left the group"
+    def _problem_of(self, name: str) -> Reason:
+        if name not in self.names:
+            return Reason.unavailable("it has left the group")
+        return self._reachability.problem_of(self.names.index(name))
 
     def _failed(self, name: str) -> AdminResponse:
-        return AdminResponse(0, False, self._problem_of(name).encode(), retry=True)
+        return AdminResponse(0, refusal=self._problem_of(name))
 
 
 def status_reports(answers: Mapping[str, AdminResponse]) -> list[NodeStatus | SilentNode]:
-    """Decode the answers to "status", sorted by name."""
+    """Decode the answers to `GetStatus`, sorted by name."""
     reports: list[NodeStatus | SilentNode] = []
     for name, answer in sorted(answers.items()):
         report, problem = read_answer(answer, NodeStatus)
         if report is not None and report.id != name:
             # The handshake has proved the name; a faulty member must not report in the place of another.
             report, problem = None, "its status has the name of another member"
-        reports.append(SilentNode(name, problem) if report is None else report)
+        reports.append(_silent_node(name, problem, answer) if report is None else report)
     return reports
 
 
+def _silent_node(name: str, problem: str, answer: AdminResponse) -> SilentNode:
+    cause = Silence.OTHER if answer.refusal is None else _SILENCES.get(answer.refusal.code, Silence.OTHER)
+    if cause is Silence.STALLED:
+        with suppress(ValueError, RecursionError):  # `null`, or nonsense from a faulty member
+            return SilentNode(name, problem, cause, msgspec.json.decode(answer.body, type=tuple[int, int]))
+    return SilentNode(name, problem, cause)
+
+
 def explanations(answers: Mapping[str, AdminResponse]) -> dict[str, list[str]]:
-    """Decode the answers to "explain": by name, what each replica waits for."""
+    """Decode the answers to `GetExplanation`: by name, what each replica waits for."""
     decoded = {name: read_answer(answer, list[str]) for name, answer in sorted(answers.items())}
     return {
         name: [f"It does not answer: {problem}."] if lines is None else lines
@@ -193,8 +217,8 @@ def explanations(answers: Mapping[str, AdminResponse]) -> dict[str, list[str]]:
 
 def read_answer(answer: AdminResponse, kind: type[T]) -> tuple[T | None, str]:
     """Decode a JSON answer of the given type; return it, or None, with the problem to report if it is unusable."""
-    if not answer.ok:
-        return None, answer.body.decode("utf-8", "replace")
+    if answer.refusal is not None:
+        return None, answer.refusal.text
     try:
         return msgspec.json.decode(answer.body, type=kind), UNREADABLE
     except (ValueError, RecursionError):

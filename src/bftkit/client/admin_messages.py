@@ -1,69 +1,197 @@
 """Admin requests to one node, outside the replicated log, and the responses: all message types."""
 
+from enum import IntEnum
+from typing import Annotated
+
 import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.execution.requests import Reason
+from bftkit.execution.sessions import TAG_BYTES
+from bftkit.reconfig.change import Change
 from bftkit.reconfig.commands import CancelChange, ProposeChange
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.reconfig.inclusion_proof import InclusionProof
 from bftkit.wire.codec import Codec
 
-READS_ARE_ORDERED = "the engine orders reads in the log"
-"""Reason for refusing a "read" where a replica cannot know whether its own state is recent."""
-
 NOTIFICATION = 0
 """Id of responses without a request: a node sends its `EpochHistory` when it enters another epoch."""
 
 AVAILABILITY = -1
-"""Id of the responses in which a node says whether clients should send it commands (`ok`), or why not (`body`). It
+"""Id of the responses in which a node says whether clients should send it commands, or why not (`refusal`). It
 sends one on each new connection, and one whenever that changes."""
+
+LEADERSHIP = -2
+"""Id of the responses in which a node of a crash-tolerant epoch says whether it leads, or not (`refusal`). It sends one
+whenever that changes, and the last one on each new connection."""
+
+
+OperatorsCommand = ProposeChange | CancelChange
+"""What operators may have ordered."""
+
+MAX_NUMBER = 2**62
+"""Greatest epoch or height that a request may name."""
+
+_Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
+
+
+# The tags are part of the protocol with clients, so they must not change.
+class _Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Base class of what an `AdminRequest` asks for."""
+
+
+class GetStatus(_Operation, frozen=True, tag=0):
+    """Return the `NodeStatus`, as JSON."""
+
+
+class GetMachine(_Operation, frozen=True, tag=1):
+    """Return a `MachineReport`, as JSON."""
+
+
+class GetExplanation(_Operation, frozen=True, tag=2):
+    """Return what the node waits for, as a JSON list of sentences."""
+
+
+class GetEpochs(_Operation, frozen=True, tag=3):
+    """Return the `EpochHistory` after an epoch."""
+
+    after: _Number
+
+
+class StaleQuery(_Operation, frozen=True, tag=4):
+    """Return the application's answer, from a state that may be old."""
+
+    query: bytes
+
+
+class LinearizableQuery(_Operation, frozen=True, tag=5):
+    """Return the application's answer, after executing everything that was decided before."""
+
+    query: bytes
+
+
+class ProveBatch(_Operation, frozen=True, tag=6):
+    """Return the batch at a height, with an `InclusionProof`."""
+
+    height: _Number
+
+
+class ProveRow(_Operation, frozen=True, tag=7):
+    """Return a row at a certified checkpoint, as a `RowAnswer`."""
+
+    row: bytes
+    """Its key, see `bftkit.typed.keys`."""
+    height: int
+    """The state must be of this height or a later one."""
+
+
+class SubmitChange(_Operation, frozen=True, tag=8):
+    """Have a command of the operators ordered. No other operation goes through the log."""
+
+    command: OperatorsCommand
+
+
+class TryChange(_Operation, frozen=True, tag=9):
+    """Return the result of a change without making it: a `DryRun`, as JSON."""
+
+    change: Change
+
+
+class IsChangeClosed(_Operation, frozen=True, tag=10):
+    """Return whether the change with this digest can no longer begin, as JSON."""
+
+    digest: bytes
+
+
+class GetSnapshot(_Operation, frozen=True, tag=11):
+    """Return the `SnapshotList` of the node, or one chunk of a snapshot; for operators only."""
+
+    operator: bytes
+    """Public key of the operator who signs."""
+    signature: bytes
+    height: int = 0
+    """With `chunk`, the height of its snapshot. Without: the node takes a snapshot unless it has one as high."""
+    chunk: int | None = None
+
+
+class Listen(_Operation, frozen=True, tag=12):
+    """Send this connection only the replies that it waits for; there is no response.
+
+    Without it, a connection gets every reply to its key, from every member.
+    """
+
+    tag: Annotated[bytes, msgspec.Meta(min_length=TAG_BYTES, max_length=TAG_BYTES)] | None
+    """The end of all nonces of this client; None if it uses sessions of others too."""
+    one_suffices: bool
+    """Whether the client accepts a single reply. In a crash-tolerant epoch, only the member that has taken a request
+    then answers it."""
+
+
+NodeOperation = (
+    GetStatus
+    | GetMachine
+    | GetExplanation
+    | GetEpochs
+    | ProveBatch
+    | ProveRow
+    | SubmitChange
+    | TryChange
+    | IsChangeClosed
+    | GetSnapshot
+)
+"""The operations that do not query the application."""
+
+AdminOperation = NodeOperation | StaleQuery | LinearizableQuery | Listen
+"""Everything that a node does for one client, outside its sessions."""
 
 
 class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A request to one node, which `verb` selects.
-
-    ========= =============================================================== ============================
-    verb      the node returns or does                                        body
-    ========= =============================================================== ============================
-    status    its status, as JSON                                             empty
-    machine   a `MachineReport`, as JSON                                      empty
-    explain   what it waits for, in sentences, as JSON                        empty
-    profile   a `CpuProfile`; for operators only                              a `ProfileOrder`
-    backup    its snapshots, or a chunk of one; for operators only             a `BackupRequest`
-    lineage   the `EpochHistory` since an epoch                               the epoch, decimal
-    prove     the batch at a height, with an `InclusionProof`                 the height, decimal
-    prove-row a row at a certified checkpoint, as a `RowAnswer`               a `RowRequest`
-    change    orders a command of the operators                               the encoded command
-    over      whether a change can no longer take effect, as JSON             digest of the change
-    rehearse  the result of a change, without making it, as JSON              the change
-    query     the application's answer, from a state that may be old          the query
-    read      the same, after executing everything that was decided before    the query
-    ========= =============================================================== ============================
-
-    "query" and "read" do not change the state.
-    """
+    """A request to one node."""
 
     id: int
     """Number of the request; the response repeats it."""
-    verb: str
-    body: bytes = b""
+    operation: AdminOperation
 
 
 class AdminResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The response to an `AdminRequest`."""
 
     id: int
-    ok: bool
-    body: bytes
-    """What the verb returns; if `ok` is false, the reason as text."""
+    body: bytes = b""
+    """What the operation returns. A refusal has none, except `STALLED`: the `NodeStatus.stalled_command`, as JSON."""
     height: int = 0
     """Height up to which the application had executed the log."""
-    retry: bool = False
-    """If `ok` is false: whether another node, or this one later, may answer."""
+    refusal: Reason | None = None
+    """Why the node does not serve the request; None if it does."""
+
+    @property
+    def is_final(self) -> bool:
+        """Return whether this is an answer or a refusal for good, so that repeating the request would not help."""
+        return self.refusal is None or not self.refusal.is_temporary
 
 
-OperatorsCommand = ProposeChange | CancelChange
-"""What operators may send as "change"."""
+class ChangeStep(IntEnum):
+    """How far a replica is with a reconfiguration. The numbers are part of the protocol with clients."""
+
+    PREPARING = 0
+    """Members are getting ready."""
+    NOT_READY = 1
+    """This replica cannot join the next epoch."""
+    WAITS_FOR_TIME = 2
+    """Enough members are ready, and only the chosen time is missing."""
+    END_ORDERED = 3
+    """The last height of the epoch is ordered."""
+    SEALED = 4
+    """The epoch has ended."""
+    CERTIFYING = 5
+    """Members sign what the next epoch starts from."""
+
+
+class ChangePhase(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The progress of a reconfiguration at one replica: programs decide by `step`, people read `text`."""
+
+    step: ChangeStep
+    text: str
 
 
 class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -73,8 +201,8 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """The epoch that the node is in."""
     height: int
     """Height up to which it has executed the log."""
-    phase: str
-    """Progress of the reconfiguration under way; empty without one."""
+    phase: ChangePhase | None
+    """Progress of the reconfiguration under way; None without one."""
     change: bytes
     """Digest of the reconfiguration under way; empty without one."""
     ends_at: int
@@ -86,15 +214,6 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     of that time had passed when the epoch began."""
 
 
-class RowRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A request for the proof of a row."""
-
-    row: bytes
-    """Its key, see `bftkit.typed.keys`."""
-    height: int
-    """The state must be of this height or a later one."""
-
-
 class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The stable checkpoint of a node, and the steps from its state root to a row."""
 
@@ -102,8 +221,7 @@ class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     steps: tuple[bytes, ...]
 
 
-ROW_REQUESTS: Codec[RowRequest] = Codec(RowRequest)
+ADMIN_REQUESTS: Codec[AdminRequest] = Codec(AdminRequest)
 ROW_ANSWERS: Codec[RowAnswer] = Codec(RowAnswer)
 EPOCH_HISTORIES: Codec[EpochHistory] = Codec(EpochHistory)
-COMMANDS: Codec[OperatorsCommand] = Codec(OperatorsCommand)
 PROOFS: Codec[InclusionProof] = Codec(InclusionProof)

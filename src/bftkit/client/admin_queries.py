@@ -5,7 +5,11 @@ from collections.abc import Callable, Container, Sequence
 
 import anyio
 
-from bftkit.client.admin_messages import AdminRequest, AdminResponse
+from bftkit.client.admin_messages import (
+    AdminOperation,
+    AdminRequest,
+    AdminResponse,
+)
 from bftkit.client.reply_quorum import has_reply_quorum
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady, Rejected
@@ -85,22 +89,20 @@ class AdminQueries:
         query = self._pending[self._last_number] = _PendingQuery()
         return self._last_number, query
 
-    def _send_to_all(self, verb: str, body: bytes, send: SendQuery) -> tuple[int, _PendingQuery]:
+    def _send_to_all(self, operation: AdminOperation, send: SendQuery) -> tuple[int, _PendingQuery]:
         number, query = self._open()
         for replica in range(self.quorum.members):
-            if send(replica, AdminRequest(number, verb, body)):
+            if send(replica, AdminRequest(number, operation)):
                 query.missing.add(replica)
         return number, query
 
-    async def ask_all(
-        self, verb: str, send: SendQuery, timeout: float, body: bytes = b""
-    ) -> list[AdminResponse | None]:
+    async def ask_all(self, operation: AdminOperation, send: SendQuery, timeout: float) -> list[AdminResponse | None]:
         """Query all replicas and return their responses by index; None for each that did not respond in time.
 
         Once a quorum has responded, the others get three times as long as that took: one frozen replica must not delay
         what all others say.
         """
-        number, query = self._send_to_all(verb, body, send)
+        number, query = self._send_to_all(operation, send)
         began, has_quorum = anyio.current_time(), False
         try:
             with anyio.move_on_after(timeout) as scope:
@@ -113,7 +115,7 @@ class AdminQueries:
             del self._pending[number]
         return [query.responses.get(replica) for replica in range(self.quorum.members)]
 
-    async def quorum_reply(self, verb: str, body: bytes, send: SendQuery, timeout: float) -> bytes:
+    async def quorum_reply(self, operation: AdminOperation, send: SendQuery, timeout: float) -> bytes:
         """Query all replicas until enough of them give equal answers, and return that answer.
 
         Raises:
@@ -123,7 +125,7 @@ class AdminQueries:
         responses: dict[int, AdminResponse] = {}
         with anyio.move_on_after(timeout):
             while not self._closed:
-                number, query = self._send_to_all(verb, body, send)
+                number, query = self._send_to_all(operation, send)
                 try:
                     answer = await self._agreed(query)
                 finally:
@@ -141,9 +143,9 @@ class AdminQueries:
         while True:
             # A replica that cannot answer yet has no opinion, so its response is not compared.
             answers = {
-                replica: (response.ok, response.body)
+                replica: (response.refusal, response.body)
                 for replica, response in query.responses.items()
-                if not response.retry
+                if response.is_final
             }
             for replica, answer in answers.items():
                 if has_reply_quorum(answers, answer, self.quorum):
@@ -152,13 +154,12 @@ class AdminQueries:
                 return None
             await query.changed.wait()
 
-    async def first_reply(self, verb: str, body: bytes, send: SendQuery, timeout: float) -> AdminResponse:
-        """Return the first response of any replica; query one at a time, and the next when it is slow.
+    async def first_reply(self, operation: AdminOperation, send: SendQuery, timeout: float) -> AdminResponse:
+        """Return the first answer or final refusal of any replica; query one at a time, and the next when it is slow.
 
         Only for groups in which a single reply suffices.
 
         Raises:
-            Rejected: a replica refuses the request for good.
             NotReady: no replica answered within `timeout` seconds.
         """
         number, query = self._open()
@@ -171,17 +172,16 @@ class AdminQueries:
                     replica = self._preferred
                     # After a round through all members, a slow replica may still be working on the request: do not
                     # repeat it.
-                    if replica not in query.missing and send(replica, AdminRequest(number, verb, body)):
+                    if replica not in query.missing and send(replica, AdminRequest(number, operation)):
                         query.missing.add(replica)
                     # Without an open request no response can come, so try the next replica soon.
                     with anyio.move_on_after(NEXT_REPLICA_S if query.missing else RETRY_S):
                         while not query.responses:
                             await query.changed.wait()
                     for response in query.responses.values():
-                        if not response.retry:
-                            _body_of(response)
+                        if response.refusal is None or response.is_final:
                             return response
-                        reason = response.body.decode("utf-8", "replace") or reason
+                        reason = response.refusal.text or reason
                     refusals += len(query.responses)
                     if query.responses and refusals % self.quorum.members == 0:
                         # Every reachable replica has refused, and would do so again at once.
@@ -195,6 +195,6 @@ class AdminQueries:
 
 def _body_of(response: AdminResponse) -> bytes:
     """Return the answer; raise `Rejected` if the response is a refusal."""
-    if not response.ok:
-        raise Rejected(response.body.decode("utf-8", "replace"))
+    if response.refusal is not None:
+        raise Rejected(response.refusal.text)
     return response.body

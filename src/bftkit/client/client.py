@@ -126,6 +126,7 @@ class Client(Openable, TypedCalls, RowProofs):
 
         async def repeat(command: bytes, timeout: float) -> Receipt:
             self._runtime.require_open()
+            self._runtime.listen_to_all()
             return await self._runtime.commands.repeat(((height, index), sequence), command, timeout)
 
         return RepeatedCommand(repeat)

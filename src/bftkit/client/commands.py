@@ -1,6 +1,6 @@
 """Lets the tasks of a client submit commands, wait for the outcome, and wait again after a time-out."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import count, repeat
 from typing import Any, cast
 
@@ -26,12 +26,15 @@ TICK_S = 0.02
 class ClientCommands:
     """Lets the tasks of a client wait for the outcomes of its commands."""
 
-    def __init__(self, sessions: SessionPool, settings: ClientSettings, memory: ClientMemory) -> None:
+    def __init__(
+        self, sessions: SessionPool, settings: ClientSettings, memory: ClientMemory, on_submitted: Callable[[], None]
+    ) -> None:
+        """Prepare; `on_submitted` must have `SessionPool.flush` called soon."""
         self._sessions = sessions
         self._settings = settings
         self._memory = memory
         self._clock = SystemClock()
-        self._submitted = anyio.Event()
+        self._on_submitted = on_submitted
         self._closed = False
 
     async def submit(self, command: bytes, timeout: float) -> Receipt:
@@ -39,7 +42,7 @@ class ClientCommands:
         self._settings.check_command(command)
         deadline = self._deadline(timeout)
         run, offset = self._session_for(len(command) + ITEM_BYTES).submit_one(command)
-        self._submitted.set()
+        self._on_submitted()
         return await self._receipt(run, offset, deadline)
 
     async def submit_many(self, commands: Sequence[bytes], timeout: float) -> list[Receipt]:
@@ -51,7 +54,7 @@ class ClientCommands:
         self._settings.check_commands(commands)
         deadline = self._deadline(timeout)
         places = self._session_for(sum(map(len, commands)) + ITEM_BYTES * len(commands)).submit(commands)
-        self._submitted.set()
+        self._on_submitted()
         receipts: list[Receipt] = []
         failures: dict[int, ClientError] = {}
         for run, offset, number in places:
@@ -94,7 +97,7 @@ class ClientCommands:
         except Rejected:
             self._memory.release(size)
             raise
-        self._submitted.set()
+        self._on_submitted()
         return await self._receipt(run, 0, self._deadline(timeout))
 
     def _session_for(self, size: int) -> ClientSession:
@@ -139,17 +142,13 @@ class ClientCommands:
         # A run without data was never signed, so no replica can have it.
         if self._closed and not run.data:
             raise NotReady("the client was closed before the command was sent")
-        reason = f"no answer in time: {run.session.refusal}" if run.refusals else "no answer in time"
+        refusal = run.session.refusal if run.refusals else None
+        reason = f"no answer in time: {refusal.text}" if refusal else "no answer in time"
         if is_disputed(run.replies, run.session.quorum):
             reason = DISPUTED
         raise OutcomeUnknown(self._memory.keep(run, offset), reason)
 
-    # -- what the client's tasks call -------------------------------------------------------------
-
-    async def wait_until_submitted(self) -> None:
-        """Return once commands were submitted since the last call; `SessionPool.flush` sends them."""
-        await self._submitted.wait()
-        self._submitted = anyio.Event()
+    # -- what the client's runtime calls -----------------------------------------------------------
 
     def finish(self, runs: Iterable[CommandRun]) -> None:
         """Wake the tasks that wait for runs with an outcome."""

@@ -55,7 +55,7 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     quorum: opening waits until each replica was tried.
     """
     contact: int = 0
-    """Index of the replica that the first session prefers."""
+    """Index of the replica that the first session prefers. With Raft, an only session prefers the leader instead."""
     max_command_bytes: int = 65_536
     """Longest command, and longest query, that the cluster accepts."""
     max_pending_bytes: int = 64 * 1024 * 1024

@@ -12,9 +12,11 @@ from anyio.abc import TaskGroup, TaskStatus
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.clock import SystemClock
 from bftkit.core.membership import Member
-from bftkit.errors import BftkitError, MalformedMessage, WireError
+from bftkit.errors import BftkitError, WireError
+from bftkit.execution.requests import Reason, RefusalCode
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.record import AddressRecord
+from bftkit.network.authenticator import NotDialled
 from bftkit.network.connection import FramedConnection
 from bftkit.network.dialer import RedialDelays, keep_connected
 from bftkit.wire.codec import Codec
@@ -25,7 +27,7 @@ _responses: Codec[AdminResponse] = Codec(AdminResponse)
 FIRST_RECORDS_S = 1.0
 """How long a member that is not at its known addresses stays unreported, while another may still send its new one."""
 
-NO_ANSWER = "no answer in time"
+NO_ANSWER = Reason(RefusalCode.NO_ANSWER, "no answer in time")
 """The problem of a replica that is silent, although no attempt to reach it has failed."""
 
 
@@ -36,7 +38,7 @@ class ClientSink(Protocol):
         """Handle that a replica became reachable."""
         ...
 
-    def on_down(self, replica: int, reason: str) -> None:
+    def on_down(self, replica: int, reason: Reason) -> None:
         """Handle that a replica became unreachable, or could not be reached."""
         ...
 
@@ -80,14 +82,14 @@ class Reachability:
         """Names of the replicas, by index."""
         self.connected: set[int] = set()
         """The replicas that are connected now."""
-        self._failures: dict[int, str] = {}
+        self._failures: dict[int, Reason] = {}
 
     def on_up(self, replica: int) -> None:
         """Record that a replica is connected."""
         self.connected.add(replica)
         self._failures.pop(replica, None)
 
-    def on_down(self, replica: int, reason: str) -> None:
+    def on_down(self, replica: int, reason: Reason) -> None:
         """Record why a replica is not connected."""
         self.connected.discard(replica)
         self._failures[replica] = reason
@@ -104,13 +106,13 @@ class Reachability:
         """Return whether each replica is connected, or could not be reached."""
         return len(self.connected) + len(self._failures) == len(self.names)
 
-    def problem_of(self, replica: int) -> str:
+    def problem_of(self, replica: int) -> Reason:
         """Return why a replica has sent no answer."""
         return self._failures.get(replica, NO_ANSWER)
 
     def problems(self) -> list[str]:
         """Return the reason for each replica that cannot be reached."""
-        return [f"{self.names[replica]}: {reason}" for replica, reason in sorted(self._failures.items())]
+        return [f"{self.names[replica]}: {reason.text}" for replica, reason in sorted(self._failures.items())]
 
 
 Dial = Callable[[Member], Awaitable[FramedConnection]]
@@ -184,7 +186,8 @@ class RemoteConnector:
         def on_failure(error: BftkitError | OSError) -> None:
             # Another member may have this index by now, and a failure of the previous one says nothing about it.
             if not link.scope.cancel_called:
-                sink.on_down(link.replica, str(error) or type(error).__name__)
+                code = RefusalCode.NOT_DIALLED if isinstance(error, NotDialled) else RefusalCode.UNAVAILABLE
+                sink.on_down(link.replica, Reason(code, str(error) or type(error).__name__))
 
         with link.scope:
             await keep_connected(
@@ -214,18 +217,14 @@ class RemoteConnector:
     async def _ask_for_records(self, learner: Member) -> None:
         """Fetch the records from a learner that `[peers]` names: it may be the only replica that the client finds."""
 
-        async def on_addresses(records: tuple[AddressRecord, ...]) -> None:
-            await self._on_addresses(learner, records)
-            tasks.cancel_scope.cancel()
+        def on_addresses(records: tuple[AddressRecord, ...]) -> None:
+            self._on_addresses(learner, records)
+            connection.close("the client has the addresses")
 
         # Without its records, the members are dialled at the known addresses, and their failures are reported.
         with suppress(BftkitError):
             connection = await self._dial(learner)
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(connection.run)
-                with suppress(WireError):
-                    while True:
-                        await connection.receive(on_addresses)
+            await connection.run(lambda frames: None, on_addresses)
         self._on_tried(learner)
 
     def _on_tried(self, member: Member) -> None:
@@ -233,43 +232,35 @@ class RemoteConnector:
         if not self._untried and self._informed is not None:
             self._informed.set()
 
-    async def _on_addresses(self, sender: Member, records: tuple[AddressRecord, ...]) -> None:
+    def _on_addresses(self, sender: Member, records: tuple[AddressRecord, ...]) -> None:
         self.book.offer(sender.name, records)
         if self._informed is not None:
             self._informed.set()
 
     async def _serve(self, link: _Link, connection: FramedConnection, sink: ClientSink) -> None:
-        on_addresses = partial(self._on_addresses, link.member)
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(connection.run)
-            try:
-                if not link.scope.cancel_called:
-                    link.connection = connection
-                    sink.on_up(link.replica)
-                # Cancellation takes effect at the next await only. Until then, frames of a member that has lost its
-                # index must not be credited to its successor.
-                while not link.scope.cancel_called:
-                    self._deliver(link, await connection.receive(on_addresses), sink)
-            except MalformedMessage as error:
-                connection.close(str(error), tell=True)
-            except BftkitError as error:
-                # The connection has ended, so the replica cannot be sent a reason.
-                connection.close(str(error))
-            finally:
-                link.connection = None
-                # `connection.run` closes the socket when it is cancelled.
-                tasks.cancel_scope.cancel()
+        try:
+            if not link.scope.cancel_called:
+                link.connection = connection
+                sink.on_up(link.replica)
+            await connection.run(partial(self._deliver, link, sink), partial(self._on_addresses, link.member))
+        finally:
+            link.connection = None
         if not link.scope.cancel_called:
-            sink.on_down(link.replica, connection.reason or "")
+            sink.on_down(link.replica, Reason.unavailable(connection.reason or ""))
 
-    def _deliver(self, link: _Link, frames: Sequence[Frame], sink: ClientSink) -> None:
+    def _deliver(self, link: _Link, sink: ClientSink, frames: Sequence[Frame]) -> None:
         # The client gets all replies of one read in one call, and then sends the requests that they allow in one write.
         replies = [frame.payload for frame in frames if frame.type is FrameType.REPLY]
-        if replies and not link.scope.cancel_called:
-            sink.on_replies(link.replica, replies)
-        for frame in frames:
-            if frame.type is FrameType.ADMIN_REPLY and not link.scope.cancel_called:
-                sink.on_answer(link.replica, _responses.decode(frame.payload))
+        try:
+            # Cancellation takes effect later. Until then, frames of a member that has lost its index must not be
+            # credited to its successor.
+            if replies and self._links.get(link.replica) is link:
+                sink.on_replies(link.replica, replies)
+            for frame in frames:
+                if frame.type is FrameType.ADMIN_REPLY and self._links.get(link.replica) is link:
+                    sink.on_answer(link.replica, _responses.decode(frame.payload))
+        except BftkitError as error:
+            raise WireError(str(error)) from error
 
     def _connection(self, replica: int) -> FramedConnection | None:
         link = self._links.get(replica)

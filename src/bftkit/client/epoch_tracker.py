@@ -13,7 +13,13 @@ from collections.abc import Callable, Sequence
 import anyio
 import msgspec
 
-from bftkit.client.admin_messages import EPOCH_HISTORIES, NOTIFICATION, AdminRequest, AdminResponse
+from bftkit.client.admin_messages import (
+    EPOCH_HISTORIES,
+    NOTIFICATION,
+    AdminRequest,
+    AdminResponse,
+    GetEpochs,
+)
 from bftkit.client.admin_queries import LAST_REPLIES_S
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
@@ -70,6 +76,10 @@ class EpochTracker:
         self.quorum: Quorum = self._thresholds()
         """The thresholds for replies."""
 
+    def is_crash_tolerant(self) -> bool:
+        """Return whether the newest known epoch trusts its members not to lie."""
+        return self._newest is not None and self._newest.config.fault_model is FaultModel.CRASH
+
     def _thresholds(self) -> Quorum:
         if self._newest is None:
             return self._initial_quorum
@@ -115,7 +125,7 @@ class EpochTracker:
     def on_history(self, replica: int, answer: AdminResponse) -> None:
         """Verify and apply a member's epoch history; raises `MalformedMessage` if the chain does not hold."""
         newest = self._newest
-        if newest is None or not answer.ok:
+        if newest is None or answer.refusal is not None:
             return
         history, links = EPOCH_HISTORIES.decode(answer.body), list[EpochTransition]()
         for link in history.links:
@@ -156,7 +166,7 @@ class EpochTracker:
         while self._newest is not None:
             unconfirmed = sorted(self._connected - self._confirmed)
             # With this id the client passes the response to `on_history`, as it does with notifications.
-            request = AdminRequest(NOTIFICATION, "lineage", b"%d" % self._newest.config.epoch)
+            request = AdminRequest(NOTIFICATION, GetEpochs(self._newest.config.epoch))
             for replica in unconfirmed:
                 send(replica, request)
             if unconfirmed:

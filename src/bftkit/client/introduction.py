@@ -8,14 +8,19 @@ from collections.abc import Sequence
 from functools import partial
 
 import anyio
-import msgspec
 
-from bftkit.client.admin_messages import EPOCH_HISTORIES, NOTIFICATION, AdminRequest, AdminResponse
+from bftkit.client.admin_messages import (
+    ADMIN_REQUESTS,
+    EPOCH_HISTORIES,
+    NOTIFICATION,
+    AdminRequest,
+    AdminResponse,
+    GetEpochs,
+)
 from bftkit.client.connector import ClientSink
 from bftkit.config.addresses import next_port
 from bftkit.errors import HandshakeRefused, NotReady, WireError
 from bftkit.network.addresses.book import AddressBook
-from bftkit.network.addresses.record import AddressRecord
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import FramedConnection
 from bftkit.network.dialer import dial
@@ -58,7 +63,7 @@ async def _connect(endpoint: Authenticator, addresses: Sequence[str]) -> FramedC
     except HandshakeRefused as error:
         if others:
             return await _connect(endpoint, others)
-        if OTHER_ROLE not in str(error):
+        if error.key != OTHER_ROLE:
             raise
     try:
         # This was the port for other members. By default, the next one is that for clients.
@@ -71,35 +76,30 @@ async def _listen(connection: FramedConnection, book: AddressBook, epoch: int, s
     """Take what the replica knows, and close the connection; return the error if it has failed."""
     failure = None
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(connection.run)
+        tasks.start_soon(connection.run, None, partial(book.offer, connection.peer.name))
         try:
             with anyio.move_on_after(HISTORY_S):
-                await _fetch_epochs(connection, book, epoch, sink)
+                await _fetch_epochs(connection, epoch, sink)
         except WireError as error:
             failure = error
         tasks.cancel_scope.cancel()
     return failure
 
 
-async def _fetch_epochs(connection: FramedConnection, book: AddressBook, epoch: int, sink: ClientSink) -> None:
+async def _fetch_epochs(connection: FramedConnection, epoch: int, sink: ClientSink) -> None:
     """Request epochs until there is no later one. A replica sends its address records before any answer."""
-    on_addresses = partial(_store, book, connection.peer.name)
     while True:
-        request = msgspec.msgpack.encode(AdminRequest(NOTIFICATION, "lineage", b"%d" % epoch))
+        request = ADMIN_REQUESTS.encode(AdminRequest(NOTIFICATION, GetEpochs(epoch)))
         connection.send((frame_header(FrameType.ADMIN, len(request)), request))
         histories: list[AdminResponse] = []
         while not histories:
-            frames = await connection.receive(on_addresses)
+            frames = await connection.receive()
             answers = (_responses.decode(frame.payload) for frame in frames if frame.type is FrameType.ADMIN_REPLY)
             histories = [answer for answer in answers if answer.id == NOTIFICATION]
-        if not histories[0].ok:
+        if histories[0].refusal is not None:
             return
         sink.on_answer(NO_INDEX, histories[0])
         history = EPOCH_HISTORIES.decode(histories[0].body)
         if not history.links or history.links[-1].config.epoch >= history.epoch:
             return
         epoch = history.links[-1].config.epoch
-
-
-async def _store(book: AddressBook, source: str, records: tuple[AddressRecord, ...]) -> None:
-    book.offer(source, records)

@@ -4,23 +4,20 @@
 executing it twice does no harm. It is signed once, sent to one replica, and retransmitted to all of them.
 """
 
-import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import anyio
 import msgspec
 
 from bftkit.client.replies import value_of
-from bftkit.client.reply_quorum import DISPUTED, has_refusal_quorum, has_reply_quorum, is_disputed, reply_digest
+from bftkit.client.reply_quorum import DISPUTED, has_refusal_quorum, is_disputed
 from bftkit.client.retry_policy import AvoidedReplicas, pause_after_refusals_ms
-from bftkit.client.session import Transmit
+from bftkit.client.session import RequestInFlight, RequestSender, Transmit
 from bftkit.clock import SystemClock
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.ordered_queries import CROWDED
-from bftkit.execution.requests import Busy, ReadReply, ReadRequest, read_statement
-from bftkit.execution.sessions import NONCE_BYTES
+from bftkit.execution.requests import Busy, ReadReply, ReadRequest, Reason, read_statement
 from bftkit.wire.auth import SigningKey
 
 RETRY_MS = 500
@@ -41,29 +38,19 @@ class QueryResult(msgspec.Struct, frozen=True):
     """Whether the read went through the log, in the batch of that height."""
 
 
-class OrderedRead(msgspec.Struct, eq=False):
+class OrderedRead(RequestInFlight, eq=False):
     """One read that waits for its outcome."""
 
     nonce: bytes
-    data: bytes
-    """The encoded, signed request."""
     done: Callable[[], None]
     """Called once, when `outcome` is set or the client closes."""
     outcome: ReadReply | Busy | None = None
     """The reply that enough replicas sent, or their refusal."""
-    replies: dict[int, bytes] = {}
-    """Digest of the newest reply of each replica."""
-    refusals: dict[int, Busy] = {}
-    """Replicas that refused the read since it was last sent to them."""
     refusal: str = ""
     """Reason of the latest refusal."""
-    sent_to: set[int] = set()
-    """Replicas that have the read and have not refused it."""
-    retry_at: int = 0
-    retry_ms: int = RETRY_MS
 
 
-class OrderedReads:
+class OrderedReads(RequestSender[OrderedRead]):
     """The open reads of one client, sans-I/O; methods take milliseconds and return what to send."""
 
     def __init__(
@@ -75,13 +62,10 @@ class OrderedReads:
         contact: int = 0,
         avoided: AvoidedReplicas | None = None,
     ) -> None:
+        # Reads leave a silent replica by their own rule, in `on_tick`.
+        super().__init__(quorum, contact, avoided and AvoidedReplicas(unavailable=avoided.unavailable))
         self._key = key
         self._domain = domain
-        self.quorum = quorum
-        """The thresholds for replies; the client replaces them when the group changes."""
-        self._contact = contact % quorum.members
-        self._unavailable = (avoided or AvoidedReplicas()).unavailable
-        self._connected: set[int] = set()
         self._open: dict[bytes, OrderedRead] = {}
 
     @property
@@ -95,7 +79,9 @@ class OrderedReads:
         """Sign a read and return it with what to send; the nonce must be a new one."""
         public_key = self._key.public_key
         signature = self._key.sign(read_statement(self._domain, public_key, nonce, request))
-        read = OrderedRead(nonce, canonical(ReadRequest(public_key, nonce, request, signature)), done)
+        read = OrderedRead(
+            nonce, done, data=canonical(ReadRequest(public_key, nonce, request, signature)), retry_ms=RETRY_MS
+        )
         self._open[nonce] = read
         return read, self._send(read, self._next_contact(read), now)
 
@@ -110,65 +96,20 @@ class OrderedReads:
 
     # -- sending ----------------------------------------------------------------------------------
 
-    def _send(self, read: OrderedRead, replicas: tuple[int, ...], now: int) -> list[Transmit]:
-        read.retry_at = now + read.retry_ms
-        for replica in replicas:
-            read.refusals.pop(replica, None)
-            read.sent_to.add(replica)
-        return [Transmit(read.data, replicas)] if replicas else []
-
-    def _next_contact(self, read: OrderedRead) -> tuple[int, ...]:
-        """Return the next reachable replica that neither has the read nor refused it; empty where there is none."""
-        members = self.quorum.members
-        in_turn = ((self._contact + step) % members for step in range(members))
-        for replica in sorted(in_turn, key=self._unavailable.__contains__):
-            if replica in self._connected and replica not in read.refusals and replica not in read.sent_to:
-                return (replica,)
-        return ()
-
-    def on_connected(self, replica: int, now: int) -> list[Transmit]:
-        """Record that a replica is reachable, and send it the reads that no replica has."""
-        self._connected.add(replica)
-        unsent = [read for read in self._open.values() if not read.sent_to and replica not in read.refusals]
-        return [send for read in unsent for send in self._send(read, (replica,), now)]
-
-    def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
-        """Record that a replica is unreachable, and send the reads that only it had to another one."""
-        self._connected.discard(replica)
-        sends: list[Transmit] = []
-        for read in self._open.values():
-            if replica in read.sent_to:
-                read.sent_to.discard(replica)
-                if not read.sent_to:
-                    sends += self._send(read, self._next_contact(read), now)
-        return sends
-
-    def on_availability(self, now: int) -> list[Transmit]:
-        """Send the reads that only unavailable replicas have to an available one too."""
-        sends: list[Transmit] = []
-        for read in self._open.values():
-            contact = self._next_contact(read) if read.sent_to and read.sent_to <= self._unavailable else ()
-            if not self._unavailable.issuperset(contact):
-                sends += self._send(read, contact, now)
-        return sends
-
-    def discard_replies(self, replica: int) -> None:
-        """Discard all replies of a replica: another member has its index now."""
-        for read in self._open.values():
-            read.replies.pop(replica, None)
-            read.refusals.pop(replica, None)
+    def _open_requests(self) -> Iterable[OrderedRead]:
+        return self._open.values()
 
     def on_tick(self, now: int) -> list[Transmit]:
         """Retransmit overdue reads to all replicas; call it every few milliseconds."""
-        due = [read for read in self._open.values() if read.retry_at <= now and self._connected]
+        due = [read for read in self._open.values() if read.retry_at <= now and self.replicas.reachable]
         if due:
             # The contact may be faulty and drop reads, so the next ones start at another replica.
-            self._contact = (self._contact + 1) % self.quorum.members
+            self.replicas.preferred = (self.replicas.preferred + 1) % self.quorum.members
         sends: list[Transmit] = []
         for read in due:
             read.refusals.clear()
             read.retry_ms = min(2 * read.retry_ms, LONGEST_RETRY_MS)
-            sends += self._send(read, tuple(sorted(self._connected)), now)
+            sends += self._send(read, tuple(sorted(self.replicas.reachable)), now)
         return sends
 
     # -- replies ----------------------------------------------------------------------------------
@@ -176,12 +117,9 @@ class OrderedReads:
     def on_reply(self, replica: int, reply: ReadReply, payload: bytes | memoryview) -> None:
         """Handle one replica's reply; `payload` is its encoding, which is compared."""
         read = self._open.get(reply.nonce)
-        if read is None:
-            return
         # A read that was sent to several replicas may be executed at several heights, and each replica replies for
         # every one of them. Only its newest reply counts.
-        read.replies[replica] = digest = reply_digest(payload)
-        if has_reply_quorum(read.replies, digest, self.quorum):
+        if read is not None and self._accepts(read, replica, payload):
             self._conclude(read, reply)
 
     def on_busy(self, replica: int, busy: Busy, now: int) -> list[Transmit]:
@@ -189,7 +127,7 @@ class OrderedReads:
         read = self._open.get(busy.nonce)
         if read is None:
             return []
-        read.refusals[replica], read.refusal = busy, busy.reason
+        read.refusals[replica], read.refusal = busy, busy.reason.text
         read.sent_to.discard(replica)
         if not busy.retry_after_ms and has_refusal_quorum(read.refusals, self.quorum):
             self._conclude(read, busy)
@@ -212,10 +150,13 @@ class OrderedReads:
 class ClientReads:
     """Lets the tasks of a client wait for ordered reads."""
 
-    def __init__(self, ordered: OrderedReads, send: Callable[[Sequence[Transmit]], None]) -> None:
+    def __init__(
+        self, ordered: OrderedReads, send: Callable[[Sequence[Transmit]], None], new_nonce: Callable[[], bytes]
+    ) -> None:
         self.ordered = ordered
         """The open reads; the client passes it connections, replies and ticks."""
         self._send = send
+        self._new_nonce = new_nonce
         self._clock = SystemClock()
         self._closed = False
 
@@ -232,7 +173,7 @@ class ClientReads:
                 concluded = anyio.Event()
                 # Each attempt needs a new nonce. With the old one, replicas would take it for the read that they have
                 # executed.
-                nonce = secrets.token_bytes(NONCE_BYTES)
+                nonce = self._new_nonce()
                 read, sends = self.ordered.start(nonce, request, concluded.set, self._clock.now_ms())
                 try:
                     self._send(sends)
@@ -245,11 +186,11 @@ class ClientReads:
                     if is_disputed(read.replies, self.ordered.quorum):
                         reason = DISPUTED
                 match read.outcome:
-                    case ReadReply(nonce=_, height=height, answer=answer, problem=""):
+                    case ReadReply(nonce=_, height=height, answer=answer, problem=None):
                         return QueryResult(value_of(answer), height, ordered=True)
                     # The answers of one batch share a size limit: a read that exceeded it is ordered once more.
-                    case ReadReply(problem=problem) if problem != CROWDED:
-                        raise Rejected(problem)
+                    case ReadReply(problem=Reason() as problem) if not problem.is_temporary:
+                        raise Rejected(problem.text)
                     case Busy(reason=refusal):
-                        raise Rejected(refusal)
+                        raise Rejected(refusal.text)
         raise NotReady("the client was closed" if self._closed else reason)

@@ -5,7 +5,15 @@ from typing import TypeVar
 
 import anyio
 
-from bftkit.client.admin_messages import PROOFS, ROW_ANSWERS, ROW_REQUESTS, AdminResponse, RowRequest
+from bftkit.client.admin_messages import (
+    MAX_NUMBER,
+    PROOFS,
+    ROW_ANSWERS,
+    AdminOperation,
+    AdminResponse,
+    ProveBatch,
+    ProveRow,
+)
 from bftkit.client.admin_queries import AdminQueries, SendQuery
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.receipt import Receipt
@@ -39,6 +47,8 @@ class ClientProofs:
     async def fetch(self, command: Receipt | tuple[int, bytes], timeout: float) -> CommandProof:
         """Return the proof of a command that this client has signed; raises as `ClientAdmin.prove`."""
         height, genesis = command.height if isinstance(command, Receipt) else command[0], self._genesis()
+        if not 0 <= height <= MAX_NUMBER:
+            raise Rejected(f"there is no height {height}")
 
         def verified(data: bytes) -> InclusionProof:
             batch = PROOFS.decode(data)
@@ -50,9 +60,7 @@ class ClientProofs:
                 raise NotProved(problem)
             return batch
 
-        return self._command_proof(
-            genesis, await self._first_valid("prove", b"%d" % height, verified, timeout), command
-        )
+        return self._command_proof(genesis, await self._first_valid(ProveBatch(height), verified, timeout), command)
 
     async def fetch_row(self, row: bytes, height: int, timeout: float) -> RowEvidence:
         """Return the evidence for a row at a height or a later one; raises as `Client.prove`."""
@@ -66,28 +74,28 @@ class ClientProofs:
             evidence.value()
             return evidence
 
-        return await self._first_valid("prove-row", ROW_REQUESTS.encode(RowRequest(row, height)), verified, timeout)
+        return await self._first_valid(ProveRow(row, height), verified, timeout)
 
     def _genesis(self) -> Genesis:
         if self._epochs.genesis is None:
             raise Rejected("this client was opened without the cluster's genesis, which it needs to verify proofs")
         return self._epochs.genesis
 
-    async def _first_valid(self, verb: str, body: bytes, verified: Callable[[bytes], T], timeout: float) -> T:
+    async def _first_valid(self, operation: AdminOperation, verified: Callable[[bytes], T], timeout: float) -> T:
         """Ask the members in turn until `verified` accepts an answer."""
         reason = "no member answers"
         with anyio.move_on_after(timeout):
             while True:
                 refusals = 0
                 for replica, name in enumerate(self._queries.names):
-                    answer = await self._query_one(replica, verb, body)
+                    answer = await self._query_one(replica, operation)
                     if answer is None:
                         continue
                     try:
-                        if answer.ok:
+                        if answer.refusal is None:
                             return verified(answer.body)
-                        reason = f"{name}: {answer.body.decode('utf-8', 'replace')}"
-                        refusals += not answer.retry
+                        reason = f"{name}: {answer.refusal.text}"
+                        refusals += answer.is_final
                     except (MalformedMessage, NotProved) as error:
                         reason = f"{name}: {error}"
                 # One refusal may come from a Byzantine member; `weak` of them include a correct one.
@@ -96,10 +104,10 @@ class ClientProofs:
                 await anyio.sleep(ROUND_S)
         raise NotReady(f"no proof in time; {reason}")
 
-    async def _query_one(self, replica: int, verb: str, body: bytes) -> AdminResponse | None:
+    async def _query_one(self, replica: int, operation: AdminOperation) -> AdminResponse | None:
         # For all other members `send` returns False, as for unreachable ones, so `ask_all` does not wait for them.
         answers = await self._queries.ask_all(
-            verb, lambda member, request: member == replica and self._send(member, request), ANSWER_S, body
+            operation, lambda member, request: member == replica and self._send(member, request), ANSWER_S
         )
         return answers[replica] if replica < len(answers) else None
 

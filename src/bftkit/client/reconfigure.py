@@ -29,16 +29,6 @@ LAST_HEIGHT = 10**15
 LONGEST_WAIT_S = 365 * 86_400
 """Longest time without a decision after which a group can be told to return to its previous engine."""
 
-# How far a replica is with a change, as `EpochHistory.phase` says it; an empty phase means that none is pending.
-PREPARING = "preparing"
-"""Members are getting ready."""
-NOT_READY = "not ready: "
-"""Prefix: this replica cannot join the next epoch, for the reason that follows."""
-ENDS_WITH = "ends with height "
-"""Prefix: the end of the epoch is ordered."""
-WAITS_FOR = "waits for "
-"""Prefix: all members are ready, and only the time that follows is missing."""
-
 
 # -- what is requested ---------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from hashlib import sha512
 from typing import TypeVar
 
 from bftkit.core.quorum import Quorum
-from bftkit.execution.requests import OVERLOADED, Busy
+from bftkit.execution.requests import OVERLOADED, Busy, Reason, RefusalCode
 
 R = TypeVar("R")
 
@@ -50,7 +50,7 @@ def has_refusal_quorum(refusals: Mapping[int, Busy], quorum: Quorum) -> bool:
     return sum(not busy.retry_after_ms for busy in refusals.values()) >= quorum.weak
 
 
-def refusal_reason(refusals: Mapping[int, Busy]) -> str:
+def refusal_reason(refusals: Mapping[int, Busy]) -> Reason:
     """Return why replicas refuse a request for now: overload if one says so, because it passes, or the last reason."""
     *_, last = reasons = [busy.reason for busy in refusals.values()]
-    return OVERLOADED if OVERLOADED in reasons else last
+    return OVERLOADED if any(reason.code is RefusalCode.OVERLOADED for reason in reasons) else last

@@ -7,7 +7,7 @@ import msgspec
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ClientError, NotReady, Overloaded
-from bftkit.execution.requests import OVERLOADED, SESSION_NOT_OPEN_YET, Busy
+from bftkit.execution.requests import Busy, Reason, RefusalCode
 
 ENVELOPE_BYTES = 256
 """Upper bound for the length of an envelope without its commands."""
@@ -100,7 +100,9 @@ class ReplicaSelector:
         def rank(replica: int) -> tuple[bool, bool, bool, int]:
             return replica in avoided.silent, replica in avoided.unavailable, replica < self.preferred, replica
 
-        avoided = self._avoided
+        avoided, preferred = self._avoided, self.preferred
+        if not avoided.silent and not avoided.unavailable and preferred in self.reachable and is_suitable(preferred):
+            return preferred
         return next(filter(is_suitable, sorted(self.reachable, key=rank)), None)
 
     def diverted_to(self) -> int | None:
@@ -143,11 +145,11 @@ def pause_after_refusals_ms(refusals: Iterable[Busy], quorum: Quorum, longest_ms
     return min(max(1, waits_ms[: quorum.weak][-1]), longest_ms)
 
 
-def refusal_error(reason: str, retry_after_ms: int) -> ClientError:
+def refusal_error(reason: Reason, retry_after_ms: int) -> ClientError:
     """Return what the callers get while all replicas that can be reached refuse commands for a reason."""
-    if reason in (OVERLOADED, SESSION_NOT_OPEN_YET):
+    if reason.code in (RefusalCode.OVERLOADED, RefusalCode.SESSION_NOT_OPEN_YET):
         return Overloaded("all replicas that can be reached refuse more work", retry_after_ms / 1000)
-    return NotReady(reason)
+    return NotReady(reason.text)
 
 
 def reopening_pause_ms(policy: SessionPolicy, losses: int, share: float) -> int:

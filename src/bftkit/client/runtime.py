@@ -1,13 +1,22 @@
-"""A client at work: its tasks, which connect it to all replicas, send what callers submit, and retransmit."""
+"""A client at work: it connects to all replicas, sends what callers submit, and retransmits."""
 
 from collections.abc import Sequence
 
 import anyio
-import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin import ClientAdmin
-from bftkit.client.admin_messages import AVAILABILITY, NOTIFICATION, READS_ARE_ORDERED, AdminRequest, AdminResponse
+from bftkit.client.admin_messages import (
+    ADMIN_REQUESTS,
+    AVAILABILITY,
+    LEADERSHIP,
+    NOTIFICATION,
+    AdminRequest,
+    AdminResponse,
+    LinearizableQuery,
+    Listen,
+    StaleQuery,
+)
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.commands import TICK_S, ClientCommands
 from bftkit.client.config import ClientSettings
@@ -23,8 +32,9 @@ from bftkit.clock import SystemClock
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.embedding.home import Home
+from bftkit.embedding.scheduled_call import ScheduledCall
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.requests import Busy, ReadReply
+from bftkit.execution.requests import Busy, ReadReply, Reason, RefusalCode
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
@@ -42,11 +52,14 @@ class ClientRuntime:
         quorum = self._epochs.quorum
         self._replicas = Reachability(settings.names or [f"replica {index}" for index in range(quorum.members)])
         self._sessions = SessionPool(key, domain, quorum, settings, self._replicas)
+        self._tag: bytes | None = self._sessions.tag
         self._memory = ClientMemory(settings.max_pending_bytes)
-        self.commands: ClientCommands = ClientCommands(self._sessions, settings, self._memory)
+        self._flush = ScheduledCall(self._flush_submitted)
+        self._tick = ScheduledCall(self._on_tick, TICK_S)
+        self.commands: ClientCommands = ClientCommands(self._sessions, settings, self._memory, self._flush.schedule)
         """Submits commands."""
         self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
-        self._reads = ClientReads(self._ordered, self._send_reads)
+        self._reads = ClientReads(self._ordered, self._send_open, self._sessions.new_nonce)
         self._queries = AdminQueries(quorum, self._replicas.names, self._sessions.avoided.unavailable)
         self._proofs = proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
         self.admin: ClientAdmin = ClientAdmin(
@@ -56,8 +69,9 @@ class ClientRuntime:
         self.failure: Exception | None = None
         """The defect that has ended the client, if there was one."""
         self._outgoing: dict[int, list[bytes]] = {}
+        self._leaders: list[int] = []
+        """The connected replicas that say that they lead, the latest last."""
         self._opened = anyio.Event()
-        self._active = anyio.Event()
         self._home: Home | None = None
         self._refusal = "the client is not open yet"
         """Why calls are refused; empty while the client is open."""
@@ -96,8 +110,9 @@ class ClientRuntime:
                 await tasks.start(self._connector.run, self)
             except NotReady as error:
                 return f": {error}"
-            tasks.start_soon(self._flush_submitted)
-            tasks.start_soon(self._tick)
+            tasks.start_soon(self._flush.run)
+            tasks.start_soon(self._tick.run)
+            self._tick.schedule()
             tasks.start_soon(self._epochs.poll, self._send_query)
             await self._opened.wait()
             if not self._sessions:
@@ -108,27 +123,19 @@ class ClientRuntime:
         reasons = [*dict.fromkeys(self._sessions.refusals()), *self._replicas.problems()]
         return f"{within}: {'; '.join(reasons) or 'no replica answers'}"
 
-    async def _flush_submitted(self) -> None:
-        """Once per turn of the event loop, sign and send the commands that callers have submitted in it."""
-        while True:
-            await self.commands.wait_until_submitted()
-            self._enqueue(self._sessions.flush(self._clock.now_ms()))
-            self._send_outgoing()
-            self._active.set()
+    def _flush_submitted(self) -> None:
+        """Sign and send the commands that callers have submitted in one turn of the event loop."""
+        self._send_open(self._sessions.flush(self._clock.now_ms()))
 
-    async def _tick(self) -> None:
-        """Retransmit overdue requests and wake callers at their deadlines, while any request is open."""
-        while True:
-            await anyio.sleep(TICK_S)
-            now = self._clock.now_ms()
-            self._enqueue(self._sessions.on_tick(now))
-            self.commands.wake_overdue()
-            self._enqueue(self._ordered.on_tick(now))
-            self._send_outgoing()
-            if not self._ordered.pending and not self._sessions.pending:
-                # No request is open: sleep until the next one instead of waking in every interval.
-                self._active = anyio.Event()
-                await self._active.wait()
+    def _on_tick(self) -> None:
+        """Retransmit overdue requests and wake callers at their deadlines; repeated while any request is open."""
+        now = self._clock.now_ms()
+        self._enqueue(self._sessions.on_tick(now))
+        self.commands.wake_overdue()
+        self._enqueue(self._ordered.on_tick(now))
+        self._send_outgoing()
+        if self._ordered.pending or self._sessions.pending:
+            self._tick.schedule()
 
     # -- callers ----------------------------------------------------------------------------------
 
@@ -170,17 +177,16 @@ class ClientRuntime:
 
     async def _read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
         if stale_ok:
-            body = await self._queries.quorum_reply("query", request, self._send_query, timeout)
+            body = await self._queries.quorum_reply(StaleQuery(request), self._send_query, timeout)
             return QueryResult(answer_in(body), None)
         if self._settings.single_reply_suffices and await self._epochs.single_reply_suffices():
-            try:
-                answer = await self._queries.first_reply("read", request, self._send_query, timeout)
+            answer = await self._queries.first_reply(LinearizableQuery(request), self._send_query, timeout)
+            if answer.refusal is None:
                 return QueryResult(answer_in(answer.body), answer.height)
-            except Rejected as refusal:
-                if refusal.reason != READS_ARE_ORDERED:
-                    raise
-                # The group has changed its engine since this client opened.
-                self._epochs.recheck()
+            if answer.refusal.code is not RefusalCode.READS_ARE_ORDERED:
+                raise Rejected(answer.refusal.text)
+            # The group has changed its engine since this client opened.
+            self._epochs.recheck()
         return await self._reads.read(request, timeout)
 
     # -- replicas ---------------------------------------------------------------------------------
@@ -189,22 +195,24 @@ class ClientRuntime:
         """Handle that a replica became reachable."""
         self._replicas.on_up(replica)
         self._epochs.on_up(replica)
+        self._listen(replica)
         self._check_opened()
         now = self._clock.now_ms()
         self._enqueue(self._sessions.on_connected(replica, now))
-        self._send_reads(self._ordered.on_connected(replica, now))
+        self._send_open(self._ordered.on_connected(replica, now))
 
-    def on_down(self, replica: int, reason: str) -> None:
+    def on_down(self, replica: int, reason: Reason) -> None:
         """Handle that a replica became unreachable."""
         self._disconnect(replica, reason)
         self._check_opened()
 
-    def _disconnect(self, replica: int, reason: str) -> None:
+    def _disconnect(self, replica: int, reason: Reason) -> None:
         self._replicas.on_down(replica, reason)
         # When it returns it must catch up first, and may be too busy even to say so.
         self._sessions.avoided.unavailable.add(replica)
         self._queries.on_down(replica)
         self._epochs.on_down(replica)
+        self._on_leadership(replica, leads=False)
         now = self._clock.now_ms()
         self._enqueue(self._sessions.on_disconnected(replica, now))
         self._enqueue(self._ordered.on_disconnected(replica, now))
@@ -219,18 +227,24 @@ class ClientRuntime:
                 self._ordered.on_reply(replica, reply, payload)
             elif isinstance(reply, Busy) and reply.nonce:
                 self._enqueue(self._ordered.on_busy(replica, reply, now))
-            else:
-                self._enqueue(self._sessions.on_reply(replica, reply, payload, now))
-        self.commands.finish(self._sessions.take_finished())
-        self._check_opened()
-        self._send_outgoing()
+            elif sends := self._sessions.on_reply(replica, reply, payload, now):
+                self._enqueue(sends)
+        if finished := self._sessions.take_finished():
+            self.commands.finish(finished)
+        if self._refusal:
+            self._check_opened()
+        if self._outgoing:
+            self._send_outgoing()
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
         """Handle a response or a notification; raises `MalformedMessage` if it cannot be used."""
         if answer.id == NOTIFICATION:
             self._epochs.on_history(replica, answer)
+            self._prefer_leader()
+        elif answer.id == LEADERSHIP:
+            self._on_leadership(replica, leads=answer.refusal is None)
         elif answer.id == AVAILABILITY:
-            self._on_availability(replica, is_available=answer.ok)
+            self._on_availability(replica, is_available=answer.refusal is None)
         else:
             self._queries.on_answer(replica, answer)
 
@@ -241,7 +255,15 @@ class ClientRuntime:
         else:
             unavailable.add(replica)
         self._enqueue(self._sessions.on_availability(now))
-        self._send_reads(self._ordered.on_availability(now))
+        self._send_open(self._ordered.on_availability(now))
+
+    def _on_leadership(self, replica: int, *, leads: bool) -> None:
+        self._leaders = [other for other in self._leaders if other != replica] + [replica] * leads
+        self._prefer_leader()
+
+    def _prefer_leader(self) -> None:
+        # A Byzantine member could say that it leads, and so draw all clients to itself.
+        self._sessions.prefer_leader(self._leaders[-1] if self._leaders and self._epochs.is_crash_tolerant() else None)
 
     def _check_opened(self) -> None:
         """Finish opening once all sessions are open; without sessions, once a quorum is connected or all were tried."""
@@ -252,12 +274,26 @@ class ClientRuntime:
         return self._replicas.all_tried or len(self._replicas.connected) >= self._epochs.quorum.quorum
 
     def _use_quorum(self, quorum: Quorum) -> None:
+        needs_others = (quorum.weak == 1) != (self._ordered.quorum.weak == 1)
         self._sessions.use_quorum(quorum)
         self._ordered.quorum = self._queries.quorum = quorum
+        for replica in sorted(self._replicas.connected) if needs_others else ():
+            self._listen(replica)
+
+    def listen_to_all(self) -> None:
+        """Have the replicas send the replies of all clients with this key: this one uses an earlier one's session."""
+        if self._tag is not None:
+            self._tag = None
+            for replica in sorted(self._replicas.connected):
+                self._listen(replica)
+
+    def _listen(self, replica: int) -> None:
+        """Tell a replica which replies this client waits for."""
+        self._send_query(replica, AdminRequest(0, Listen(self._tag, self._ordered.quorum.weak == 1)))
 
     def _use_members(self, members: Sequence[Member], changed: Sequence[int]) -> None:
         for replica in changed:
-            self._disconnect(replica, "")
+            self._disconnect(replica, Reason.unavailable(""))
             # Replies of the previous member at this index must not be counted with those of the new one.
             self._ordered.discard_replies(replica)
             self._queries.discard_replies(replica)
@@ -269,7 +305,7 @@ class ClientRuntime:
     # -- sending ----------------------------------------------------------------------------------
 
     def _send_query(self, replica: int, request: AdminRequest) -> bool:
-        return self._connector.ask(replica, msgspec.msgpack.encode(request))
+        return self._connector.ask(replica, ADMIN_REQUESTS.encode(request))
 
     def _enqueue(self, sends: Sequence[Transmit]) -> None:
         for send in sends:
@@ -281,7 +317,8 @@ class ClientRuntime:
         for replica, requests in outgoing.items():
             self._connector.send(replica, requests)
 
-    def _send_reads(self, sends: Sequence[Transmit]) -> None:
+    def _send_open(self, sends: Sequence[Transmit]) -> None:
+        """Send requests, and check from now on whether they are overdue."""
         self._enqueue(sends)
         self._send_outgoing()
-        self._active.set()
+        self._tick.schedule()

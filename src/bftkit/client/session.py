@@ -5,10 +5,11 @@ each of its commands executes at most once. Methods take the time in millisecond
 replicas; the caller owns the sockets, the clock and the tasks that wait. `reply_quorum` decides when a reply counts.
 """
 
+from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -20,11 +21,11 @@ from bftkit.client.retry_policy import AvoidedReplicas, ReplicaSelector, Retrans
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.execution.requests import (
-    SESSION_NOT_OPEN_YET,
-    UNKNOWN_SESSION,
     Busy,
     OpenSession,
+    Reason,
     Refusal,
+    RefusalCode,
     Result,
     SessionId,
     SessionOpened,
@@ -57,7 +58,7 @@ class NoAnswer(msgspec.Struct, frozen=True, gc=False):
 class NotAccepted(msgspec.Struct, frozen=True, gc=False):
     """No replica accepted the commands; the caller may submit them again later."""
 
-    reason: str
+    reason: Reason
     retry_after_ms: int
 
 
@@ -70,7 +71,24 @@ class Split(msgspec.Struct, frozen=True):
 Outcome = RunExecuted | RunRefused | NoAnswer | NotAccepted | Split
 
 
-class CommandRun(msgspec.Struct, eq=False):
+class RequestInFlight(msgspec.Struct, eq=False, kw_only=True):
+    """A signed request that is sent as the same bytes until it has an outcome: a run of commands, or a read."""
+
+    data: bytes = b""
+    """The encoded, signed request; empty until it is signed."""
+    replies: dict[int, bytes] = {}
+    """Digest of the newest reply of each replica."""
+    refusals: dict[int, Busy] = {}
+    """Replicas that refused the request since it was last sent to them."""
+    sent_to: set[int] = set()
+    """Replicas that have the request and have not refused it."""
+    open_sends: int = 0
+    """Transmissions that were not refused; the receiver of each may still have the request ordered."""
+    retry_at: int = 0
+    retry_ms: int = 0
+
+
+class CommandRun(RequestInFlight, eq=False):
     """Commands with successive sequences, signed together."""
 
     session: "ClientSession"
@@ -79,8 +97,6 @@ class CommandRun(msgspec.Struct, eq=False):
     commands: list[bytes]
     size: int = 0
     """Total bytes of the commands."""
-    data: bytes = b""
-    """The encoded, signed request; empty until it is signed."""
     outcome: Outcome | None = None
     waiter: Any = None
     """Event that the client's tasks wait on; the session does not use it."""
@@ -90,18 +106,8 @@ class CommandRun(msgspec.Struct, eq=False):
     """Ids of the commands that a task has stopped waiting for, by offset; the session does not use it."""
     is_part: bool = False
     """Whether it was split from an envelope that a replica may still order as a whole."""
-    replies: dict[int, bytes] = {}
-    """Digest of the newest reply of each replica."""
-    refusals: dict[int, Busy] = {}
-    """Replicas that refused the run since it was last sent to them."""
-    sent_to: set[int] = set()
-    """Replicas that have the run and have not refused it."""
-    open_sends: int = 0
-    """Transmissions that were not refused; the receiver of each may still have the run ordered."""
     sent_at: int = 0
     """When it was sent for the first time."""
-    retry_at: int = 0
-    retry_ms: int = 0
 
     @property
     def last(self) -> int:
@@ -110,7 +116,9 @@ class CommandRun(msgspec.Struct, eq=False):
 
     def reset_transmission(self) -> None:
         """Return to the state before signing, so that another session can send the run."""
-        self.data, self.replies, self.refusals, self.sent_to = b"", {}, {}, set()
+        self.data: bytes = b""
+        for received in (self.replies, self.refusals, self.sent_to):
+            received.clear()
         self.open_sends = self.sent_at = self.retry_at = self.retry_ms = 0
 
     def command_id(self, offset: int) -> CommandId:
@@ -130,7 +138,70 @@ class Transmit(msgspec.Struct, frozen=True, gc=False):
     replicas: tuple[int, ...]
 
 
-class ClientSession:
+R = TypeVar("R", bound=RequestInFlight)
+
+
+class RequestSender(ABC, Generic[R]):
+    """Sends each request to one replica, and to another when that one goes away; for sessions and ordered reads."""
+
+    def __init__(self, quorum: Quorum, contact: int, avoided: AvoidedReplicas | None) -> None:
+        self.quorum = quorum
+        """The thresholds for replies; the client replaces them when the group changes."""
+        self.replicas: ReplicaSelector = ReplicaSelector(contact % quorum.members, avoided)
+
+    @abstractmethod
+    def _open_requests(self) -> Iterable[R]:
+        """Return the signed requests that have no outcome."""
+
+    def on_connected(self, replica: int, now: int) -> list[Transmit]:
+        """Record that a replica is reachable, and send it the requests that no replica has."""
+        self.replicas.reachable.add(replica)
+        unsent = [each for each in self._open_requests() if not each.sent_to and replica not in each.refusals]
+        return [send for request in unsent for send in self._send(request, (replica,), now)]
+
+    def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
+        """Record that a replica is unreachable, and send the requests that only it had to another one."""
+        self.replicas.reachable.discard(replica)
+        sends: list[Transmit] = []
+        for request in self._open_requests():
+            if replica in request.sent_to:
+                request.sent_to.discard(replica)
+                if not request.sent_to:
+                    sends += self._send(request, self._next_contact(request), now)
+        return sends
+
+    def on_availability(self, now: int) -> list[Transmit]:
+        """Send the requests that only unavailable replicas have to an available one too."""
+        moves = ((each, self.replicas.substitute(each.sent_to, each.refusals)) for each in self._open_requests())
+        return [send for request, contact in moves if contact for send in self._send(request, contact, now)]
+
+    def discard_replies(self, replica: int) -> None:
+        """Discard all replies of a replica: another member has its index now."""
+        for request in self._open_requests():
+            request.replies.pop(replica, None)
+            request.refusals.pop(replica, None)
+
+    def _send(self, request: R, replicas: tuple[int, ...], now: int) -> list[Transmit]:
+        """Send a request, and schedule its retransmission."""
+        request.retry_at = now + request.retry_ms
+        for replica in replicas:
+            request.refusals.pop(replica, None)
+            request.sent_to.add(replica)
+        request.open_sends += len(replicas)
+        return [Transmit(request.data, replicas)] if replicas else []
+
+    def _next_contact(self, request: R) -> tuple[int, ...]:
+        """Return the preferred replica that neither has the request nor refused it; empty where there is none."""
+        contact = self.replicas.first(lambda other: other not in request.refusals and other not in request.sent_to)
+        return () if contact is None else (contact,)
+
+    def _accepts(self, request: R, replica: int, payload: bytes | memoryview) -> bool:
+        """Store a replica's newest reply; return whether enough replicas sent an equal one."""
+        request.replies[replica] = digest = reply_digest(payload)
+        return has_reply_quorum(request.replies, digest, self.quorum)
+
+
+class ClientSession(RequestSender[CommandRun]):
     """One session of one client with all replicas of a group.
 
     `id` is (0, 0) until the session is open; commands may be submitted before that, and wait. The session is `lost`
@@ -155,12 +226,13 @@ class ClientSession:
         `contact` is the replica that requests are sent to first. `reopening_pause_ms` computes `opens_at` for the
         successor of a lost session. Sessions of one client share `avoided`.
         """
+        super().__init__(quorum, contact, avoided)
         self.id: SessionId = (0, 0)
         self.nonce = nonce
         self.is_open: bool = False
         self.lost: str = ""
         """Why the session has ended; empty while it is usable."""
-        self.refusal: str = ""
+        self.refusal: Reason | None = None
         """Why replicas have refused the last request that one of them refused."""
         self.acknowledged: int = 0
         """Every sequence up to this one has its outcome."""
@@ -170,11 +242,10 @@ class ClientSession:
         """Until then all reachable replicas are expected to refuse new commands."""
         self._key = key
         self._domain = domain
-        self.quorum = quorum
-        """The thresholds for replies; the client replaces them when the group changes."""
         self._policy = policy or SessionPolicy()
         self._timer = RetransmissionTimer(self._policy)
-        self.replicas: ReplicaSelector = ReplicaSelector(contact % quorum.members, avoided)
+        self.contact: int = self.replicas.preferred
+        """The replica to prefer. A change takes effect when no run is in flight, so that none overtakes another."""
         self._opens_at = opens_at
         self._next_sequence = 1
         self._queue: list[CommandRun] = []
@@ -273,6 +344,8 @@ class ClientSession:
         """Sign the queued runs, as far as the window allows, and return what to send."""
         if not self.is_open or self.lost or not self.replicas.reachable:
             return []
+        if not self._runs:
+            self.replicas.preferred = self.contact
         sends: list[Transmit] = []
         # Replicas refuse sequences beyond the window for good, so later runs wait until earlier ones are acknowledged.
         while self._queue and self._queue[0].last <= self.acknowledged + self._policy.window:
@@ -281,7 +354,7 @@ class ClientSession:
         return sends
 
     def _start(self, run: CommandRun, now: int) -> list[Transmit]:
-        run.data, run.sent_at = self._signed(run), now
+        run.data, run.sent_at, run.retry_ms = self._signed(run), now, self._timer.retry_ms
         self._runs[run.first] = run
         return self._send(run, self._next_contact(run), now)
 
@@ -292,53 +365,18 @@ class ClientSession:
         signature = self._key.sign(statement)
         return canonical(SignedCommands(self.id, run.first, count, self.acknowledged, msgspec.Raw(encoded), signature))
 
-    def _send(self, run: CommandRun, replicas: tuple[int, ...], now: int) -> list[Transmit]:
-        """Send a run, and schedule its retransmission."""
-        run.retry_ms = run.retry_ms or self._timer.retry_ms
-        run.retry_at = now + run.retry_ms
-        for replica in replicas:
-            run.refusals.pop(replica, None)
-            run.sent_to.add(replica)
-        run.open_sends += len(replicas)
-        return [Transmit(run.data, replicas)] if replicas else []
-
-    def _next_contact(self, run: CommandRun) -> tuple[int, ...]:
-        """Return the preferred replica that neither has the run nor refused it; empty where there is none."""
-        contact = self.replicas.first(lambda replica: replica not in run.refusals and replica not in run.sent_to)
-        return () if contact is None else (contact,)
-
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
         """Record that a replica is reachable, and send it the requests that no replica has."""
-        self.replicas.reachable.add(replica)
         self.congested_until = 0
-        sends: list[Transmit] = []
-        for run in self._open_requests() if self.is_open or now >= self._opens_at else ():
-            if not run.sent_to and replica not in run.refusals:
-                sends += self._send(run, (replica,), now)
-        return sends + self.flush(now)
-
-    def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
-        """Record that a replica is unreachable, and send the requests that only it had to another one."""
-        self.replicas.reachable.discard(replica)
-        sends: list[Transmit] = []
-        for run in self._open_requests():
-            if replica in run.sent_to:
-                run.sent_to.discard(replica)
-                if not run.sent_to:
-                    sends += self._send(run, self._next_contact(run), now)
-        return sends
-
-    def on_availability(self, now: int) -> list[Transmit]:
-        """Send the requests that only unavailable replicas have to an available one too."""
-        moves = ((run, self.replicas.substitute(run.sent_to, run.refusals)) for run in self._open_requests())
-        return [send for run, contact in moves if contact for send in self._send(run, contact, now)]
+        if not self.is_open and now < self._opens_at:
+            self.replicas.reachable.add(replica)
+            return []
+        return super().on_connected(replica, now) + self.flush(now)
 
     def discard_replies(self, replica: int) -> None:
         """Discard all replies of a replica: another member has its index now."""
         self._unknown_session_at.discard(replica)
-        for run in self._open_requests():
-            run.replies.pop(replica, None)
-            run.refusals.pop(replica, None)
+        super().discard_replies(replica)
 
     def _open_requests(self) -> list[CommandRun]:
         if self.lost:
@@ -388,11 +426,6 @@ class ClientSession:
                     return self.flush(now)
         return []
 
-    def _accepts(self, run: CommandRun, replica: int, payload: bytes | memoryview) -> bool:
-        """Store a replica's newest reply; return whether enough replicas sent an equal one."""
-        run.replies[replica] = digest = reply_digest(payload)
-        return has_reply_quorum(run.replies, digest, self.quorum)
-
     def _on_executed(self, run: CommandRun, reply: ReplyHead, now: int) -> list[Transmit]:
         results = results_of(reply)
         if len(results) != len(run.commands):
@@ -405,8 +438,8 @@ class ClientSession:
     def _on_refused(self, run: CommandRun, refusal: Refusal, now: int) -> list[Transmit]:
         # The whole envelope that a part was split from may have been executed before the part was refused.
         if refusal.executed or run.is_part:
-            return self._finish(run, NoAnswer(refusal.reason), now)
-        return self._finish(run, RunRefused(refusal.reason), now)
+            return self._finish(run, NoAnswer(refusal.reason.text), now)
+        return self._finish(run, RunRefused(refusal.reason.text), now)
 
     def _finish(self, run: CommandRun, outcome: Outcome, now: int) -> list[Transmit]:
         """Set the outcome of a signed run, and send what the window has room for now."""
@@ -435,12 +468,12 @@ class ClientSession:
         run.open_sends -= 1
         self.refusal = refusal_reason(run.refusals)
         run.sent_to.discard(replica)
-        if self.is_open and busy.reason == UNKNOWN_SESSION:
+        if self.is_open and busy.reason.code is RefusalCode.UNKNOWN_SESSION:
             self._unknown_session_at.add(replica)
             if len(self._unknown_session_at) >= self.quorum.quorum:
                 return self._lose("the replicas have closed the session")
         if self.is_open and not busy.retry_after_ms and has_refusal_quorum(run.refusals, self.quorum):
-            return self._reject(run, busy.reason, now)
+            return self._reject(run, busy.reason.text, now)
         if run.sent_to:
             return []
         contact = self._next_contact(run)
@@ -465,12 +498,12 @@ class ClientSession:
         refusals = run.refusals.values()
         pause_ms = retry_policy.pause_after_refusals_ms(refusals, self.quorum, self._policy.longest_retry_ms)
         run.retry_at = now + pause_ms
-        if all(refusal.reason == SESSION_NOT_OPEN_YET for refusal in refusals):
+        if all(refusal.reason.code is RefusalCode.SESSION_NOT_OPEN_YET for refusal in refusals):
             # Not an overload: the replicas accept the run as soon as they have executed the opening of the session.
             return []
         self.congested_until = max(self.congested_until, now + pause_ms)
         if self.is_open and self._is_unaccepted(run) and len(run.refusals) == self.quorum.members:
-            return self._finish(run, NotAccepted(self.refusal, pause_ms), now)
+            return self._finish(run, NotAccepted(refusal_reason(run.refusals), pause_ms), now)
         return []
 
     def _is_unaccepted(self, run: CommandRun) -> bool:

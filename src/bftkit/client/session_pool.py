@@ -12,7 +12,7 @@ from bftkit.client.session import ClientSession, CommandRun, Transmit
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady
 from bftkit.execution.requests import SessionId, SessionOpened
-from bftkit.execution.sessions import NONCE_BYTES
+from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
 from bftkit.wire.auth import SigningKey
 
 TURN_BYTES = 1_048_576
@@ -26,6 +26,8 @@ class SessionPool:
     def __init__(
         self, key: SigningKey, domain: bytes, quorum: Quorum, settings: ClientSettings, reachability: Reachability
     ) -> None:
+        self.tag: bytes = secrets.token_bytes(TAG_BYTES)
+        """The end of all nonces of this client, by which members find its connections."""
         self._key = key
         self._domain = domain
         self._quorum = quorum
@@ -33,6 +35,7 @@ class SessionPool:
         self._reachability = reachability
         self.avoided: AvoidedReplicas = AvoidedReplicas()
         """The replicas that all sessions avoid; call `on_availability` after a change of the unavailable ones."""
+        self._contact = settings.contact
         self._sessions = [self._new_session(place) for place in range(settings.sessions)]
         self._open: dict[SessionId, ClientSession] = {}
         self._earlier: dict[SessionId, EarlierSession] = {}
@@ -45,9 +48,13 @@ class SessionPool:
         """Size of the commands that this session has got in its turn."""
         self._finished: list[CommandRun] = []
 
+    def new_nonce(self) -> bytes:
+        """Return the nonce for another session or read."""
+        return secrets.token_bytes(NONCE_BYTES - TAG_BYTES) + self.tag
+
     def _new_session(self, place: int, opens_at: int = 0) -> ClientSession:
-        about = (secrets.token_bytes(NONCE_BYTES), self._quorum, self._settings.policy)
-        contact = self._settings.contact + place
+        about = (self.new_nonce(), self._quorum, self._settings.policy)
+        contact = self._contact + place
         return ClientSession(self._key, self._domain, *about, contact=contact, opens_at=opens_at, avoided=self.avoided)
 
     def _all(self) -> list[ClientSession]:
@@ -68,7 +75,7 @@ class SessionPool:
 
     def refusals(self) -> list[str]:
         """Return the reasons that replicas gave for not opening a session."""
-        return [session.refusal for session in self._sessions if session.refusal]
+        return [session.refusal.text for session in self._sessions if session.refusal]
 
     def unfinished(self) -> list[CommandRun]:
         """Return the runs that have no outcome."""
@@ -96,7 +103,7 @@ class SessionPool:
             self._take_turn()
         session = self._sessions[self._turn]
         wait_ms = session.congested_until - now if session.congested_until else 0
-        if wait_ms > 0:
+        if wait_ms > 0 and session.refusal is not None:
             raise refusal_error(session.refusal, wait_ms)
         self._turn_bytes += size
         return session
@@ -123,14 +130,17 @@ class SessionPool:
         A session waits for the replica that it prefers. If that one is slow, the others must not wait with it. A
         session that is diverted to the replica of another one comes last: that replica would get twice the load.
         """
+        if len(self._sessions) <= 1:
+            self._turn_bytes = 0
+            return
         preferred = {session.replicas.preferred for session in self._sessions}
 
         def rank(place: int) -> tuple[bool, int]:
             session = self._sessions[place]
             return session.replicas.diverted_to() in preferred, session.open_runs
 
-        chosen = min(range(self._turn + 1 - len(self._sessions), self._turn + 1), key=rank, default=0)
-        self._turn, self._turn_bytes = chosen % max(1, len(self._sessions)), 0
+        chosen = min(range(self._turn + 1 - len(self._sessions), self._turn + 1), key=rank)
+        self._turn, self._turn_bytes = chosen % len(self._sessions), 0
 
     def on_tick(self, now: int) -> list[Transmit]:
         """Retransmit overdue requests; call it every few milliseconds."""
@@ -143,6 +153,15 @@ class SessionPool:
         self._quorum = quorum
         for session in self._all():
             session.quorum = quorum
+
+    def prefer_leader(self, leader: int | None) -> None:
+        """Send later commands to the leader, which saves them a hop; with None, to the contact of the settings.
+
+        Several sessions stay where they are: they exist to spread the load.
+        """
+        if len(self._sessions) == 1:
+            self._contact = self._settings.contact if leader is None else leader
+            self._sessions[0].contact = self._contact % self._quorum.members
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
         """Record that a replica is reachable, and send it the requests that no replica has."""

@@ -15,14 +15,6 @@ MOST_WORKERS: Final = 16
 _PLACE = re.compile(r"[0-9]{1,18}/[0-9]{1,9}")
 
 
-def _power_of_two_rule(value: int) -> str | None:
-    if value & (value - 1) == 0:
-        return None
-    # The highest bit alone is the nearest power of two below the value.
-    below = 1 << value.bit_length() - 1
-    return f"{value} is not a power of two; the nearest are {below} and {2 * below}"
-
-
 def _workers_rule(value: int | str) -> str | None:
     if isinstance(value, str) or 0 <= value <= MOST_WORKERS:
         return None
@@ -175,9 +167,6 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
             _workers_rule,
         ),
     ] = "auto"
-    lanes: Annotated[
-        int, key("Queues for incoming client commands, a power of two.", RESTART, _power_of_two_rule, ge=1, le=1024)
-    ] = 1
     insecure: Annotated[bool, key("Connect without TLS, for tests on one machine only.", RESTART)] = False
     uvloop: Annotated[bool, key("Use the event loop uvloop where it is installed.", RESTART)] = True
     outbox_bytes: Annotated[
@@ -189,12 +178,6 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
             le=1 << 32,
         ),
     ] = 16_777_216
-    gather_ms: Annotated[
-        int,
-        key(
-            "How long votes and other short messages wait, to be sent together, in milliseconds.", RESTART, ge=0, le=100
-        ),
-    ] = 0
 
 
 class MetricsSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -25,7 +25,7 @@ class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unk
         for signer in signers:
             mask |= 1 << signer
         bitmap = mask.to_bytes((members + 7) // 8, "little")
-        return cls(statement, bitmap, tuple(signatures[signer] for signer in signers))
+        return cls(statement, bitmap, tuple([signatures[signer] for signer in signers]))
 
     @property
     def signers(self) -> tuple[ReplicaIndex, ...]:

@@ -9,6 +9,7 @@ belongs to no one else, and only wait for it.
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
 from typing import Any
 
 import anyio
@@ -30,6 +31,17 @@ def running_loop() -> Any:
     if is_trio():
         return sys.modules["trio"].lowlevel.current_trio_token()
     return asyncio_loop()
+
+
+def callback_context() -> Context:
+    """Return a copy of the caller's context in which a callback of asyncio's event loop can use anyio.
+
+    Where sniffio is installed, anyio asks it for the event loop, and sniffio recognises asyncio only within a task.
+    """
+    context = copy_context()
+    if (sniffio := sys.modules.get("sniffio")) is not None:
+        context.run(sniffio.current_async_library_cvar.set, "asyncio")
+    return context
 
 
 class BackgroundTask:

@@ -26,6 +26,7 @@ from bftkit.execution.requests import (
     AnyRequest,
     OpenSession,
     ReadRequest,
+    Reason,
     Refusal,
     Result,
     SessionId,
@@ -37,7 +38,7 @@ from bftkit.execution.requests import (
     open_batch,
     request_claims,
 )
-from bftkit.execution.sessions import NONCE_BYTES, Session, SessionTable
+from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES, Session, SessionTable
 from bftkit.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_image
 from bftkit.execution.state_machine import (
     DurableStateMachine,
@@ -60,6 +61,8 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
 
     public_key: bytes
     reply: AnyReply
+    tag: bytes = b""
+    """The end of the nonce of its session or read, which tells apart the clients that have this key."""
 
 
 class Observer(Protocol):
@@ -118,7 +121,8 @@ class Executor:
         self.runner: CommandRunner = CommandRunner(application, skip, report)
         """Executes the commands."""
         self._observer = observer
-        self._domain = client_domain(first or genesis)
+        self.domain: bytes = client_domain(first or genesis)
+        """What the signatures of clients are bound to."""
         self._verify = verify
         self._signed_by: OrderedDict[bytes, tuple[bytes | None, ...]] = OrderedDict()
         """Batches with valid signatures, by digest: the owners of their sessions when they were verified."""
@@ -190,7 +194,7 @@ class Executor:
 
     def claims_in(self, blob: bytes | memoryview) -> Iterator[SignedBytes]:
         """Return the signatures to verify in a batch; raise msgspec.DecodeError if it is malformed."""
-        return request_claims(decode_batch(blob), self._domain, self.sessions.owner_of)
+        return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
 
     def is_signed(self, body: BatchBody, verify: VerifySignature, *, in_sessions: bool = True) -> bool:
         """Return whether a received batch is well formed, and the signatures of its clients are valid.
@@ -221,7 +225,7 @@ class Executor:
             return True
         # Begin at a place that jumps with each height, so that a forger can hardly make its signature the last one.
         start = int.from_bytes(sha256(b"%d" % self.height).digest()[:4]) % max(1, len(requests))
-        claims = request_claims(requests[start:] + requests[:start], self._domain, owners.get)
+        claims = request_claims(requests[start:] + requests[:start], self.domain, owners.get)
         if not all(verify(*claim) for claim in claims):
             return False
         self._signed_by[ref.digest] = signers
@@ -254,14 +258,14 @@ class Executor:
                 answers[index] = self._open_session(request, height, index)
             else:
                 reads.append((index, request))
-        clients = tuple((entry.session.public_key, entry.envelope.count) for _, entry in accepted)
+        clients = tuple([(entry.session.public_key, entry.envelope.count) for _, entry in accepted])
         results = self._apply(height, batch.commands, clients) if batch.commands else []
         for index, entry in accepted:
             envelope = entry.envelope
             own_results = tuple(results[entry.start : entry.start + envelope.count])
             reply = self.sessions.finish(entry.session, envelope.first, height, own_results)
-            answers[index] = Answer(entry.session.public_key, reply)
-        for index, answer in self._read(height, reads):
+            answers[index] = Answer(entry.session.public_key, reply, entry.session.nonce[-TAG_BYTES:])
+        for index, answer in self._read(height, reads) if reads else ():
             answers[index] = answer
         return [answer for answer in answers if answer is not None]
 
@@ -278,13 +282,13 @@ class Executor:
             # for the reads of others.
             if identity not in answered and is_well_formed(request):
                 answered.add(identity)
-                yield index, Answer(request.public_key, batch.answer(request))
+                yield index, Answer(request.public_key, batch.answer(request), request.nonce[-TAG_BYTES:])
 
     def _open_session(self, request: OpenSession, height: int, index: int) -> Answer | None:
         if public_key_problem(request.public_key) is not None or len(request.nonce) != NONCE_BYTES:
             return None
         session = self.sessions.open(request.public_key, request.nonce, height, index)
-        return Answer(request.public_key, SessionOpened(request.nonce, session.id))
+        return Answer(request.public_key, SessionOpened(request.nonce, session.id), request.nonce[-TAG_BYTES:])
 
     def _admit(
         self, envelope: SignedCommands, commands: list[bytes], batch: _CurrentBatch
@@ -304,11 +308,15 @@ class Executor:
             return None
         earlier_reply = self.sessions.admit(session, first, count, envelope.acknowledged)
         if earlier_reply is not None:
-            return Answer(session.public_key, earlier_reply)
+            return Answer(session.public_key, earlier_reply, session.nonce[-TAG_BYTES:])
         problem = self._commands_problem(envelope, commands)
         if problem is not None:
             # The sequences stay unused, so the client may send other commands with them.
-            return Answer(session.public_key, Refusal(session.id, first, count, problem))
+            return Answer(
+                session.public_key,
+                Refusal(session.id, first, count, Reason.invalid(problem)),
+                session.nonce[-TAG_BYTES:],
+            )
         insort(runs, (first, first + count - 1))
         self.sessions.begin(session, first, count, envelope.acknowledged, batch.height)
         start = len(batch.commands)

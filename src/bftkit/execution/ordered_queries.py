@@ -6,15 +6,15 @@ contains no text of an exception.
 """
 
 from bftkit.core.ids import PUBLIC_KEY_BYTES
-from bftkit.execution.requests import ReadReply, ReadRequest, Result
+from bftkit.execution.requests import ReadReply, ReadRequest, Reason, RefusalCode, Result
 from bftkit.execution.sessions import MAX_RESULTS_BYTES, NONCE_BYTES
 from bftkit.execution.user_code import CommandRunner
 
 MAX_ANSWERS_BYTES = 4 * 1024 * 1024
 """Maximum length of all answers for the reads of one batch together; one batch may hold thousands of reads."""
 
-ANSWER_TOO_LARGE = "the answer is larger than a reply may be"
-CROWDED = "the other reads of this batch took all the room for answers"
+ANSWER_TOO_LARGE = Reason.invalid("the answer is larger than a reply may be")
+CROWDED = Reason(RefusalCode.OVERLOADED, "the other reads of this batch took all the room for answers")
 """The one refusal after which the client may try again, with another nonce."""
 
 
@@ -42,20 +42,20 @@ class BatchReads:
         Only an error of the database is raised: the batch is executed already.
         """
         answer, problem = self._ask(request.request)
-        if not problem and len(answer) > MAX_RESULTS_BYTES:
+        if problem is None and len(answer) > MAX_RESULTS_BYTES:
             problem = ANSWER_TOO_LARGE
-        elif not problem and len(answer) > self._room:
+        elif problem is None and len(answer) > self._room:
             problem = CROWDED
-        if problem:
+        if problem is not None:
             return ReadReply(request.nonce, self._height, b"", problem)
         self._room -= len(answer)
         return ReadReply(request.nonce, self._height, answer)
 
-    def _ask(self, request: bytes | None) -> tuple[Result, str]:
+    def _ask(self, request: bytes | None) -> tuple[Result, Reason | None]:
         if request is None:
-            return b"%d" % self._changed_at, ""
+            return b"%d" % self._changed_at, None
         if len(request) > self._max_request_bytes:
-            return b"", f"a query is longer than {self._max_request_bytes} bytes"
+            return b"", Reason.invalid(f"a query is longer than {self._max_request_bytes} bytes")
         if not self._room:  # do not even run the query
             return b"", CROWDED
-        return self._runner.query(request, self._height), ""
+        return self._runner.query(request, self._height), None

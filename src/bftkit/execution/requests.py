@@ -9,6 +9,7 @@ A read changes nothing, so it may run more than once and needs no session.
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from enum import IntEnum
 from hashlib import sha256
 from typing import Annotated
 
@@ -68,6 +69,64 @@ AnyRequest = OpenSession | SignedCommands | ReadRequest
 """Every kind of entry of a batch; the codec's union."""
 
 
+class RefusalCode(IntEnum):
+    """Why a replica refuses a request. The numbers are part of the protocol with clients."""
+
+    INVALID = 0
+    """No replica will ever serve the request: its form, size or signature is wrong, or it cannot have an answer."""
+    UNCHECKABLE = 1
+    """The state machine's `check` raised another exception than `Rejected`."""
+    EXECUTED = 2
+    """The commands were executed before, but their results are deleted or too large for a reply."""
+    READS_ARE_ORDERED = 3
+    """A replica of this engine cannot know whether its own state is recent: the read must go through the log."""
+    OVERLOADED = 4
+    """The replica has too much work."""
+    UNAVAILABLE = 5
+    """The replica cannot serve now: for example it stops, is frozen, lags, or has no vote."""
+    UNKNOWN_SESSION = 6
+    """The session was closed, or never existed."""
+    SESSION_NOT_OPEN_YET = 7
+    """The replica has not yet executed the batch that opens the session."""
+    STALLED = 8
+    """The event loop of the node is blocked, and another thread answers in its place."""
+    NO_ANSWER = 9
+    """Made by the client: the replica has not answered in time."""
+    NOT_DIALLED = 10
+    """Made by the client: it could not even connect to the replica's port."""
+
+
+class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The reason of a refusal: programs decide by `code`, people read `text`."""
+
+    code: RefusalCode
+    text: str
+
+    @classmethod
+    def invalid(cls, text: str) -> "Reason":
+        """Return a reason for which no replica will ever serve a request."""
+        return cls(RefusalCode.INVALID, text)
+
+    @classmethod
+    def unavailable(cls, text: str) -> "Reason":
+        """Return a reason for which this replica cannot serve a request now."""
+        return cls(RefusalCode.UNAVAILABLE, text)
+
+    @property
+    def is_temporary(self) -> bool:
+        """Return whether another replica, or this one later, may serve the same request."""
+        return self.code not in _FINAL
+
+
+# An unknown session is not among them: the replica may lag behind the one that opened it.
+_FINAL = (RefusalCode.INVALID, RefusalCode.UNCHECKABLE, RefusalCode.EXECUTED, RefusalCode.READS_ARE_ORDERED)
+
+OVERLOADED = Reason(RefusalCode.OVERLOADED, "overloaded")
+UNKNOWN_SESSION = Reason(RefusalCode.UNKNOWN_SESSION, "the session is not known")
+SESSION_NOT_OPEN_YET = Reason(RefusalCode.SESSION_NOT_OPEN_YET, "the session is not open here yet")
+READS_ARE_ORDERED = Reason(RefusalCode.READS_ARE_ORDERED, "the engine orders reads in the log")
+
+
 class ReplyMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Base class of replies to clients. All correct replicas return equal replies to one request."""
 
@@ -117,9 +176,12 @@ class Refusal(ReplyMessage, frozen=True, tag=2):
     session: SessionId
     first: int
     count: int
-    reason: str
-    executed: bool = False
-    """True if the commands were executed before, but their results are deleted or too large for a reply."""
+    reason: Reason
+
+    @property
+    def executed(self) -> bool:
+        """Return whether the commands were executed before, but their results are deleted or too large for a reply."""
+        return self.reason.code is RefusalCode.EXECUTED
 
 
 class Busy(ReplyMessage, frozen=True, tag=3):
@@ -127,7 +189,7 @@ class Busy(ReplyMessage, frozen=True, tag=3):
 
     session: SessionId
     first: int
-    reason: str
+    reason: Reason
     retry_after_ms: int = 0
     nonce: bytes = b""
     """Nonce of the refused read; empty for other requests."""
@@ -143,24 +205,15 @@ class ReadReply(ReplyMessage, frozen=True, tag=4):
     height: int
     """Height of the batch that contained the read. The answer includes this whole batch, and nothing after it."""
     answer: Result
-    problem: str = ""
-    """Why there is no answer, in the same words on every replica; empty if there is one."""
+    problem: Reason | None = None
+    """Why there is no answer, equal on every replica; None if there is one."""
 
-
-OVERLOADED = "overloaded"
-"""`Busy` reason if the replica has too much work."""
 
 MAX_REQUESTS = 1_024
 """Most requests in one batch. Each has a signature, so this bounds the work that one batch causes."""
 
-UNKNOWN_SESSION = "the session is not known"
-"""`Busy` reason if a session was closed, or never existed."""
 
-SESSION_NOT_OPEN_YET = "the session is not open here yet"
-"""`Busy` reason if the replica has not yet executed the batch that opens the session."""
-
-
-def missing_session_problem(session: SessionId, executed: int) -> str:
+def missing_session_problem(session: SessionId, executed: int) -> Reason:
     """Return why a replica that has executed `executed` heights does not know a session."""
     return UNKNOWN_SESSION if session[0] <= executed else SESSION_NOT_OPEN_YET
 
@@ -273,7 +326,7 @@ def open_batch(blob: bytes | memoryview, count: int) -> list[tuple[AnyRequest, l
     except (msgspec.DecodeError, RecursionError):
         return []
     # The node plans its work by the count in the reference, so a batch must not hold more commands than that.
-    held = sum(request.count if isinstance(request, SignedCommands) else 1 for request in requests)
+    held = sum([request.count if isinstance(request, SignedCommands) else 1 for request in requests])
     return list(zip(requests, commands, strict=True)) if held == count else []
 
 

@@ -15,15 +15,18 @@ import msgspec
 
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import Refusal, Reply, Result, SessionId
+from bftkit.execution.requests import Reason, Refusal, RefusalCode, Reply, Result, SessionId
 
 NONCE_BYTES = 16
 """Length of the nonces in client requests."""
 
+TAG_BYTES = 8
+"""Length of the end that all nonces of one client share. Members route replies by it; it is not part of any rule."""
+
 MAX_RESULTS_BYTES = 900 * 1024
 """Maximum length of the encoded results of one envelope, since a reply must fit into one frame of 1 MiB."""
 
-TOO_LARGE = "executed, but the results are larger than a reply may be"
+TOO_LARGE = Reason(RefusalCode.EXECUTED, "executed, but the results are larger than a reply may be")
 """Reason of a refusal if the results do not fit into a reply."""
 
 _RESULT_OVERHEAD_BYTES = 5
@@ -211,8 +214,8 @@ class SessionTable:
     def admit(self, session: Session, first: int, count: int, acknowledged: int) -> Reply | Refusal | None:
         """Return None if a run of sequences must be executed now, else the reply or refusal to send instead."""
 
-        def refuse(reason: str, *, executed: bool = False) -> Refusal:
-            return Refusal(session.id, first, count, reason, executed)
+        def refuse(text: str, code: RefusalCode = RefusalCode.INVALID) -> Refusal:
+            return Refusal(session.id, first, count, Reason(code, text))
 
         if first < 1 or count < 1 or count > self._limits.session_window:
             return refuse("the sequences are out of range")
@@ -221,12 +224,12 @@ class SessionTable:
         kept = session.kept.get(first)
         if kept is not None and kept.count == count:
             if kept.too_large:
-                return refuse(TOO_LARGE, executed=True)
+                return Refusal(session.id, first, count, TOO_LARGE)
             if kept.results is None:
-                return refuse("executed earlier; the results are no longer kept", executed=True)
+                return refuse("executed earlier; the results are no longer kept", RefusalCode.EXECUTED)
             return Reply(session.id, first, count, kept.height, kept.results)
         if first <= session.low:
-            return refuse("executed and acknowledged earlier, or below the window", executed=True)
+            return refuse("executed and acknowledged earlier, or below the window", RefusalCode.EXECUTED)
         # Use what this envelope acknowledges, not `low`: that rises later, and a refused envelope must never execute.
         if first + count - 1 > min(acknowledged, first - 1) + self._limits.session_window:
             return refuse("the sequences are beyond the session's window")
@@ -257,7 +260,7 @@ class SessionTable:
             self._shed(session)
         self._touch(session.id)
         if too_large:
-            return Refusal(session.id, first, count, TOO_LARGE, executed=True)
+            return Refusal(session.id, first, count, TOO_LARGE)
         return Reply(session.id, first, count, height, results)
 
     def _acknowledge(self, session: Session, acknowledged: int) -> None:

@@ -37,8 +37,11 @@ HEADROOM = 850
 HIGHEST_LIMIT = 10_000
 """Highest recursion limit of a program that runs a node: with more, each batch would take milliseconds."""
 
-CALLS_AROUND = 32
+CALLS_AROUND = 20
 """More calls than lie between `near_fixed_depth` and an `at_fixed_depth` within it."""
+
+CALLS_OF_A_LOOP = 52
+"""More calls than lie between the start of a node's event loop and an `at_fixed_depth` on it."""
 
 _DECIMALS = Context(
     prec=28,
@@ -283,10 +286,15 @@ def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
     return _descend(calls, function, argument)
 
 
-def near_fixed_depth(function: Callable[[A], T], argument: A) -> T:
-    """Call a function just above the fixed depth: each `at_fixed_depth` within it then costs a few calls only."""
-    calls = missing_calls() - CALLS_AROUND
+def near_fixed_depth(function: Callable[[A], T], argument: A, room: int = CALLS_AROUND) -> T:
+    """Call a function `room` calls above the fixed depth: each `at_fixed_depth` within it then costs a few only."""
+    calls = missing_calls() - room
     return function(argument) if calls > HIGHEST_LIMIT else _descend(calls, function, argument)
+
+
+def run_near_fixed_depth(run_loop: Callable[[], T]) -> T:
+    """Run an event loop so deep in the stack that the commands which are executed on it need few further calls."""
+    return near_fixed_depth(lambda _: run_loop(), None, CALLS_OF_A_LOOP)
 
 
 def _descend(calls: int, function: Callable[[A], T], argument: A) -> T:

@@ -59,6 +59,10 @@ class NoHandshake(HandshakeRefused):
     """The connection failed before either side had accepted or refused the other."""
 
 
+class NotDialled(NoHandshake):
+    """Not even a TCP connection could be made."""
+
+
 class Authenticator:
     """The identity of this side on one port, and the peers that it accepts there."""
 

@@ -1,7 +1,7 @@
 """A framed, authenticated connection: it sends, receives, pings and enforces deadlines until it ends."""
 
 import ssl
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -13,10 +13,10 @@ from bftkit.clock import Clock, SystemClock
 from bftkit.errors import MalformedMessage, WireError
 from bftkit.network.addresses.record import RECORDS, AddressRecord
 from bftkit.network.outbox import OUTBOX_BYTES, OUTBOX_MESSAGES, WRITE_BYTES, Outbox
-from bftkit.network.priority_channel import CLIENTS, CONTROL
-from bftkit.network.tls_stream import CONNECTION_ERRORS, RECEIVE_BYTES, ByteStream, linger
+from bftkit.network.tls_stream import CONNECTION_ERRORS, ByteStream, linger
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType, frame_header
 from bftkit.wire.handshake import Handshake, PeerIdentity, refuse_frame
+from bftkit.wire.priority_channel import CLIENTS, CONTROL
 
 SILENT_INTERVALS: Final = 3
 """The peer counts as dead after this many ping intervals without a byte from it."""
@@ -37,8 +37,10 @@ _PONG: Final = (frame_header(FrameType.PONG, 0),)
 _FIRST_MESSAGE: Final = FrameType.CONTROL
 """Frames of a lower type belong to the connection itself and are not passed on."""
 
-OnAddresses = Callable[[tuple[AddressRecord, ...]], Awaitable[None]]
-"""Takes the address records that a replica has sent; the connection is not read meanwhile."""
+OnFrames = Callable[[list[Frame]], None]
+"""Takes the frames of one read, at least one, in the order in which the peer sent them."""
+OnAddresses = Callable[[tuple[AddressRecord, ...]], object]
+"""Takes the address records that a replica has sent."""
 
 
 class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,8 +62,6 @@ class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
     """Most messages in the send queue of one connection."""
     write_bytes: int = WRITE_BYTES
     """Most bytes of one write."""
-    gather_ms: int = 0
-    """How long short messages (votes, acknowledgements, heartbeats) wait for others to share a write with."""
     max_unauthenticated: int = 64
     """Most connections of one port that are not authenticated yet."""
     max_unauthenticated_per_address: int = 8
@@ -75,9 +75,10 @@ class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
 class FramedConnection:
     """Exchanges frames with an authenticated peer.
 
-    The owner starts `run` as a task, which writes, pings and checks deadlines until the connection ends, and then
-    closes the stream. One other task calls `receive` in a loop. While it does not, nothing is read from the socket, so
-    that a slow reader slows down the sender (backpressure). Any task of the event loop may call `send` and `close`.
+    The owner starts `run` as a task, and gives it a plain function for the frames. Under asyncio and uvloop the event
+    loop calls that function from its read event; under trio a task does. While the owner pauses the reading, nothing
+    is read from the socket, which slows down the sender (backpressure). Any task or callback of the event loop may call
+    the plain methods.
     """
 
     def __init__(
@@ -105,17 +106,31 @@ class FramedConnection:
         self._ended = anyio.Event()
         self._farewell = b""
         self._arrived: list[Frame] = []
-        self._reading = False
+        """Frames that came with the handshake."""
+        self._unread = b""
+        """Bytes that the stream has delivered after the reading had stopped."""
+        self._on_frames: OnFrames = self._keep
+        self._on_addresses: OnAddresses | None = None
+        self._failure: BaseException | None = None
+        """What one of these two functions has raised, for `run`."""
+        self._kept: list[Frame] = []
+        self._has_kept: anyio.Event | None = None
+        self._reading: anyio.CancelScope | None = None
+        """The scope of the delivery; None while nothing is read."""
+        self._resumed: anyio.Event | None = None
+        """Exists while the owner pauses the reading."""
         self._pause_s = 0.0
         """Pause before the next read."""
         # All times are in milliseconds of the clock.
-        self._received_at = self._sent_at = self._clock.now_ms()
+        self._received_at = self._sent_at = self._stopped_at = self._clock.now_ms()
         self._frame_began: int | None = None
         self._write_began: int | None = None
 
     def push_back(self, frames: list[Frame]) -> None:
-        """Put back frames that arrived with the end of the handshake; `receive` returns them first."""
+        """Put back frames that arrived with the end of the handshake; the owner gets them first."""
         self._arrived += frames
+        if self._decoder.in_frame:
+            self._frame_began = self._stopped_at
 
     def send(self, buffers: Sequence[bytes | memoryview], priority: int = CLIENTS) -> bool:
         """Send complete frames without waiting; return False if they were dropped.
@@ -128,9 +143,8 @@ class FramedConnection:
 
     def flush(self) -> None:
         """Write the queued messages: directly if they are short and the writer task is idle, else by that task."""
-        outbox, tuning = self.outbox, self._tuning
-        # The writer task writes if it is busy, if the messages are long, or if it gathers more.
-        if not outbox.has_idle_writer or outbox.waiting_bytes > DIRECT_WRITE_BYTES or tuning.gather_ms:
+        outbox = self.outbox
+        if outbox.idle_writer is None or outbox.waiting_bytes > DIRECT_WRITE_BYTES:
             outbox.wake()
             return
         data = outbox.take()
@@ -138,34 +152,41 @@ class FramedConnection:
             return
         self._sent_at = self._clock.now_ms()
         try:
-            if self._stream.write(data):
-                outbox.wake()  # The queue may hold more than one write.
-            else:
+            if not self._stream.write(data):
                 # The system has not taken everything. The writer task sends the rest, even if the queue is empty.
                 self._write_began = self._sent_at
                 outbox.wake_now()
+            elif outbox.waiting_messages:
+                outbox.wake_now()  # The queue held more than one write.
         except CONNECTION_ERRORS as error:
             self.close(loss_reason(error))
 
-    async def receive(self, on_addresses: OnAddresses | None = None) -> list[Frame]:
-        """Return the next frames, at least one, in the order in which the peer sent them.
+    def pause_reading(self) -> None:
+        """Pass on no more frames until `resume_reading`; the peer's deadlines do not run meanwhile."""
+        if self._resumed is None:
+            self._resumed = anyio.Event()
+            self._stop_reading()
 
-        Address records that arrive meanwhile go to `on_addresses`, or are dropped.
+    def resume_reading(self) -> None:
+        """End the pause, if there is one; frames come in a later pass of the event loop."""
+        if self._resumed is not None:
+            self._resumed.set()
+            self._resumed = None
+
+    async def receive(self) -> list[Frame]:
+        """Return the next frames, at least one, if `run` has got no function for them; for one task at a time.
 
         Raises:
             WireError: the connection has ended; `reason` says why.
         """
-        while self.reason is None:
-            frames = await self._read()
-            signals = sum(1 + len(frame.payload) // SIGNAL_BYTES for frame in frames if frame.type < _FIRST_MESSAGE)
-            if signals:
-                if on_addresses is not None:
-                    await self._handle_addresses(frames, on_addresses)
-                frames = self._handle_signals(frames)
-                self._pause_s = min(signals * SIGNAL_PAUSE_S, LONGEST_PAUSE_S)
-            if frames:
-                return frames
-        raise WireError(self.reason)
+        while not self._kept:
+            if self.reason is not None:
+                raise WireError(self.reason)
+            self._has_kept = anyio.Event()
+            self.resume_reading()
+            await self._has_kept.wait()
+        frames, self._kept = self._kept, []
+        return frames
 
     def close(self, reason: str, *, tell: bool = False, finish: bool = False) -> None:
         """End the connection and discard its send queue; only the first call has an effect.
@@ -182,15 +203,24 @@ class FramedConnection:
         self.outbox.close()
         # Free the buffer of a partial frame now: the garbage collector may take long to find this connection.
         self._decoder.end(WireError(reason))
-        self._arrived.clear()
+        self._arrived, self._unread = [], b""
+        self._stop_reading()
         self._ended.set()
+        if self._has_kept is not None:
+            self._has_kept.set()
 
-    async def run(self) -> None:
-        """Write, ping and check deadlines until the connection ends, then close the stream; raises nothing."""
+    async def run(self, on_frames: OnFrames | None = None, on_addresses: OnAddresses | None = None) -> None:
+        """Read, write, ping and check deadlines until the connection ends, then close the stream.
+
+        Without `on_frames`, frames wait for `receive`; without `on_addresses`, address records are dropped. If one of
+        them raises, the connection ends: the peer is sent the text of a `WireError`, and `run` raises any other error.
+        """
+        self._on_frames, self._on_addresses = on_frames or self._keep, on_addresses
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._write)
                 tasks.start_soon(self._watch)
+                tasks.start_soon(self._read)
                 await self._ended.wait()
                 tasks.cancel_scope.cancel()
         finally:
@@ -198,63 +228,95 @@ class FramedConnection:
             self.close("this side has stopped")
             with anyio.CancelScope(shield=True):
                 await self._close_stream()
+        if self._failure is not None:
+            raise self._failure
 
-    async def _read(self) -> list[Frame]:
-        """Return the frames of one read; empty if none was complete or the connection has ended."""
-        if self._arrived:
-            frames, self._arrived = self._arrived, []
-            self._frame_began = None
-            return frames
-        if self._pause_s:
-            with anyio.move_on_after(self._pause_s):
-                await self._ended.wait()
-                return []
-            self._pause_s = 0.0
-        # Since the last call nothing was read, perhaps because the owner was busy. The peer's silence counts from now
-        # on.
-        self._received_at = now = self._clock.now_ms()
-        if not self._decoder.in_frame:
-            self._frame_began = None
-        elif self._frame_began is None:
-            # The peer must complete the frame in time, or it could occupy the buffer for a partial frame forever.
-            self._frame_began = now
-        self._reading = True
+    async def _read(self) -> None:
+        """Let the stream deliver its bytes between the pauses; under asyncio, this task wakes only around a pause."""
+        while self.reason is None:
+            if self._resumed is not None:
+                await self._resumed.wait()
+            elif self._pause_s:
+                await anyio.sleep(self._pause_s)
+                self._pause_s = 0.0
+            else:
+                self._extend_reading(self._clock.now_ms() - self._stopped_at)
+                with anyio.CancelScope() as self._reading:
+                    unread, self._unread = self._unread, b""
+                    # Also without any: the decoder and TLS may hold what came with the handshake.
+                    self._on_bytes(unread)
+                    try:
+                        if self._reading is not None:
+                            await self._stream.deliver(self._on_bytes)
+                    except CONNECTION_ERRORS as error:
+                        # Bytes that came before the end of the stream go first; the next delivery raises again.
+                        if not self._unread:
+                            self.close(loss_reason(error))
+
+    def _stop_reading(self) -> None:
+        if self._reading is not None:
+            self._stream.stop_delivery()
+            self._reading.cancel()
+            self._reading, self._stopped_at = None, self._clock.now_ms()
+
+    def _on_bytes(self, data: bytes) -> None:
+        """Decrypt and decode the bytes of one read, and pass the frames on; the event loop calls this."""
+        if self._reading is None:
+            self._unread += data
+            return
         try:
-            data = await self._stream.receive(RECEIVE_BYTES)
+            data = self._stream.decrypt(data)
         except CONNECTION_ERRORS as error:
             self.close(loss_reason(error))
-            return []
-        finally:
-            self._reading = False
+            return
         try:
             frames = self._decoder.feed(data)
+            if data:
+                self._received_at = now = self._clock.now_ms()
+                # The peer must complete a frame in time, or it could occupy the buffer for a partial frame forever.
+                if frames or self._frame_began is None:
+                    self._frame_began = now if self._decoder.in_frame else None
+                statistics = self.outbox.statistics
+                statistics.frames_received += len(frames)
+                statistics.bytes_received += len(data)
+            if self._arrived:
+                frames, self._arrived = self._arrived + frames, []
+            for frame in frames:
+                if frame.type < _FIRST_MESSAGE:
+                    frames = self._handle_signals(frames)
+                    break
+            if frames:
+                self._on_frames(frames)
         except WireError as error:
             self.close(str(error), tell=True)
-            return []
-        if frames:
-            self._frame_began = None
-        statistics = self.outbox.statistics
-        statistics.frames_received += len(frames)
-        statistics.bytes_received += len(data)
-        return frames
+        except BaseException as error:
+            # The event loop would only log it.
+            self._failure = error
+            self.close("this side has failed")
 
-    async def _handle_addresses(self, frames: list[Frame], on_addresses: OnAddresses) -> None:
-        # Each frame has all records of its sender, so the last one is enough.
-        last = next((frame for frame in reversed(frames) if frame.type is FrameType.ADDRESSES), None)
-        if last is not None:
-            try:
-                await on_addresses(RECORDS.decode(last.payload))
-            except MalformedMessage as error:
-                self.close(f"malformed ADDRESSES: {error}", tell=True)
+    def _keep(self, frames: list[Frame]) -> None:
+        self._kept += frames
+        self.pause_reading()
+        if self._has_kept is not None:
+            self._has_kept.set()
 
     def _handle_signals(self, frames: list[Frame]) -> list[Frame]:
-        """Handle PING and REFUSE frames, and return the frames that are for the owner."""
-        types = {frame.type for frame in frames}
-        if FrameType.REFUSE in types:
-            self._handshake.receive(next(frame for frame in frames if frame.type is FrameType.REFUSE))
+        """Handle the frames of the connection itself, and begin the pause for them; return those for the owner."""
+        signals = [frame for frame in frames if frame.type < _FIRST_MESSAGE]
+        count = sum(1 + len(frame.payload) // SIGNAL_BYTES for frame in signals)
+        self._pause_s = min(count * SIGNAL_PAUSE_S, LONGEST_PAUSE_S)
+        self._stop_reading()
+        # One PONG is enough for all PINGs of one read, and each ADDRESSES frame has all records of its sender.
+        last = {frame.type: frame for frame in signals}
+        if FrameType.ADDRESSES in last and self._on_addresses is not None:
+            try:
+                self._on_addresses(RECORDS.decode(last[FrameType.ADDRESSES].payload))
+            except MalformedMessage as error:
+                self.close(f"malformed ADDRESSES: {error}", tell=True)
+        if FrameType.REFUSE in last:
+            self._handshake.receive(last[FrameType.REFUSE])
             self.close(str(self._handshake.failure))
-        elif FrameType.PING in types:
-            # One PONG is enough for all PINGs of one read.
+        elif FrameType.PING in last:
             self.send(_PONG, CONTROL)
         return [frame for frame in frames if frame.type >= _FIRST_MESSAGE]
 
@@ -265,8 +327,6 @@ class FramedConnection:
                 await outbox.wait()
                 if outbox.closed:
                     return
-                if self._tuning.gather_ms:
-                    await outbox.gather(self._tuning.gather_ms / 1_000)
                 data = outbox.take()
                 if self._write_began is None:
                     self._write_began = self._clock.now_ms()
@@ -286,7 +346,11 @@ class FramedConnection:
             now = self._clock.now_ms()
             if now - last > 2 * tick_ms:
                 # This process was suspended. The peer's bytes of that time are still unread, so it is not to blame.
-                self._extend_deadlines(now - last - int(tick_ms))
+                lost_ms = now - last - int(tick_ms)
+                if self._reading is not None:
+                    self._extend_reading(lost_ms)
+                if self._write_began is not None:
+                    self._write_began += lost_ms
             last = now
             self._check(now)
 
@@ -309,12 +373,11 @@ class FramedConnection:
             self._sent_at = now
             self.send(_PING, CONTROL)
 
-    def _extend_deadlines(self, milliseconds: int) -> None:
+    def _extend_reading(self, milliseconds: int) -> None:
+        """Give the peer more time for its next bytes, because this side has not read for so long."""
         self._received_at += milliseconds
         if self._frame_began is not None:
             self._frame_began += milliseconds
-        if self._write_began is not None:
-            self._write_began += milliseconds
 
     async def _close_stream(self) -> None:
         """Send the final frames and close the stream."""

@@ -10,7 +10,7 @@ from anyio.abc import SocketStream
 
 from bftkit.clock import Clock
 from bftkit.errors import BftkitError, ConfigurationError
-from bftkit.network.authenticator import Authenticator, HelloFactory, NoHandshake
+from bftkit.network.authenticator import Authenticator, HelloFactory, NotDialled
 from bftkit.network.connection import FramedConnection, NetworkTuning
 from bftkit.network.credentials import CredentialFiles
 from bftkit.network.listener import host_and_port
@@ -67,20 +67,20 @@ async def dial(endpoint: Authenticator, address: str, expected_name: str | None)
 
 
 async def open_stream(address: str, tuning: NetworkTuning) -> SocketStream:
-    """Resolve "host:port" and connect to it; raises `NoHandshake` if that fails or takes too long."""
+    """Resolve "host:port" and connect to it; raises `NotDialled` if that fails or takes too long."""
     timeout_ms = tuning.dial_timeout_ms
     try:
         host, port = host_and_port(address)
         with anyio.fail_after(timeout_ms / 1_000):
             return await anyio.connect_tcp(host, port)
     except TimeoutError:
-        raise NoHandshake(f"no connection within {timeout_ms} ms") from None
+        raise NotDialled(f"no connection within {timeout_ms} ms") from None
     except OSError as error:
-        raise NoHandshake(f"cannot connect: {_connect_reason(error)}") from error
+        raise NotDialled(f"cannot connect: {_connect_reason(error)}") from error
     except (ConfigurationError, ValueError, RuntimeError) as error:
         # A malformed address makes one member unreachable, and must not stop others.
         # asyncio raises `RuntimeError` for host names once the main thread has ended; other threads may go on.
-        raise NoHandshake(f"cannot connect: {error}") from error
+        raise NotDialled(f"cannot connect: {error}") from error
 
 
 async def connect_client(
@@ -102,19 +102,11 @@ async def connect_client(
     Use it like this, with one connection to each replica::
 
         connection = await connect_client(address, hello, members, expected_name="n0", credentials=files)
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(connection.run)      # writes, pings, watches; closes the socket when it ends
-            connection.send(encode_frame(FrameType.REQUEST, payload))   # at once; False: dropped (full, or ended)
-            try:
-                while True:
-                    for frame in await connection.receive():            # REPLY and ADMIN_REPLY frames
-                        ...
-            except WireError:
-                ...                               # the connection has ended: `connection.reason`; dial again
-            connection.close("done")              # or cancel the task group
+        connection.send(encode_frame(FrameType.REQUEST, payload))   # at once; False: dropped (full, or ended)
+        await connection.run(on_frames)   # passes on REPLY and ADMIN_REPLY frames until `connection.close("done")`
 
-    Start `run` before the first `receive`; only one task at a time may `receive`. To dial again after the connection
-    has ended, use `keep_connected`. To close a connection that was never run, call `close` and then `run`.
+    To dial again after the connection has ended, use `keep_connected`. To close a connection that was never run, call
+    `close` and then `run`.
 
     Raises:
         HandshakeRefused: the replica is unreachable or another one than expected, or one side refuses the other.

@@ -89,6 +89,9 @@ class MemoryTransport:
         """The send queue to each connected peer."""
         self._network = network
         self._inward: dict[str, Outbox] = {}
+        self._unflushed: dict[Outbox, None] = {}
+        self._resumed: dict[str, anyio.Event] = {}
+        """For each peer whose frames are not read now."""
         self._statistics: dict[str, LinkStatistics] = {}
         self._handler: PeerHandler | None = None
         self._tasks: TaskGroup | None = None
@@ -99,6 +102,7 @@ class MemoryTransport:
         if outbox is None:
             self._link(peer).dropped_unconnected += 1
             return False
+        self._unflushed[outbox] = None
         return outbox.push(priority, buffers)
 
     def change_members(self, members: Mapping[str, bytes]) -> None:
@@ -108,8 +112,19 @@ class MemoryTransport:
 
     def flush(self) -> None:
         """Deliver all queued messages."""
-        for outbox in self.peers.values():
+        for outbox in self._unflushed:
             outbox.wake()
+        self._unflushed.clear()
+
+    def pause_reading(self, peer: str) -> None:
+        """Pass on no frames of a peer until `resume_reading`, or until it has a new link."""
+        if peer in self._inward and peer not in self._resumed:
+            self._resumed[peer] = anyio.Event()
+
+    def resume_reading(self, peer: str) -> None:
+        """End the pause of a peer, if there is one."""
+        if peer in self._resumed:
+            self._resumed.pop(peer).set()
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Join the network until cancelled."""
@@ -154,6 +169,7 @@ class MemoryTransport:
         outward, inward = self.peers.pop(peer, None), self._inward.pop(peer, None)
         if inward is not None:
             inward.close()
+        self.resume_reading(peer)
         if outward is None:
             return
         outward.close()
@@ -169,6 +185,8 @@ class MemoryTransport:
         link, handler = self._link(peer), self._handler
         while handler is not None:
             await inward.wait()
+            while peer in self._resumed and not inward.closed:
+                await self._resumed[peer].wait()
             if inward.closed:
                 return
             data = inward.take()
@@ -176,7 +194,7 @@ class MemoryTransport:
                 frames = decoder.feed(data)
                 link.frames_received += len(frames)
                 link.bytes_received += len(data)
-                await handler.on_frames(peer, frames)
+                handler.on_frames(peer, frames)
             except WireError as error:
                 self._network._end(self.name, peer, f"{peer}: {error}")
                 return

@@ -8,8 +8,8 @@ import anyio
 import anyio.lowlevel
 
 from bftkit.errors import ConfigurationError
-from bftkit.network.priority_channel import BULK, CONTROL, PROPOSALS
 from bftkit.network.transport import PRIORITIES, LinkStatistics
+from bftkit.wire.priority_channel import BULK, CONTROL, PROPOSALS
 
 OUTBOX_BYTES: Final = 32 * 1024 * 1024
 """Default for the most bytes in the queue."""
@@ -29,18 +29,17 @@ class Outbox:
     """
 
     __slots__ = (
-        "_bytes",
         "_full_writes",
-        "_gathers",
         "_max_bytes",
         "_max_messages",
-        "_messages",
         "_queues",
-        "_wakeup",
         "_write_bytes",
         "closed",
         "has_overflowed",
+        "idle_writer",
         "statistics",
+        "waiting_bytes",
+        "waiting_messages",
     )
 
     def __init__(
@@ -58,11 +57,13 @@ class Outbox:
         self._queues: tuple[deque[tuple[int, Sequence[bytes | memoryview]]], ...] = tuple(
             deque() for _ in range(PRIORITIES)
         )
-        self._bytes = 0
-        self._messages = 0
+        self.waiting_bytes: int = 0
+        """Number of queued bytes."""
+        self.waiting_messages: int = 0
+        """Number of queued messages."""
         self._full_writes = 0
-        self._wakeup: anyio.Event | None = None
-        self._gathers = False
+        self.idle_writer: anyio.Event | None = None
+        """Exists while the writer waits for a first message, so that a sender may `take` and write itself."""
         self.closed: bool = False
         """Whether the connection has ended; further messages are dropped."""
         self.has_overflowed: bool = False
@@ -70,93 +71,63 @@ class Outbox:
         self.statistics: LinkStatistics = statistics if statistics is not None else LinkStatistics()
         """Counters; all outboxes of one link may share them."""
 
-    @property
-    def waiting_bytes(self) -> int:
-        """Return the number of queued bytes."""
-        return self._bytes
-
-    @property
-    def waiting_messages(self) -> int:
-        """Return the number of queued messages."""
-        return self._messages
-
     def push(self, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
         """Append a message; return False, and count it, if it is dropped. This does not wake the writer."""
         if self.closed:
             self.statistics.dropped_unconnected += 1
             return False
         size = sum(map(len, buffers))
-        full = self._bytes + size > self._max_bytes or self._messages >= self._max_messages
+        full = self.waiting_bytes + size > self._max_bytes or self.waiting_messages >= self._max_messages
         if full and (priority == BULK or not self._make_room(size)):
             self.statistics.dropped_full += 1
             self.has_overflowed |= priority != BULK
             return False
         self._queues[priority].append((size, buffers))
-        self._bytes += size
-        self._messages += 1
+        self.waiting_bytes += size
+        self.waiting_messages += 1
         return True
 
     def wake(self) -> None:
-        """Wake the writer if it has something to write; while it gathers, a few short messages do not wake it."""
-        if self._messages and not (self._gathers and self._has_few_short()):
+        """Wake the writer if it has something to write."""
+        if self.waiting_messages:
             self.wake_now()
 
     def wake_now(self) -> None:
         """Wake the writer in any case."""
         # Clearing the event here limits the writer to one wake-up per write, however many messages arrive.
-        if self._wakeup is not None:
-            self._wakeup.set()
-            self._wakeup = None
-
-    @property
-    def has_idle_writer(self) -> bool:
-        """Return whether the writer waits for a first message, so that a sender may `take` and write itself."""
-        return self._wakeup is not None and not self._gathers
-
-    async def gather(self, seconds: float) -> None:
-        """Wait up to `seconds` for more short messages; a long message or enough for a full write ends the wait."""
-        if not self._has_few_short() or self.closed:
-            return
-        self._wakeup, self._gathers = anyio.Event(), True
-        try:
-            with anyio.move_on_after(seconds):
-                await self._wakeup.wait()
-        finally:
-            self._wakeup, self._gathers = None, False
-
-    def _has_few_short(self) -> bool:
-        """Return whether only short messages are queued (votes, acknowledgements, heartbeats), less than a write."""
-        return len(self._queues[CONTROL]) == self._messages and self._bytes < self._write_bytes
+        if self.idle_writer is not None:
+            self.idle_writer.set()
+            self.idle_writer = None
 
     async def wait(self) -> None:
         """Wait until there is a message and `wake` was called, or `wake_now` was called."""
-        if self._messages or self.closed:
+        if self.waiting_messages or self.closed:
             # A writer that always finds messages must still let other tasks run.
             await anyio.lowlevel.checkpoint()
             return
-        self._wakeup = wakeup = anyio.Event()
+        self.idle_writer = wakeup = anyio.Event()
         try:
             await wakeup.wait()
         finally:
-            self._wakeup = None
+            self.idle_writer = None
 
     def take(self) -> bytes:
         """Remove and return the bytes of one write, the most urgent messages first; empty if none is queued."""
-        if not self._messages:
+        if not self.waiting_messages:
             self.has_overflowed = False
-            return b""  # after most turns of the replica, most peers get nothing
+            return b""
         taken: list[bytes | memoryview] = []
-        count, room = self._messages, self._write_bytes
-        if self._bytes <= room:
+        count, room = self.waiting_messages, self._write_bytes
+        if self.waiting_bytes <= room:
             for queue in self._queues:
                 for _, buffers in queue:
                     taken.extend(buffers)
                 queue.clear()
-            size, self.has_overflowed = self._bytes, False
+            size, self.has_overflowed = self.waiting_bytes, False
         else:
             count, size = self._take_some(room, taken)
-        self._bytes -= size
-        self._messages -= count
+        self.waiting_bytes -= size
+        self.waiting_messages -= count
         self.statistics.messages_sent += count
         self.statistics.bytes_sent += size
         self.statistics.writes += count > 0
@@ -168,15 +139,15 @@ class Outbox:
         """Drop the queued messages of the protocols, which survive that; clients' messages, addresses and bulk stay."""
         for queue in (self._queues[CONTROL], self._queues[PROPOSALS]):
             self.statistics.dropped_full += len(queue)
-            self._messages -= len(queue)
-            self._bytes -= sum(size for size, _ in queue)
+            self.waiting_messages -= len(queue)
+            self.waiting_bytes -= sum(size for size, _ in queue)
             queue.clear()
 
     def close(self) -> None:
         """Drop all messages, accept no more, and wake the writer so that it ends."""
         self.closed = True
-        self.statistics.dropped_unsent += self._messages
-        self._messages = self._bytes = 0
+        self.statistics.dropped_unsent += self.waiting_messages
+        self.waiting_messages = self.waiting_bytes = 0
         for queue in self._queues:
             queue.clear()
         self.wake_now()
@@ -206,11 +177,12 @@ class Outbox:
         """Drop bulk messages until one more message fits; if all of them are not enough, drop none, return False."""
         bulk = self._queues[BULK]
         bulk_bytes = sum(length for length, _ in bulk)
-        if self._bytes - bulk_bytes + size > self._max_bytes or self._messages - len(bulk) >= self._max_messages:
+        other_bytes, others = self.waiting_bytes - bulk_bytes, self.waiting_messages - len(bulk)
+        if other_bytes + size > self._max_bytes or others >= self._max_messages:
             return False
-        while self._bytes + size > self._max_bytes or self._messages >= self._max_messages:
+        while self.waiting_bytes + size > self._max_bytes or self.waiting_messages >= self._max_messages:
             length, _ = bulk.pop()
-            self._bytes -= length
-            self._messages -= 1
+            self.waiting_bytes -= length
+            self.waiting_messages -= 1
             self.statistics.dropped_bulk += 1
         return True

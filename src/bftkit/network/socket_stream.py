@@ -1,15 +1,20 @@
-"""A socket stream that writes directly to the socket, without a task switch or a turn of the event loop.
+"""A socket stream that writes and reads without a task switch.
 
 A short message costs less than a task switch, so it is written through a second descriptor of the same socket. The
-event loop reads, and writes only what the system's send buffer did not take at once.
+event loop writes only what the system's send buffer did not take at once. Under asyncio and uvloop, received bytes go
+from the loop's read event straight to a function.
 """
 
 import errno
 import os
 from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NoReturn
 
 from anyio.abc import SocketAttribute, SocketStream
 
+from bftkit.embedding.background import callback_context
 from bftkit.embedding.forks import close_in_children, forget
 from bftkit.network.tls_stream import RECEIVE_BYTES
 
@@ -27,6 +32,9 @@ class DirectStream:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
         self._file = close_in_children(self._descriptor)
         self._left: deque[bytes] = deque()
+        # anyio has no public way to asyncio's transport and protocol. Without them, as under trio, a task reads.
+        self._transport: Any = getattr(stream, "_transport", None)
+        self._protocol: Any = getattr(stream, "_protocol", None)
         self.has_received: bool = False
         """Whether `receive` has returned any data."""
 
@@ -63,6 +71,37 @@ class DirectStream:
         self.has_received = True
         return data
 
+    decrypt: Callable[[bytes | memoryview], bytes] = staticmethod(bytes)
+    """Returns the bytes as they are."""
+
+    async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
+        """Pass all bytes to a function as they arrive, until cancelled; raises as `receive`. It must not raise."""
+        transport, protocol = self._transport, self._protocol
+        if transport is None or protocol is None:
+            while True:
+                on_bytes(await self._stream.receive(RECEIVE_BYTES))
+        # What the event loop has read ahead comes first.
+        self.stop_delivery()
+        while protocol.read_queue:
+            on_bytes(await self._stream.receive(RECEIVE_BYTES))
+        in_context: Callable[..., None] = callback_context().run
+        protocol.data_received = partial(in_context, on_bytes)
+        try:
+            transport.set_protocol(protocol)  # uvloop looks up the method only here
+            while True:
+                # This makes the event loop read. As anyio gets no bytes, it waits until the connection ends.
+                await self._stream.receive(RECEIVE_BYTES)
+        finally:
+            self.stop_delivery()
+            del protocol.data_received
+            if not transport.is_closing():
+                transport.set_protocol(protocol)
+
+    def stop_delivery(self) -> None:
+        """Stop the event loop's reading at once: a cancellation reaches `deliver` only some passes later."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.pause_reading()
+
     async def aclose(self) -> None:
         """Close at once."""
         descriptor, self._descriptor = self._descriptor, -1
@@ -73,5 +112,5 @@ class DirectStream:
         finally:
             forget(self._file)
             # On asyncio, anyio keeps what was read ahead: megabytes, until the garbage collector finds this stream.
-            if (protocol := getattr(self._stream, "_protocol", None)) is not None:
-                protocol.read_queue.clear()
+            if self._protocol is not None:
+                self._protocol.read_queue.clear()

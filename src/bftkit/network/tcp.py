@@ -8,9 +8,8 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.clock import Clock
-from bftkit.errors import BftkitError, HandshakeRefused, WireError
+from bftkit.errors import BftkitError, HandshakeRefused
 from bftkit.network.addresses.exchange import AddressExchange
-from bftkit.network.addresses.record import AddressRecord
 from bftkit.network.addresses.search import MemberSearch
 from bftkit.network.authenticator import Authenticator, HelloFactory, NoHandshake
 from bftkit.network.connection import FramedConnection, NetworkTuning
@@ -62,6 +61,8 @@ class TcpTransport:
         self._redial = redial or RedialDelays()
         self._addresses = addresses
         self._links = {name: _Link(name) for name in sorted(members) if name != self.name}
+        self._unflushed: dict[FramedConnection, None] = {}
+        """The connections that have got a message since the last flush."""
         addresses.change_members(members)
         self._handler: PeerHandler | None = None
         self._tasks: TaskGroup | None = None
@@ -79,13 +80,24 @@ class TcpTransport:
         if link.connection is None:
             link.statistics.dropped_unconnected += 1
             return False
+        self._unflushed[link.connection] = None
         return link.connection.outbox.push(priority, buffers)
 
     def flush(self) -> None:
         """Write all queued messages, in one write per peer."""
-        for link in self._links.values():
-            if link.connection is not None:
-                link.connection.flush()
+        for connection in self._unflushed:
+            connection.flush()
+        self._unflushed.clear()
+
+    def pause_reading(self, peer: str) -> None:
+        """Pass on no frames of a peer until `resume_reading`, or until it has a new connection."""
+        if (link := self._links.get(peer)) is not None and link.connection is not None:
+            link.connection.pause_reading()
+
+    def resume_reading(self, peer: str) -> None:
+        """End the pause of a peer, if there is one."""
+        if (link := self._links.get(peer)) is not None and link.connection is not None:
+            link.connection.resume_reading()
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Listen and dial until cancelled; `task_status.started()` says that peers can connect.
@@ -122,8 +134,7 @@ class TcpTransport:
             # With a new key, the old connection no longer proves the identity of the peer.
             if before.get(name) != members.get(name):
                 link.end(reason := _REKEYED if name in members else _REMOVED)
-                # Not when `_serve` ends: the node may be slow to handle the last frames, and the peer may reconnect
-                # before that.
+                # Not when `_serve` ends: the final frames take a while, and the peer may reconnect before that.
                 self._take_down(link, link.connection, reason)
                 del self._links[name]
         self._addresses.change_members(members)
@@ -226,45 +237,14 @@ class TcpTransport:
         link.connection = connection
         self._addresses.greet(connection)
         self._mark_up(link)
-        waiting = anyio.CancelScope()
         try:
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._keep, connection, waiting)
-                # Wait until the node has handled the last frames of the previous connection: it gets the frames of a
-                # peer from one task at a time.
-                with waiting:
-                    await link.free.wait()
-                # Only the newest connection of a link is still open, so at most one task continues from here.
-                if connection.reason is None:
-                    link.free = anyio.Event()
-                    try:
-                        await self._read(link, connection)
-                    finally:
-                        link.free.set()
+            # The previous connection is closed, so the node gets the frames of a peer from one connection at a time.
+            await connection.run(
+                None if self._handler is None else partial(self._handler.on_frames, link.name),
+                partial(self._addresses.on_records, link.name),
+            )
         finally:
-            connection.close(_STOPPED)
             self._take_down(link, connection, _STOPPED)
-
-    async def _keep(self, connection: FramedConnection, waiting: anyio.CancelScope) -> None:
-        """Run a connection, and cancel its wait for being read when it ends."""
-        await connection.run()
-        waiting.cancel()
-
-    async def _read(self, link: "_Link", connection: FramedConnection) -> None:
-        handler, on_addresses = self._handler, partial(self._on_addresses, link)
-        while handler is not None:
-            try:
-                frames = await connection.receive(on_addresses)
-            except WireError:
-                return
-            try:
-                await handler.on_frames(link.name, frames)
-            except WireError as error:
-                # The next `receive` raises, which ends the loop.
-                connection.close(str(error), tell=True)
-
-    async def _on_addresses(self, link: "_Link", records: tuple[AddressRecord, ...]) -> None:
-        self._addresses.on_records(link.name, records)
 
     def _mark_up(self, link: "_Link") -> None:
         link.down, link.has_waited = anyio.Event(), False
@@ -299,9 +279,6 @@ class _Link:
         """Whether the peer has had its head start since the last connection."""
         self.preferred_until_ms = 0
         self.dialling: anyio.CancelScope | None = None
-        self.free = anyio.Event()
-        """Set while no connection is being read: the node has handled all frames of the previous one."""
-        self.free.set()
 
     def end(self, reason: str) -> None:
         """Stop dialling, and close the connection after its queued messages: they may hold the end of the epoch."""

@@ -5,8 +5,10 @@ failed. The alert is sent here, so that the operator of the other side sees the 
 """
 
 import ssl
+import sys
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final, NoReturn, Protocol
 
 import anyio
 
@@ -32,6 +34,21 @@ class ByteStream(Protocol):
 
     async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
         """Wait for data and return it, at least one byte."""
+        ...
+
+    async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
+        """Pass the socket's bytes to a function as they arrive, until cancelled; raises as `receive`.
+
+        The function passes them to `decrypt`, and must not raise.
+        """
+        ...
+
+    def stop_delivery(self) -> None:
+        """Read no more for the running `deliver`, which the caller cancels; one last call of its function may come."""
+        ...
+
+    def decrypt(self, data: bytes, /) -> bytes:
+        """Return the data in delivered bytes, after any that `receive` has left; it may be empty."""
         ...
 
     def write(self, item: bytes) -> bool:
@@ -106,22 +123,38 @@ class TlsStream:
             ssl.SSLError: the bytes are not TLS, or carry an alert.
             OSError, anyio.BrokenResourceError, anyio.ClosedResourceError: the connection is lost.
         """
+        while not (data := self.decrypt(b"", max_bytes)):
+            if self._incoming.eof:
+                raise anyio.EndOfStream
+            await self._fetch()
+        return data
+
+    async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
+        """Pass the encrypted bytes to a function as they arrive; see `ByteStream`."""
+        await self._stream.deliver(on_bytes)
+
+    def stop_delivery(self) -> None:
+        """Read no more for the running `deliver`."""
+        self._stream.stop_delivery()
+
+    def decrypt(self, data: bytes, max_bytes: int = sys.maxsize, /) -> bytes:
+        """Return the data of all records that are complete with these bytes, at most `max_bytes` and one record more.
+
+        Raises:
+            anyio.EndOfStream: the other side has ended TLS.
+            ssl.SSLError: the bytes are not TLS, or carry an alert.
+        """
+        read, incoming = self._object.read, self._incoming
+        if data:
+            incoming.write(data)
         records: list[bytes] = []
         size = 0
-        read, incoming = self._object.read, self._incoming
-        while size < max_bytes:
-            if not incoming.pending and not incoming.eof:
-                # No input is left. Another read would only raise `SSLWantReadError`, which is slow.
-                if records:
-                    break
-                await self._fetch()
+        # Without input, another read would only raise `SSLWantReadError`, which is slow.
+        while incoming.pending and size < max_bytes:
             try:
                 record = read(_RECORD_BYTES)
             except ssl.SSLWantReadError:
-                if records:
-                    break
-                await self._fetch()
-                continue
+                break
             except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
                 record = b""
             if not record:
@@ -130,7 +163,7 @@ class TlsStream:
                 raise anyio.EndOfStream
             records.append(record)
             size += len(record)
-        return records[0] if len(records) == 1 else b"".join(records)
+        return b"".join(records)
 
     def write(self, item: bytes) -> bool:
         """Encrypt the whole item and write what can be written at once; return False if `send` must write the rest."""

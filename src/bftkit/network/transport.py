@@ -7,8 +7,8 @@ import msgspec
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
-from bftkit.network.priority_channel import BULK
 from bftkit.wire.framing import Frame
+from bftkit.wire.priority_channel import BULK
 
 PRIORITIES: Final = BULK + 1
 """Number of priorities, from `priority_channel.CONTROL` to `BULK`."""
@@ -55,11 +55,11 @@ class LinkStatistics(msgspec.Struct, kw_only=True):
 class PeerHandler(Protocol):
     """The node, as a transport sees it."""
 
-    async def on_frames(self, peer: str, frames: list[Frame]) -> None:
-        """Handle frames, in the order in which the peer sent them.
+    def on_frames(self, peer: str, frames: list[Frame]) -> None:
+        """Handle frames, in the order in which the peer sent them; the event loop may call this outside any task.
 
-        The transport reads on only after this returns, so a slow handler delays this peer and no other. Raise
-        `WireError` to end the connection to the peer.
+        Call `Transport.pause_reading` to slow down this peer and no other. Raise `WireError` to end the connection to
+        the peer; `Transport.run` raises any other error.
         """
         ...
 
@@ -90,7 +90,21 @@ class Transport(Protocol):
         ...
 
     def flush(self) -> None:
-        """Write all queued messages, in one write per peer; the node calls this once per turn."""
+        """Write all queued messages, in one write per peer; the node calls this once per turn.
+
+        Links without a new message cost nothing.
+        """
+        ...
+
+    def pause_reading(self, peer: str) -> None:
+        """Pass on no frames of a peer until `resume_reading`, or until it has a new connection.
+
+        This may be repeated, and called from `on_frames`. It does nothing for a peer that is not connected.
+        """
+        ...
+
+    def resume_reading(self, peer: str) -> None:
+        """End the pause of a peer, if there is one; its frames come later, never within this call."""
         ...
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:

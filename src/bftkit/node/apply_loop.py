@@ -1,4 +1,4 @@
-"""The apply loop: executes committed batches beside the replica loop.
+"""The apply loop: executes committed batches beside the member.
 
 Jobs are done in order, in a worker thread unless they are known to be short. So a slow state machine delays
 checkpoints, and thereby the window of proposals, but never a vote. Another thread writes snapshots while the next
@@ -21,13 +21,14 @@ from bftkit.errors import StorageError, StorageFull
 from bftkit.execution.executor import Executor
 from bftkit.execution.user_code import has_stack_room, near_fixed_depth
 from bftkit.failpoints.failpoints import Hit, pass_by
+from bftkit.member.effects import BatchAnswers
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.state.keeper import ChunksDamaged, StateKeeper
 from bftkit.observability.stage_times import StageTimes
 from bftkit.reconfig.commands import Followed, decode_control
-from bftkit.replica.inputs import FURTHER_ALREADY, ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 
 MAX_TAKEN = 64
@@ -186,7 +187,7 @@ class ApplyLoop:
             else:
                 result = await self._worker.do_in_thread(self.work, taken)
             taken = result.undone
-            self.times.done()  # before `_done`: handling the result counts for the replica loop
+            self.times.done()  # before `_done`: handling the result counts for the member
             self._done(result)
             if result.is_full:
                 # Nothing is lost. Try again until there is space, but spend little time on the attempts.
@@ -286,7 +287,7 @@ class ApplyLoop:
             case _Upkeep():
                 self.state.upkeep()
             case InstallSnapshot():
-                # Until the roots are verified, `RequestHandler` must not trust the sessions in this state.
+                # Until the roots are verified, the member must not trust the sessions in this state.
                 self.executor.is_unverified = True
                 try:
                     result.events.append(self._install(job))
@@ -324,7 +325,9 @@ class ApplyLoop:
             before = self.executor.changes.state
             # A batch of an earlier epoch may have waited unverified: only a proposal's batches are fetched like that.
             is_verified = job.trusts_members and decode_header(body[0]).epoch == job.epoch
-            result.answers.extend(self.executor.execute(ref, body[1], height, is_verified=is_verified))
+            answers = self.executor.execute(ref, body[1], height, is_verified=is_verified)
+            if answers:
+                result.batches.append(BatchAnswers(answers, ref.origin if is_verified else None, job.epoch))
             self.state.after_batch()
             after = self.executor.changes.state
             if ref.control or after is not before:
@@ -364,7 +367,7 @@ class ApplyLoop:
             return ChunksLost(now, head)
         if certificate.checkpoint.height < self.executor.height and not job.replaces_log:
             snapshots.refuse(incoming)
-            return SnapshotInstalled(now, certificate, head, FURTHER_ALREADY)
+            return SnapshotInstalled(now, certificate, head, "this replica is further already", is_outdated=True)
         self._hit("application.before_install")
         try:
             problem = self.state.install(job, incoming)

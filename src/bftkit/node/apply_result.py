@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 
 from bftkit.execution.executor import Answer
+from bftkit.member.effects import BatchAnswers
 from bftkit.reconfig.commands import Followed
 from bftkit.replica.outputs import Execute
 
@@ -12,7 +13,7 @@ from bftkit.replica.outputs import Execute
 class ApplyResult(msgspec.Struct):
     """The result of one call into the worker thread."""
 
-    answers: list[Answer] = []
+    batches: list[BatchAnswers] = []
     """Replies to clients."""
     events: list[Any] = []
     """Inputs for the replica."""
@@ -28,3 +29,8 @@ class ApplyResult(msgspec.Struct):
     """Jobs that are left for the next call; a part of the first may be done."""
     is_full: bool = False
     """Whether a full disk is the reason."""
+
+    @property
+    def answers(self) -> list[Answer]:
+        """Return the replies of all batches."""
+        return [answer for batch in self.batches for answer in batch.answers]

@@ -8,6 +8,7 @@ import msgspec
 from bftkit.clock import Clock, SystemClock
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.errors import ConfigurationError
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.certificate_watch import CertificateWatch
@@ -77,10 +78,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Height and index of commands that fail without being executed; the same on every member."""
     accept_other_results: bool = False
     """Whether a typed application executes the log behind the stable checkpoint again, and may get other results."""
-    lanes: int = 1
-    """Number of inbound queues, a power of two."""
     workers: int = 0
-    """Number of processes that verify signatures ahead of the event loop."""
+    """Number of processes that verify signatures ahead of the event loop; each is a lane."""
     uses_tls: bool | None = None
     """Whether connections use TLS; None if there are none over a network."""
     may_block: bool = False
@@ -102,6 +101,17 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     def first_genesis(self) -> Genesis:
         """Return the genesis of the group's first epoch."""
         return self.first or self.settings.genesis
+
+    def key_in(self, settings: ReplicaSettings) -> SigningKey:
+        """Return the key that an epoch lists for this node; raises ConfigurationError if the node does not have it."""
+        registered = settings.membership.public_key(settings.own)
+        own_keys = (self.key,) if self.key.public_key == registered else self.later_keys()
+        key = next((key for key in own_keys if key.public_key == registered), None)
+        if key is None:
+            raise ConfigurationError(
+                f"epoch {settings.epoch} knows {settings.name} by the key {registered.hex()}, which is not here"
+            )
+        return key
 
     def refusals(self) -> list[Refusals]:
         """Return the refused connections of each port that listens on a network."""

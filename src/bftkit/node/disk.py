@@ -1,17 +1,47 @@
-"""What a replica keeps on its disk."""
+"""What a member keeps on its disk. The node and the simulator both perform the member's writes through this."""
 
-from typing import NamedTuple
+from contextlib import suppress
 
+from bftkit.errors import StorageFull
+from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.state.keeper import StateKeeper
+from bftkit.replica.outputs import Append
 from bftkit.storage.wal.log import Log
 
 
-class ReplicaDisk(NamedTuple):
+class ReplicaDisk:
     """The log of one replica with the batch bodies in it, and its state with the snapshots."""
 
-    log: Log
-    bodies: BodyCache
-    state: StateKeeper
-    may_block: bool = False
-    """Whether short writes may block the event loop, see `BlockingWorker`."""
+    def __init__(self, log: Log, bodies: BodyCache, state: StateKeeper, hit: Hit = pass_by) -> None:
+        self.log = log
+        self.bodies = bodies
+        self.state = state
+        self._hit = hit
+        self.trimmed_below: int = 0
+        """The index below which this run has last deleted records."""
+
+    def append(self, output: Append) -> int:
+        """Queue a record for the next sync, and return its index."""
+        ref = output.ref
+        if ref is None:
+            return self.log.append(output.kind, output.epoch, output.payload)
+        payload = output.payload or self.bodies.held(ref)
+        index = self.log.append(output.kind, output.epoch, payload, ref.digest)
+        self.bodies.add(ref, index, bytes(payload[0]), payload[1])
+        return index
+
+    def sync(self, trim_below: int) -> int | None:
+        """Write and sync all records, then trim the log; return the last durable index, or None if the disk is full."""
+        self._hit("shard.before_sync")
+        try:
+            durable = self.log.flush_and_sync()
+        except StorageFull:
+            return None
+        self._hit("shard.after_sync")
+        if trim_below:
+            self._hit("shard.before_trim")
+            with suppress(StorageFull):  # trimming writes the mark; the next trim deletes these records, too
+                self.log.trim(trim_below)
+                self.trimmed_below = trim_below
+        return durable

@@ -43,8 +43,9 @@ from bftkit.network.hello import HelloFactory
 from bftkit.network.tcp import TcpTransport
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.components import AuditParts, NodeComponents
+from bftkit.node.cores import cores
 from bftkit.node.frontend.client_listener import ClientListener
-from bftkit.node.ingress.signature_workers import cores, workers_for
+from bftkit.node.lane_workers import workers_for
 from bftkit.node.reconfig.rotated_keys import read_rotated_keys
 from bftkit.node.safety.data_folder import open_data_folder, prepare_data_folder
 from bftkit.node.safety.disk_space import free_bytes_in
@@ -162,7 +163,7 @@ def connected_parts(
     book = AddressBook(first.cluster_digest(), peers=config.peers, hints=(hints or {}, address_hints(config.genesis)))
     files = FileStorage(config.node.data)
     addresses = AddressExchange(book, config.node.name, key, (own.address, own.client_address), files)
-    tuning = NetworkTuning(outbox_bytes=config.runtime.outbox_bytes, gather_ms=config.runtime.gather_ms)
+    tuning = NetworkTuning(outbox_bytes=config.runtime.outbox_bytes)
     transport = TcpTransport(hello, own.listen, addresses, members, credentials=credentials, tuning=tuning, clock=clock)
     # Not with `tuning`: the outbox of a peer would be too large for each of a thousand clients.
     port = ClientListener(hello, own.client_listen, members, credentials=credentials, addresses=addresses, clock=clock)
@@ -184,7 +185,6 @@ def connected_parts(
         certificate=None if credentials is None else CertificateWatch(credentials, users, clock),
         failure_domain=config.node.failure_domain,
         metrics_address=config.metrics.address,
-        lanes=config.runtime.lanes,
         workers=_workers(config, own.address, others),
         clock=clock,
         on_epoch=hello.enter,

@@ -7,6 +7,7 @@ An embedded node does none in place: a stall of its disk or its state machine mu
 """
 
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -94,3 +95,26 @@ class BlockingWorker:
             self._ended_s = self._timer()
             self._recent_s = self._recent_s * FORGET + self._ended_s - began_s
             self._recent_size = self._recent_size * FORGET + max(1, self._progress() - before)
+
+
+class JobQueue:
+    """Does blocking jobs one after the other in a thread, so that a slow disk does not delay votes."""
+
+    def __init__(self, worker: BlockingWorker) -> None:
+        self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
+        self._wake = anyio.Event()
+        self._worker = worker
+
+    def put(self, work: Callable[[], T], then: Callable[[T], None]) -> None:
+        """Queue a blocking function; `then` is called with its result on the event loop."""
+        self._jobs.append((work, then))
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Do the queued jobs in order until cancelled; raises their errors."""
+        while True:
+            while self._jobs:
+                work, then = self._jobs.popleft()
+                then(await self._worker.do_in_thread(self._worker.do_in_place, work))
+            self._wake = anyio.Event()
+            await self._wake.wait()

@@ -31,6 +31,7 @@ from bftkit.errors import (
     UnsupportedFormat,
 )
 from bftkit.execution.state_machine import StateMachine
+from bftkit.execution.user_code import run_near_fixed_depth
 from bftkit.failpoints.failpoints import VARIABLE, parse_failpoints
 from bftkit.failpoints.storage import FailpointStorage
 from bftkit.node.components import CustomizeComponents, NodeComponents
@@ -94,7 +95,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
         return parts
 
     options = {"use_uvloop": _use_uvloop(config)}
-    failure = anyio.run(_serve, config, application, make_parts, backend_options=options)
+    failure = run_near_fixed_depth(lambda: anyio.run(_serve, config, application, make_parts, backend_options=options))
     return 0 if failure is None else exit_code(failure)
 
 

@@ -4,6 +4,8 @@ A node stops if its disk fails or its state machine raises. It freezes if its st
 certified: see `bftkit.node.safety.freeze`.
 """
 
+import random
+import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
@@ -13,32 +15,31 @@ import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskGroup, TaskStatus
 
-from bftkit.client.admin_messages import READS_ARE_ORDERED, AdminRequest, AdminResponse
-from bftkit.core.outputs import ReadIndexReady
+from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse
 from bftkit.errors import ApplicationError, NotReady
 from bftkit.execution.executor import Executor
+from bftkit.execution.requests import Reason
 from bftkit.execution.state_machine import StateMachine, describe_commands
-from bftkit.network.priority_channel import CLIENTS
+from bftkit.member import effects
+from bftkit.member.context import Environment
+from bftkit.member.health import CATCHING_UP
+from bftkit.member.member import MemberMachine
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.backup.server import BackupServer
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
+from bftkit.node.driver import MemberDriver
 from bftkit.node.events import DiskDamaged, Frozen, PeerDown, PeerUp, Started
 from bftkit.node.frontend.admin_handler import AdminHandler, status_of
+from bftkit.node.frontend.client_frames import ClientFrames, Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
-from bftkit.node.frontend.request_handler import RequestHandler
 from bftkit.node.health.monitor import HealthMonitor
-from bftkit.node.ingress.contention import Backlog
-from bftkit.node.ingress.pipeline import PipelineCallbacks, VerifyPipeline
-from bftkit.node.ingress.rate_limiter import RateLimiter
-from bftkit.node.ingress.signature_workers import SignatureWorkers
-from bftkit.node.leadership_transfer import suspect_leader, transfer_leadership, transfer_leadership_if_slow
-from bftkit.node.loop_callbacks import LoopCallbacks, NodeOutput
+from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
@@ -50,7 +51,6 @@ from bftkit.node.monitoring.report_events import ReportEvents
 from bftkit.node.reconfig.epoch_history import epoch_notification
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.recovery import open_state, recover_replica
-from bftkit.node.replica_loop import ReplicaLoop
 from bftkit.node.safety.data_folder import damage_found
 from bftkit.node.safety.disk_space import measure_disk
 from bftkit.node.safety.first_start import identity_of, open_log
@@ -58,13 +58,13 @@ from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import NodeStatus
-from bftkit.replica.inputs import LinkDown, LinkUp, PauseBatches, Submission, Submitted
-from bftkit.replica.message_validation import validate_requests
-from bftkit.replica.outputs import AwaitTime, EnterEpoch, LoadEngine, Refuse, Report
+from bftkit.replica import reports
+from bftkit.replica.outputs import AwaitTime, EnterEpoch, LoadEngine
 from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.replica import Replica
-from bftkit.replica.rollback.incarnation import ProgressMark
+from bftkit.replica.rollback.incarnation import RUN_BYTES
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.replica.sync.read_index import TOKEN_BITS
 from bftkit.storage.formats import check_formats
 from bftkit.storage.wal.log import Log
 from bftkit.typed.machine import typed_machine_in
@@ -90,7 +90,7 @@ class NodeRuntime:
         self._reports = ReportEvents(parts.clock)
         self._tasks: TaskGroup | None = None
         self._state: StateKeeper | None = None
-        self._stopped = anyio.Event()
+        self._stopped, self._handed_over = anyio.Event(), anyio.Event()
         self._reason = "its program has stopped it"
         """Why the node stops, unless it fails."""
         self.ended: anyio.Event = anyio.Event()
@@ -136,7 +136,10 @@ class NodeRuntime:
             task_status.started()
             await self._stopped.wait()
             self._refuse_work("the node is stopping")
-            await transfer_leadership(self.replica_loop, self._parts.clock)
+            self._handed_over = anyio.Event()
+            self.member.hand_over()
+            self.driver.turn()
+            await self._handed_over.wait()
             self._tasks = None
             tasks.cancel_scope.cancel()
 
@@ -178,7 +181,7 @@ class NodeRuntime:
             payloads.recovered(digest, index)
         self.damage = damage_found(log, state)
         parts.hit("node.after_recovery")
-        return executor, ReplicaDisk(log, payloads, state, parts.may_block)
+        return executor, ReplicaDisk(log, payloads, state, parts.hit)
 
     def _build(self, log: Log) -> None:
         """Recover the replica from the disk, and create the parts around it."""
@@ -187,65 +190,42 @@ class NodeRuntime:
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
         self.metrics: NodeMetrics = NodeMetrics(settings.genesis.config.group, settings.spec.name)
-        self.limits: RateLimiter = RateLimiter(clock, lambda: replica.settings, replica.bodies, self._backlog, verifier)
+        self.member: MemberMachine = MemberMachine(
+            replica, executor, _environment(parts, verifier), clock.now_ms(), log.durable_index, lanes=parts.workers
+        )
         self.apply_loop: ApplyLoop = ApplyLoop(
             executor, disk.bodies, disk.state, clock, self._on_applied, parts.hit, may_block=parts.may_block
         )
-        callbacks = LoopCallbacks(
-            on_output=self._on_output,
-            on_final=self.metrics.note_final,
-            on_answer=self.limits.charge,
-            before_send=self.limits.batches.before_send,
-            on_own_batch=self.limits.batches.on_own_batch,
-            on_signed=verifier.add,
-            on_failure=self._fail,
-            hit=parts.hit,
+        driver = MemberDriver(
+            self.member, parts, disk, self.apply_loop, self._on_report, self.metrics.note_final, self._fail
         )
-        self.replica_loop: ReplicaLoop = ReplicaLoop(
-            replica, parts.key, disk, parts.transport, clock, self.apply_loop, callbacks
-        )
+        self.driver: MemberDriver = driver
         self.audit: AuditRecorder = AuditRecorder(parts, replica, executor)
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
-        handle = self.replica_loop.handle
-        self.reads: LocalReads = LocalReads(self.apply_loop, clock, handle, self.replica_loop.readable_to)
-        self.changes: Changes = Changes(parts, replica, handle, self.audit, verifier.verify)
-        self.workers: SignatureWorkers = SignatureWorkers(verifier, parts.workers)
-        self.request_handler: RequestHandler = RequestHandler(
-            parts.first_genesis,
-            verifier,
-            self._submit,
-            executor,
-            getattr(self._application, "check", None),
-            self.workers,
-            overload_ms=self.replica_loop.retry_after_ms,
-            on_admin=self.take_admin,
-        )
-        self.pipeline: VerifyPipeline = VerifyPipeline(
-            settings,
-            verifier,
-            clock,
-            self.replica_loop.submit,
-            replica.commits,
-            parts.lanes,
-            self.workers,
-            PipelineCallbacks(
-                on_work=self.limits.charge,
-                admit_batch=self.limits.batches.admit,
-                would_admit=self.limits.batches.would_admit,
-                transfer_discount=self.limits.batches.transfer_discount,
-                on_fetch=self.limits.batches.on_fetch,
-                expects_chunks=lambda: replica.state_transfer.download is not None,
-                claims_in=executor.claims_in,
-                validate_requests=partial(validate_requests, bodies=replica.bodies, is_signed=executor.is_signed),
-                is_redundant=replica.is_redundant,
-            ),
-        )
-        self.local: LocalClient = LocalClient(replica, self.request_handler, self.reads)
+        self.reads: LocalReads = LocalReads(self.apply_loop, driver.read, driver.done)
+        self.changes: Changes = Changes(parts, replica, driver.handle, self.audit, verifier.verify)
+        self.workers: LaneWorkers = LaneWorkers(parts.workers, settings, driver.done)
+        self.clients: ClientFrames = ClientFrames(self.member.requests, driver.wake, self, self._start_task)
+        self.local: LocalClient = LocalClient(replica, self.clients, self.reads)
+        self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
+        """Takes the frames of a member."""
+        driver.performers |= self.clients.performers() | {
+            effects.RunQueries: self.reads.on_due,
+            effects.RefuseRead: self.reads.on_refused,
+            effects.Verify: self.workers.verify,
+            effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
+            effects.AnnounceLead: lambda effect: self._announce(LEADERSHIP, "" if effect.leads else "it does not lead"),
+            effects.HandedOver: lambda effect: self._handed_over.set(),
+            LoadEngine: lambda output: self.changes.load(output.name),
+            AwaitTime: lambda output: self.changes.time_of_day.wait_for(output.time_ms),
+            EnterEpoch: self._on_epoch,
+        }
         self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local)
         self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view, self.metrics)
         if settings.epoch:
-            self.replica_loop.use_key(self.changes.follow(settings))
+            self.changes.follow(settings)
+        self._announce(AVAILABILITY, CATCHING_UP)
         self.audit.begin()
         if self.damage:
             self._events.publish(DiskDamaged(self.damage))
@@ -253,21 +233,19 @@ class NodeRuntime:
     def _make_view(self, disk: ReplicaDisk) -> NodeView:
         return NodeView(
             replica=self.replica,
-            replica_loop=self.replica_loop,
+            member=self.member,
+            driver=self.driver,
             apply_loop=self.apply_loop,
-            request_handler=self.request_handler,
             reads=self.reads,
             local=self.local,
             prover=self.prover,
-            backups=BackupServer(self._parts, self.replica_loop, disk.state, self.audit),
+            backups=BackupServer(self._parts, self.driver, disk.state, self.audit),
             workers=self.workers,
-            pipeline=self.pipeline,
-            limits=self.limits,
             changes=self.changes,
             audit=self.audit,
             freezer=self.freezer,
             certificate=self._parts.certificate,
-            health=HealthMonitor(self._parts, self.replica_loop, self.apply_loop, self._events),
+            health=HealthMonitor(self._parts, self.driver, self.apply_loop, self._events),
             transport=self._parts.transport,
             machine=partial(machine_report, self._parts, self.replica),
             refusals=self._parts.refusals(),
@@ -287,19 +265,17 @@ class NodeRuntime:
             self.reads.run,
             changes.run,
             changes.time_of_day.run,
-            self._admin.profiling.run,
             self.local.run,
             self.workers.run,
             health.run,
+            self.driver.run,
         ):
             tasks.start_soon(self._guarded, run)
         tasks.start_soon(self._guarded, self.freezer.run, self._events.publish)
         tasks.start_soon(self._guarded, watch_certificate, parts.certificate, self._events.publish)
-        tasks.start_soon(self._guarded, transfer_leadership_if_slow, self.replica_loop, parts.clock, health.disk_hangs)
-        self.replica_loop.start(tasks, self._uncommitted)
-        tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.replica_loop, parts.clock)
-        self.pipeline.start(tasks)
-        tasks.start_soon(self._guarded, self._limit_batches)
+        self.member.start(self._uncommitted, secrets.token_bytes(RUN_BYTES))
+        self.driver.turn()
+        tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.driver, parts.clock)
         if loop.state.must_replay_first:
             await loop.replay()
         # Before any peer connects: the epoch decides who the peers are.
@@ -307,7 +283,7 @@ class NodeRuntime:
         parts.hit("node.before_listen")
         await tasks.start(self._guarded, self._run_transport)
         if parts.port is not None:
-            await tasks.start(self._guarded, parts.port.run, self.request_handler, self.on_refused)
+            await tasks.start(self._guarded, parts.port.run, self.clients, self.on_refused)
         if parts.metrics_address:
             await tasks.start(
                 MetricsServer(parts.metrics_address, partial(self.metrics.page, self._view), self.name).run
@@ -326,6 +302,10 @@ class NodeRuntime:
             task_status.started()
             await self.freezer.begun.wait()
             tasks.cancel_scope.cancel()  # A frozen node disconnects from its peers.
+
+    def _start_task(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
+        if self._tasks is not None:
+            self._tasks.start_soon(self._guarded, function, *arguments)
 
     async def _guarded(self, function: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> None:
         """Run a task whose failure ends the node."""
@@ -358,7 +338,7 @@ class NodeRuntime:
         self._stopped.set()
 
     def _refuse_work(self, reason: str) -> None:
-        self.request_handler.closed = reason
+        self.member.requests.closed = reason
         self.reads.close(reason)
         self.changes.close()
 
@@ -373,30 +353,24 @@ class NodeRuntime:
             raise NotReady(f"the node has stopped: {self.failure}")
         if not self.is_running:
             raise NotReady("the node is not running")
-        if self.request_handler.closed:
-            raise NotReady(self.request_handler.closed)
+        if self.member.requests.closed:
+            raise NotReady(self.member.requests.closed)
         return self._view
 
     # -- events of the transport and the replica --------------------------------------------------
 
-    async def on_frames(self, peer: str, frames: list[Frame]) -> None:
-        """Receive frames from a member, at the rate that it is allowed."""
-        await self.limits.admit(peer, frames, self.pipeline.submit)
-
     def on_peer_up(self, peer: str) -> None:
         """Handle a new connection to a member."""
-        index = self.settings.membership.index(peer)
-        if index is not None and self.failure is None:
-            self.replica_loop.handle(LinkUp(self._parts.clock.now_ms(), index))
+        if self.settings.membership.index(peer) is not None and self.failure is None:
+            self.driver.on_link(peer, is_up=True)
             self._events.publish(PeerUp(peer))
 
     def on_peer_down(self, peer: str, reason: str) -> None:
         """Handle the end of a connection to a member."""
-        self.limits.on_disconnected(peer)
-        index = self.settings.membership.index(peer)
-        if index is not None and self.failure is None and self._tasks is not None:
-            self.replica_loop.handle(LinkDown(self._parts.clock.now_ms(), index))
-            self._events.publish(PeerDown(peer, reason))
+        if self.failure is None and self._tasks is not None:
+            self.driver.on_link(peer, is_up=False)
+            if self.settings.membership.index(peer) is not None:
+                self._events.publish(PeerDown(peer, reason))
 
     def on_refused(self, address: str, reason: str) -> None:
         """Record a refused connection with a member or a client."""
@@ -404,48 +378,17 @@ class NodeRuntime:
         if (event := self._reports.refusal(address, reason)) is not None:
             self._events.publish(event)
 
-    def _backlog(self) -> Backlog:
-        mempool, lags = self.replica.mempool, self.replica.dissemination.execution_lags()
-        return Backlog(mempool.batches_by_member, mempool.bytes_by_member, len(mempool), lags)
-
-    async def _limit_batches(self) -> None:
-        loop, clock = self.replica_loop, self._parts.clock
-        await self.limits.batches.run(
-            self.pipeline.submit_released,
-            partial(suspect_leader, loop, clock),
-            lambda is_paused: loop.handle(PauseBatches(clock.now_ms(), is_paused)),
-        )
-
-    async def _submit(self, submissions: tuple[Submission, ...]) -> None:
-        await self.replica_loop.submit([(CLIENTS, Submitted(self._parts.clock.now_ms(), submissions))])
-
-    def _on_output(self, output: NodeOutput) -> None:
-        """Perform an output of the replica that is not the replica loop's own."""
-        match output:
-            case Report():
-                self._on_report(output)
-            case Refuse():
-                self.request_handler.on_refuse(output)
-            case ReadIndexReady():
-                self.reads.on_ready(output)
-            case LoadEngine():
-                self.changes.load(output.name)
-            case AwaitTime():
-                self.changes.time_of_day.wait_for(output.time_ms)
-            case EnterEpoch():
-                self._on_epoch(output)
+    def _announce(self, subject: int, problem: str) -> None:
+        if self._parts.port is not None:
+            self._parts.port.announce(AdminResponse(subject, refusal=Reason.unavailable(problem) if problem else None))
 
     def _on_epoch(self, output: EnterEpoch) -> None:
         """Switch all parts to a new epoch, and notify clients."""
         settings = output.settings
-        self.pipeline.enter(settings)
+        self.workers.settings = settings
         self.metrics.enter(settings.genesis.config.group, settings.spec.name)
         self.audit.entered(settings.epoch)
-        self.replica_loop.use_key(self.changes.enter(output))
-        if settings.spec.answers_reads:
-            self.reads.ask_anew()
-        else:
-            self.reads.turn_away(READS_ARE_ORDERED)
+        self.changes.enter(output)
         if self._parts.port is not None:
             self._parts.port.broadcast(epoch_notification(self.changes, self.apply_loop.executor.height))
 
@@ -456,29 +399,27 @@ class NodeRuntime:
         self.local.executed(executed)
         self._events.committed(self.apply_loop.executor.height, result.commands)
         self.changes.executed(executed)
-        if result.answers:
+        if result.batches:
             self._parts.hit("application.before_reply")
-            self.request_handler.answer(result.answers)
-        if result.events:
-            self.replica_loop.handle(*result.events)
-            self.reads.on_executed()
+        if result.batches or result.events:
+            self.driver.done(effects.Applied(result.batches, result.events))
 
-    def _on_report(self, report: Report) -> None:
+    def _on_report(self, report: reports.Report) -> None:
         """Publish what the replica reports; stop or freeze the node where the report demands it."""
         event = self._reports.event(report, self.settings.membership, self.replica.commits.position)
         if event is not None:
             self._events.publish(event)
-        if report.event == "accused":
-            self.audit.accused(report.data)
-        if report.event == "left":
+        if isinstance(report, reports.AccusedReport):
+            self.audit.accused(report.evidence)
+        elif isinstance(report, reports.LeftReport):
             self._reason = report.detail
             self.stop()
-        if report.event == "diverged" and report.data is None:
+        elif isinstance(report, reports.HaltedReport):
             self._fail(ApplicationError(report.detail))
-        elif report.event in ("diverged", "forgot"):
+        elif isinstance(report, reports.DivergedReport | reports.ForgotReport):
             self.failure = self.freezer.begin(report)
-            if isinstance(report.data, ProgressMark):
-                self.audit.forgot(report.data, report.detail)
+            if isinstance(report, reports.ForgotReport):
+                self.audit.forgot(report.mark, report.detail)
             self._events.publish(Frozen(report.detail))
             self._refuse_work(f"the node is frozen: {report.detail}")
             self.local.end()
@@ -493,11 +434,23 @@ class NodeRuntime:
             raise NotReady("the node is not running")
         return await status_of(self._view)
 
-    async def take_admin(
-        self, ask: AdminRequest, reply: Callable[[AdminResponse], None], asker: ClientConnection | None = None
-    ) -> None:
+    def read(self, number: int, query: bytes, reply: Reply, client: bytes) -> None:
+        """Begin a linearizable read; see `AdminHandler.read`."""
+        self._admin.read(number, query, reply, client)
+
+    async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle an administrative request; see `AdminHandler.take`."""
         if self.is_running:
             await self._admin.take(ask, reply, asker)
         else:
-            reply(AdminResponse(ask.id, False, b"the node is not running", 0, retry=True))
+            reply(AdminResponse(ask.id, refusal=Reason.unavailable("the node is not running")))
+
+
+def _environment(parts: NodeComponents, verifier: SignatureVerifier) -> Environment:
+    jitter = random.Random(secrets.randbits(64)).randint
+    return Environment(
+        verifier=verifier,
+        signer_in=lambda settings: parts.key_in(settings).sign,
+        draw_delay=lambda delay_ms, jitter_ms: delay_ms + jitter(0, jitter_ms) if jitter_ms else delay_ms,
+        first_read_token=secrets.randbits(TOKEN_BITS),
+    )

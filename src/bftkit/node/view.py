@@ -4,23 +4,21 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from bftkit.member.member import MemberMachine
 from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.certificate_watch import CertificateWatch
 from bftkit.network.listener import Refusals
 from bftkit.network.transport import Transport
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.server import BackupServer
+from bftkit.node.driver import MemberDriver
 from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
-from bftkit.node.frontend.request_handler import RequestHandler
 from bftkit.node.health.monitor import HealthMonitor
-from bftkit.node.ingress.pipeline import VerifyPipeline
-from bftkit.node.ingress.rate_limiter import RateLimiter
-from bftkit.node.ingress.signature_workers import SignatureWorkers
+from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
-from bftkit.node.replica_loop import ReplicaLoop
 from bftkit.node.safety.freeze import Freezer
 from bftkit.observability.machine_report import MachineReport
 from bftkit.replica.replica import Replica
@@ -30,16 +28,14 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of one node; they exist as long as the node runs."""
 
     replica: Replica
-    replica_loop: ReplicaLoop
+    member: MemberMachine
+    driver: MemberDriver
     apply_loop: ApplyLoop
-    request_handler: RequestHandler
     reads: LocalReads
     local: LocalClient
     prover: Prover
     backups: BackupServer
-    workers: SignatureWorkers
-    pipeline: VerifyPipeline
-    limits: RateLimiter
+    workers: LaneWorkers
     changes: Changes
     audit: AuditRecorder
     freezer: Freezer

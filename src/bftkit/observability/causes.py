@@ -5,14 +5,11 @@ from statistics import mode
 from typing import NamedTuple, TypeVar
 
 from bftkit.core.quorum import FaultModel
-from bftkit.observability.node_status import NodeStatus, SilentNode
-from bftkit.observability.stall_reasons import is_stall, stalled_command
+from bftkit.observability.node_status import NodeStatus, Silence, SilentNode
 
 K = TypeVar("K")
 
 NOT_DETERMINISTIC = "state machine is not deterministic: see check-app"
-_NOT_DIALLED = ("cannot connect", "no connection within")
-"""How the error of a member begins whose client port could not be reached at all."""
 
 
 class Cause(NamedTuple):
@@ -46,11 +43,11 @@ class Survey:
         """The members that answer and are not frozen."""
         self.stalls: dict[str, str] = {name: status.stall for name, status in self.running.items() if status.stall}
         """Why members are stalled. A member whose event loop is blocked sends that in place of its status."""
-        self.stalls |= {status.id: status.error for status in self.silent if is_stall(status.error)}
+        self.stalls |= {status.id: status.error for status in self.silent if status.cause is Silence.STALLED}
         heard = {peer for status in self.running.values() for peer in set(status.peers) - set(status.silent_peers)}
         self.heard: set[str] = {each.id for each in self.silent if each.id in heard and each.id not in self.stalls}
         """Members that do not answer the client, although other members hear them."""
-        undialled = {each.id for each in self.silent if each.error.startswith(_NOT_DIALLED)}
+        undialled = {each.id for each in self.silent if each.cause is Silence.NOT_DIALLED}
         self.hidden: set[str] = self.heard & undialled
         """Those of them that the client cannot dial, as behind NAT. They vote; the others may have just hung."""
         # The most frequent value: a single faulty member must not set it.
@@ -155,14 +152,16 @@ def _full_disks(survey: Survey) -> Iterator[Cause]:
 
 def _stalled(survey: Survey) -> Iterator[Cause]:
     """A disk hangs, an event loop is blocked, or a command does not return: then no leader could help."""
-    places = {name: stalled_command(reason) or "" for name, reason in sorted(survey.stalls.items())}
-    for place, names in grouped(places.items()).items():
-        height = int(place.partition("/")[0] or 0)
+    statuses: list[NodeStatus | SilentNode] = [*survey.answering, *survey.silent]
+    commands = {status.id: status.stalled_command for status in statuses if status.id in survey.stalls}
+    for command, names in grouped(sorted(commands.items())).items():
+        height, index = command or (0, 0)
+        place = f"{height}/{index}"
         is_passed = any(status.applied >= height for status in survey.answering)
         # Skipping loses a command, so the advice needs more members than may be faulty.
         is_vouched_for = len(names) > len(survey.names) - survey.quorum
         # Members that still execute earlier commands will stop there too, unless the command hangs on some only.
-        if place and is_vouched_for and not is_passed and len(set(places.values()) - {""}) == 1:
+        if command and is_vouched_for and not is_passed and len(set(commands.values()) - {None}) == 1:
             way_out = f'set skip = "{place}" in the section [node] of every member, then kill and start them all'
             detail = f"it has not returned on {listed(names)}; if it never does, {way_out}"
             yield Cause(f"no member gets past command {place} ({detail})", tuple(survey.names))

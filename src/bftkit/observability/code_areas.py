@@ -14,7 +14,7 @@ CLIENTS = "clients"
 PIPELINE = "pipeline"
 """Messages of other members: decoding, checks, signature verification."""
 REPLICA = "replica"
-"""Batches, durability, catching up; also the replica loop, which signs and encodes messages and runs the timers."""
+"""Batches, durability, catching up; also the member, which signs and encodes messages and runs the timers."""
 ENGINE = "engine"
 """The consensus protocol."""
 STORAGE = "storage"
@@ -37,17 +37,18 @@ FILES = {
     "bftkit/network/tcp.py": TRANSPORT,
     "bftkit/network/tls_stream.py": TRANSPORT,
     "bftkit/wire/framing.py": TRANSPORT,
-    "bftkit/node/frontend/request_handler.py": CLIENTS,
+    "bftkit/member/requests.py": CLIENTS,
+    "bftkit/node/frontend/client_frames.py": CLIENTS,
     "bftkit/node/frontend/client_listener.py": CLIENTS,
     "bftkit/node/frontend/admin_handler.py": CLIENTS,
     "bftkit/node/frontend/local_reads.py": CLIENTS,
-    "bftkit/node/ingress/next_epoch_buffer.py": PIPELINE,
-    "bftkit/node/ingress/pipeline.py": PIPELINE,
-    "bftkit/node/ingress/shard_router.py": PIPELINE,
+    "bftkit/member/limits/": PIPELINE,
+    "bftkit/member/ingress.py": PIPELINE,
+    "bftkit/member/lanes.py": PIPELINE,
     "bftkit/replica/message_validation.py": PIPELINE,
-    "bftkit/node/log_sync.py": REPLICA,
-    "bftkit/node/replica_loop.py": REPLICA,
-    "bftkit/node/timers.py": REPLICA,
+    "bftkit/member/member.py": REPLICA,
+    "bftkit/node/driver.py": REPLICA,
+    "bftkit/member/egress.py": REPLICA,
     "bftkit/replica/": REPLICA,
     "bftkit/node/body_cache.py": STORAGE,
     "bftkit/storage/": STORAGE,

@@ -1,20 +1,14 @@
 """CPU profiles as folded stacks: each distinct call stack, with the number of samples that found a thread in it."""
 
-import zlib
 from typing import Any
 
 import msgspec
 
-from bftkit.errors import MalformedMessage
-from bftkit.wire.codec import Codec
-
 RATE = 100
 """Samples per second."""
-LARGEST_BYTES = 64 * 1024 * 1024
-"""Largest profile that is decompressed: a Byzantine node could send a small one that fills the memory."""
 
 
-class CpuProfile(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class CpuProfile(msgspec.Struct, frozen=True):
     """Samples of the busy threads of one process."""
 
     process: str
@@ -27,28 +21,6 @@ class CpuProfile(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     def samples(self) -> int:
         """Return the number of all samples."""
         return sum(self.stacks.values())
-
-
-class ProfileCodec:
-    """Profiles as compressed bytes."""
-
-    def __init__(self) -> None:
-        self._codec: Codec[CpuProfile] = Codec(CpuProfile)
-
-    def encode(self, profile: CpuProfile) -> bytes:
-        """Return the compressed encoding of a profile."""
-        return zlib.compress(self._codec.encode(profile))
-
-    def decode(self, data: bytes) -> CpuProfile:
-        """Return the profile; raises MalformedMessage if the bytes are none."""
-        try:
-            # Longer output is cut off here, and then the decoder rejects it.
-            return self._codec.decode(zlib.decompressobj().decompress(data, LARGEST_BYTES))
-        except zlib.error as error:
-            raise MalformedMessage(f"the profile cannot be decompressed: {error}") from error
-
-
-PROFILES = ProfileCodec()
 
 
 def speedscope(profile: CpuProfile) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """The status of a node, as its program, operators' tools and `bftkit cluster status --json` get it."""
 
+from enum import StrEnum
 from typing import Literal
 
 import msgspec
@@ -17,8 +18,6 @@ class Stage(msgspec.Struct, frozen=True, kw_only=True):
     """Name of its code area, or "workers"."""
     depth: int
     """Items that wait now."""
-    most: int | None = None
-    """Upper bound of the depth so far: the sum over the queues of the stage."""
     items: int | None = None
     """Items taken."""
     lists: int
@@ -182,6 +181,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     frozen: Freeze | None
     stall: str | None = None
     """The work that has not ended for seconds: a sync or a command. The roots are empty if they wait for it."""
+    stalled_command: tuple[int, int] | None = None
+    """Height and index of the command, if `stall` is about one."""
     silent_peers: tuple[str, ...] = ()
     """Connected members that have not answered for seconds."""
     fault_model: FaultModel = FaultModel.BYZANTINE
@@ -190,8 +191,25 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether `view` rises with the log, and not only when a leader fails."""
 
 
+class Silence(StrEnum):
+    """Why a node has given no status."""
+
+    NO_ANSWER = "no_answer"
+    """It has not answered in time."""
+    NOT_DIALLED = "not_dialled"
+    """Its port for clients could not be reached at all."""
+    STALLED = "stalled"
+    """Its event loop is blocked."""
+    OTHER = "other"
+    """For example, it has refused the connection or the request, or its answer cannot be read."""
+
+
 class SilentNode(msgspec.Struct, frozen=True):
     """A node that has not answered a request for its status, or not with a valid one."""
 
     id: str
     error: str
+    """What has happened, for people."""
+    cause: Silence = Silence.OTHER
+    stalled_command: tuple[int, int] | None = None
+    """Height and index of the command that does not return, if that is why the node is stalled."""

@@ -9,8 +9,14 @@ from bftkit.core.ids import canonical
 from bftkit.core.outputs import SetTimer
 from bftkit.core.quorum import FaultModel
 from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.outputs import Append, DivergedState, ReplicaOutput, Report
+from bftkit.replica.outputs import Append, ReplicaOutput
 from bftkit.replica.records import RecordKind
+from bftkit.replica.reports import (
+    DivergedReport,
+    ForgotReport,
+    HaltedReport,
+    LeftReport,
+)
 from bftkit.replica.rollback.tracker import IncarnationTracker
 from bftkit.replica.settings import ReplicaSettings
 
@@ -83,14 +89,10 @@ class ReplicaContext:
         outputs, self._outputs = self._outputs, []
         return outputs
 
-    def halt(self, reason: str, states: DivergedState | None = None) -> None:
-        """Stop for good, because data of this replica contradicts what a quorum certified."""
-        self.stop("diverged", reason, states)
-
-    def stop(self, event: str, reason: str, data: Any = None) -> None:
-        """Stop for good, and report the event that is the reason."""
-        self.halted = reason
-        self.emit(Report(event, reason, data))
+    def stop(self, report: LeftReport | HaltedReport | DivergedReport | ForgotReport) -> None:
+        """Stop for good, and report why."""
+        self.halted = report.detail
+        self.emit(report)
 
     # -- log ------------------------------------------------------------------------------------------------------
 
@@ -136,7 +138,7 @@ class ReplicaContext:
         self.transitions += tuple(transitions)
 
     def _write(self, record: Append) -> int:
-        self.emit(record)
+        self._outputs.append(record)
         self.next_index += 1
         return self.next_index - 1
 

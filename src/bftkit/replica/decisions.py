@@ -38,7 +38,9 @@ class Decisions:
         """Give decided batches to the application, in order, up to the first one whose body is missing."""
         commits, settings = self._commits, self._context.settings
         while (refs := commits.next_refs) is not None:
-            held = next((place for place, ref in enumerate(refs) if not self._bodies.holds(ref)), len(refs))
+            held = 0
+            while held < len(refs) and self._bodies.holds(refs[held]):
+                held += 1
             # If the epoch ends within the batches that are here, the missing ones behind them are not needed.
             if held < len(refs) and not self._epoch_end.lies_within(refs[:held]):
                 return

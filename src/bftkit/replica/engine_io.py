@@ -32,8 +32,13 @@ from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.epochs.stall_detector import StallDetector
 from bftkit.replica.messages import VOTER_ONLY_MESSAGES, OfferBodies
-from bftkit.replica.outputs import Report
 from bftkit.replica.records import RecordKind, StepRecord
+from bftkit.replica.reports import (
+    AccusedReport,
+    RejectedReport,
+    UnsignedReport,
+    ViewReport,
+)
 from bftkit.replica.rollback.tracker import IncarnationTracker
 from bftkit.replica.signing_guard import SigningGuard
 from bftkit.replica.sync.commit_log import CommitLog
@@ -69,7 +74,8 @@ class EngineHost:
     """Handlers of `Commit`, `FetchBatches` and `StartCatchUp`."""
 
     def __post_init__(self) -> None:
-        self._inputs: deque[EngineInput] = deque()
+        self.inputs: deque[EngineInput] = deque()
+        """Inputs that the engine has not taken yet."""
         self._was_paused = False
         self.is_pending: bool = False
         """Whether the engine starts once enough members have returned this replica's marks."""
@@ -98,7 +104,7 @@ class EngineHost:
         self.engine = settings.build_engine(start, ())
         self.guard.enter_epoch(settings.spec.signing)
         self.guard.stable(start.position)
-        self._inputs.clear()
+        self.inputs.clear()
         self._was_paused = False
         self._view = -1
         self.start()
@@ -112,18 +118,18 @@ class EngineHost:
     def close_epoch(self) -> None:
         """Sign nothing more in this epoch, except its end, and inform the engine before any other input."""
         self.guard.close_epoch()
-        self._inputs.appendleft(EpochEnded(self._context.now, self._commits.position))
+        self.inputs.appendleft(EpochEnded(self._context.now, self._commits.position))
 
     # -- inputs ---------------------------------------------------------------------------------------------------
 
     def queue(self, event: EngineInput) -> None:
         """Queue an input for the engine, which takes it in the same step unless it is paused."""
-        self._inputs.append(event)
+        self.inputs.append(event)
 
     def receive(self, event: Received) -> None:
         """Queue a message of another member's engine; drop it if too many wait, because engines repeat lost ones."""
-        if not self._stall.voting_paused and len(self._inputs) < MAX_QUEUED_INPUTS:
-            self._inputs.append(event)
+        if not self._stall.voting_paused and len(self.inputs) < MAX_QUEUED_INPUTS:
+            self.inputs.append(event)
 
     def deliver(self) -> bool:
         """Step the engine with each queued input and perform its outputs; return whether it took any.
@@ -132,15 +138,15 @@ class EngineHost:
         before it learns that they are decided, and would propose them again at positions that are taken.
         """
         delivered = False
-        queue, context = self._inputs, self._context
-        if self._was_paused and not self._is_paused():
+        queue, context = self.inputs, self._context
+        if self._was_paused and not (self.is_pending or self._stall.voting_paused):
             self._was_paused = False
             late = tuple(queue)
             queue.clear()
             # They count as having arrived now, because an engine's clock never goes back.
             queue.extend(replace(event, now=context.now) for event in _decisions_first(late, self._bodies))
         while queue and not context.halted:
-            if self._is_paused():
+            if self.is_pending or self._stall.voting_paused:
                 self._was_paused = True
                 break
             event = queue.popleft()
@@ -148,12 +154,12 @@ class EngineHost:
                 # Not earlier: until the engine knows of the checkpoint, it may repeat votes below it, and the guard
                 # must still have their slots to let them pass.
                 self.guard.stable(event.checkpoint.position)
-            self._perform(self.engine.step(event))
+            outputs = self.engine.step(event)
+            # `_view` is -1 until the first view of an engine was reported. That report must not wait for an output.
+            if outputs or self._view < 0:
+                self._perform(outputs)
             delivered = True
         return delivered
-
-    def _is_paused(self) -> bool:
-        return self.is_pending or self._stall.voting_paused
 
     # -- outputs --------------------------------------------------------------------------------------------------
 
@@ -166,10 +172,10 @@ class EngineHost:
     def report_misbehaviour(self, finding: Reject | ReportEquivocation) -> None:
         """Report to the operator what a member did that a correct one would not do."""
         if isinstance(finding, Reject):
-            self._context.emit(Report("rejected", finding.reason, finding.sender))
+            self._context.emit(RejectedReport(finding.reason, finding.sender))
         else:
             evidence = finding.evidence
-            self._context.emit(Report("accused", f"member {evidence.signer} signed two statements", evidence))
+            self._context.emit(AccusedReport(f"member {evidence.signer} signed two statements", evidence))
 
     def _perform(self, outputs: list[EngineOutput]) -> None:
         """Turn the outputs of one engine step into outputs of the replica, in the same order.
@@ -178,11 +184,14 @@ class EngineHost:
         one without the other. It stands where the first of them stood: records that move forward only delay what lies
         between. Messages that the signing guard refuses are dropped.
         """
-        # `view` is -1 until the first view of an engine was reported. That report must not wait for an output.
-        if not outputs and self._view >= 0:
-            return
-        persists = [output for output in outputs if type(output) is Persist]
-        refused, new_slots = self._admit_signatures(outputs)
+        persists: list[Persist] = []
+        signed: list[Any] = []
+        for output in outputs:
+            if type(output) is Persist:
+                persists.append(output)
+            elif type(output) in _MESSAGES and isinstance(output.message, SignedMessage):  # type: ignore[union-attr]
+                signed.append(output)
+        refused, new_slots = self._admit_signatures(signed) if signed else ([], [])
         recorded, handlers = not (persists or new_slots), self._handlers
         for output in outputs:
             kind = type(output)
@@ -193,7 +202,7 @@ class EngineHost:
                 continue
             # The record moves in front of the first signature. Behind it, a crash could keep the signed message at the
             # peers and lose the slot here, and the replica might then sign another content for the same slot.
-            if not recorded and _needs_signature(output):
+            if not recorded and any(output is one for one in signed):
                 recorded = True
                 self._record_step(persists, new_slots)
             handlers[kind](output)
@@ -212,15 +221,15 @@ class EngineHost:
             if failed_views > self._view or status.leader is not None:
                 self._view = failed_views
                 self._awaits_leader = status.leader is None
-                self._context.emit(Report("view", f"view {status.view}, {status.mode}", status))
+                self._context.emit(ViewReport(f"view {status.view}, {status.mode}", status.view, status.leader))
 
     def _admit_signatures(self, outputs: list[Any]) -> tuple[list[EngineOutput], list[Statement]]:
-        """Ask the signing guard about each message of a step; return the refused outputs and the new statements."""
+        """Ask the signing guard about signed messages; return the refused outputs and the new statements."""
         refused: list[EngineOutput] = []
         new_slots: list[Statement] = []
         for output in outputs:
             # A message that bears a signature already is passed on, not signed.
-            if not _needs_signature(output) or getattr(output.message, "signature", None):
+            if getattr(output.message, "signature", None):
                 continue
             statement = output.message.statement()
             # Ask before `admit`, which stores the slot: afterwards no statement is new.
@@ -228,7 +237,7 @@ class EngineHost:
             problem = self.guard.admit(statement)
             if problem is not None:
                 refused.append(output)
-                self._context.emit(Report("unsigned", problem, statement))
+                self._context.emit(UnsignedReport(problem, statement))
             elif is_new:
                 new_slots.append(statement)
         return refused, new_slots
@@ -237,14 +246,15 @@ class EngineHost:
         """Append the step's records and signed slots to the log as one record, which is a barrier."""
         # A record that replaces earlier ones allows the log to be trimmed up to it. So it must hold every signed slot,
         # and the engine records before it in the same step can be left out.
-        replaces = any(persist.replaces_earlier for persist in persists)
-        if replaces:
-            last = max(index for index, persist in enumerate(persists) if persist.replaces_earlier)
-            persists = persists[last:]
+        replaces, records = False, list[bytes]()
+        for persist in persists:
+            if persist.replaces_earlier:
+                replaces, records = True, []
+            records.append(canonical(persist.record))
         self._context.append(
             RecordKind.STEP,
             StepRecord(
-                tuple(canonical(persist.record) for persist in persists),
+                tuple(records),
                 replaces,
                 self.guard.min_view,
                 self.guard.low_watermark,
@@ -258,10 +268,6 @@ class EngineHost:
         # Engines forward batches to the leader, which may be this replica itself.
         if output.to != self._context.settings.own and output.refs:
             self._context.emit(Send(output.to, OfferBodies(output.refs, self._commits.complete_through)))
-
-
-def _needs_signature(output: Any) -> bool:
-    return type(output) in _MESSAGES and isinstance(output.message, SignedMessage)
 
 
 def _decisions_first(late: Iterable[EngineInput], payloads: BodyIndex) -> Iterator[EngineInput]:

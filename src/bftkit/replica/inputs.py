@@ -14,9 +14,6 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.commands import AnyControl, ChangeState
 from bftkit.reconfig.epoch_chain import EpochTransition
 
-FURTHER_ALREADY = "this replica is further already"
-"""The `problem` of a snapshot that was refused only because the application has executed beyond it."""
-
 
 class Submission(msgspec.Struct, frozen=True, gc=False):
     """One client request. The node has verified its signature."""
@@ -92,6 +89,8 @@ class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
     """Pending reconfigurations in the installed state."""
     executed: tuple[BatchRef, ...] = ()
     """Those of the waiting batches in `InstallSnapshot` whose effect is part of the installed state."""
+    is_outdated: bool = False
+    """Whether it was rejected only because the application has executed beyond it."""
 
 
 class OrderControlCommand(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from bftkit.replica.messages import FetchBodies, OfferBodies, SnapshotChunk
 
 MESSAGE_US = 20
 """Microseconds to decode a message and to check its form, without its signatures. Measured with PBFT votes that pass
-through `bftkit.node.ingress.pipeline` with a verifier that does nothing."""
+through `bftkit.member.ingress` with a verifier that does nothing."""
 
 LONE_MESSAGE_US = 40
 """Microseconds more for a message that the node handles, or sends, in a turn of its own: each request and each

@@ -3,17 +3,17 @@
 The runtime passes them through the durability gate and performs them in order.
 """
 
-from typing import Any
-
 import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
+from bftkit.execution.requests import Reason
 from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.replica.reports import Report as Report  # noqa: PLC0414 - exported beside the other outputs
 from bftkit.replica.settings import ReplicaSettings
 
 
@@ -149,26 +149,9 @@ class Refuse(msgspec.Struct, frozen=True, gc=False):
     """Inform a client that its request was not accepted. It will not execute because of this submission."""
 
     token: int
-    reason: str
+    reason: Reason
     retry_after_ms: int = 0
     """Milliseconds after which the client may try again; 0 if it should not."""
-
-
-class DivergedState(msgspec.Struct, frozen=True):
-    """Data of the report "diverged": the state of this replica and the certified state at the same position."""
-
-    own: Checkpoint
-    certified: Checkpoint
-
-
-class Report(msgspec.Struct, frozen=True, gc=False):
-    """An event for the operator: one for each change of state, never one for each message."""
-
-    event: str
-    """The kind of event: "view", "stable", "rejected", "accused", "unsigned", "behind", "caught up", "diverged",
-    "states differ", "change", "unready", "epoch", "left", "forgot", "disk scarce", "quota full"."""
-    detail: str
-    data: Any = None
 
 
 ReplicaOutput = (

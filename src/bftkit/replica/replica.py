@@ -59,7 +59,11 @@ from bftkit.replica.messages import (
     TimeReachedVote,
     TransitionVote,
 )
-from bftkit.replica.outputs import ReplicaOutput, Report
+from bftkit.replica.outputs import ReplicaOutput
+from bftkit.replica.reports import (
+    EpochReport,
+    HaltedReport,
+)
 from bftkit.replica.rollback.detector import RollbackDetector
 from bftkit.replica.rollback.tracker import IncarnationTracker
 from bftkit.replica.settings import ReplicaSettings
@@ -208,8 +212,8 @@ class Replica:
     def is_redundant(self, settings: ReplicaSettings, sender: ReplicaIndex, message: Any) -> bool:
         """Return whether a message has no effect any more; see `EngineSpec.is_redundant`."""
         # The replica enters an epoch before the runtime does. Until then its engine is not that of `settings`.
-        is_current = settings.epoch == self.settings.epoch
-        return is_current and settings.spec.is_redundant(self.engine, sender, message)
+        is_current = settings.epoch == self.context.settings.epoch
+        return is_current and settings.spec.is_redundant(self.host.engine, sender, message)
 
     # -- start and step -------------------------------------------------------------------------------------------
 
@@ -320,7 +324,7 @@ class Replica:
         }
 
     def _on_received(self, event: Received) -> None:
-        own, epoch, message = self.settings.epoch, event.epoch, event.message
+        own, epoch, message = self.context.settings.epoch, event.epoch, event.message
         if event.counted_in != own and event.counted_in is not None:
             # The runtime received it before it entered this epoch, when the sender had another index.
             sender = self._places[event.sender] if event.counted_in == own - 1 else None
@@ -361,7 +365,7 @@ class Replica:
             if self.bodies.arrived:
                 self.dissemination.use_bodies()
                 self.decisions.execute_ready()
-            if not self.host.deliver():
+            if not (self.host.inputs and self.host.deliver()):
                 break
         self.checkpointing.end_step()
         return self.context.take_outputs()
@@ -421,8 +425,10 @@ class Replica:
             if commits.roots_at(certificate.position) in (None, (checkpoint.height, checkpoint.log_root)):
                 self._continue_from(event, source)
             else:
-                self.context.halt(
-                    f"the log up to position {certificate.position} differs from the one that a quorum certified"
+                self.context.stop(
+                    HaltedReport(
+                        f"the log up to position {certificate.position} differs from the one that a quorum certified"
+                    )
                 )
         self.next_epoch.resume()
 
@@ -476,7 +482,7 @@ class Replica:
         # The state at the start of the epoch was kept if others have to fetch it.
         self.checkpointing.save_stable_state()
         start = f"{settings.epoch}, {settings.spec.name}, from height {transition.start.height + 1}"
-        self.context.emit(Report("epoch", start, transition))
+        self.context.emit(EpochReport(start, transition))
         pending = tuple(ref for ref in self.mempool.uncommitted if self.bodies.holds(ref))
         if pending:
             self.host.queue(BatchesAvailable(self.context.now, pending))

@@ -107,6 +107,8 @@ class ReplicaSettings:
         self.limits: Limits = genesis.config.limits
         self.domain: bytes = genesis.domain()
         self.epoch: int = genesis.config.epoch
+        self.start: int = genesis.start.position
+        """Last position of the previous epoch."""
         self.context: EngineContext = EngineContext(
             own, self.membership, options, self.limits, start=genesis.start, domain=self.domain
         )
@@ -156,11 +158,6 @@ class ReplicaSettings:
         if not self.has_vote:
             return LearnerEngine(stable.position)
         return self.spec.build(self.context, self.genesis, stable, records)
-
-    @property
-    def start(self) -> int:
-        """Return the last position of the previous epoch."""
-        return self.genesis.start.position
 
     def after(self, genesis: Genesis, spec: EngineSpec) -> "ReplicaSettings":
         """Return the settings of this replica in a later epoch.

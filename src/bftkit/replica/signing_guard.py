@@ -119,7 +119,7 @@ class SigningGuard:
 
     def slots_of(self, statements: list[Statement]) -> tuple[SignedSlot, ...]:
         """Return statements in the form of the log."""
-        return tuple(SignedSlot(s.kind, s.view, s.position, s.content) for s in statements)
+        return tuple([SignedSlot(s.kind, s.view, s.position, s.content) for s in statements])
 
     def restore(self, record: StepRecord) -> None:
         """Restore what the previous run of this replica recorded with one step."""

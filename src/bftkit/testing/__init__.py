@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from bftkit.testing.sim.clock import EventHeap
     from bftkit.testing.sim.network import Network
     from bftkit.testing.sim.node import SimulatedNode
+    from bftkit.testing.sim.watchers import Watchers
     from bftkit.testing.sim.workload import Commands, Queries, Workload
     from bftkit.testing.sim.world import World
     from bftkit.testing.simulation import Outcome, finish, run_schedule, seeded_world, simulate
@@ -123,6 +124,7 @@ __all__ = [
     "TwinsViolation",
     "View",
     "Violation",
+    "Watchers",
     "Workload",
     "World",
     "check_application",

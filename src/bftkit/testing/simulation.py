@@ -14,6 +14,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
+from bftkit.execution.user_code import near_fixed_depth
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.reconfig_trace import TracingCheckers
 from bftkit.testing.checks.safety import Violation
@@ -26,6 +27,9 @@ from bftkit.typed.machine import Application, command_maker_of
 
 WIDE_LIMITS = Limits(max_command_bytes=4_096, max_batch_bytes=32_768, max_sessions=64)
 """Limits for state machines whose commands are longer than a counter's."""
+
+CALLS_OF_A_RUN = 32
+"""More calls than lie between the start of a run and a command: from that depth, commands need few further ones."""
 
 CHECK_EVERY = 8
 """Events between two checks of whether a phase has ended."""
@@ -143,7 +147,7 @@ def finish(world: World) -> Outcome:
     violations: list[str] = []
     heal_ms = None
     try:
-        heal_ms = run(world)
+        heal_ms = near_fixed_depth(run, world, CALLS_OF_A_RUN)
     except Violation as violation:
         violations.append(str(violation))
     return Outcome(

@@ -242,7 +242,7 @@ def references(message: Durable) -> Iterable[BatchRef]:
 
 
 def lane_key(message: Durable) -> bytes:
-    """Return the lane of a message; messages in one lane are processed in order."""
+    """Return the lane of a message; one worker verifies the messages of a lane."""
     return message.position.to_bytes(8, "big", signed=True)
 
 

@@ -30,7 +30,7 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_un
     epoch: _Count
     """The epoch that the message belongs to."""
     lane_key: Annotated[bytes, msgspec.Meta(max_length=LANE_KEY_BYTES)]
-    """Id of the message's subject, such as a proposal; messages with equal keys are processed in order, in one lane."""
+    """Id of the message's subject, such as a proposal; messages with equal keys are verified in one lane."""
     kind: Annotated[int, msgspec.Meta(ge=0, le=255)]
     """Number of the codec for the body."""
     body: msgspec.Raw

@@ -220,34 +220,37 @@ class FrameDecoder:
                 raise FrameTooLarge(f"more than {HELD_BYTES} bytes behind a handshake that is not finished")
             return []
         try:
-            return self._feed(data)
+            frames: list[Frame] = []
+            if self._rest or self._buffer is not None or type(data) is not bytes:
+                self._feed(data, frames)
+            else:
+                self._scan(data, 0, frames)
         except WireError as error:
             self.end(error)
             raise
+        return frames
 
     def end(self, error: WireError) -> None:
         """Free the buffer of the partial frame, and raise this error in every further `feed`."""
         self._error = error
         self._buffer, self._rest = None, b""
 
-    def _feed(self, data: Buffer) -> list[Frame]:
-        frames: list[Frame] = []
+    def _feed(self, data: Buffer, frames: list[Frame]) -> None:
         start = 0
         if self._rest or self._buffer is not None:
             start = self._resume(data, frames)
             # The chunk ended within the partial frame, or within its header.
             if self._buffer is not None or self._rest:
-                return frames
+                return
             # The PROOF began in an earlier chunk, so `_scan` does not see it. The decoder must stop here just as it
             # does there.
             if frames and frames[0].type is FrameType.PROOF and self._pause != _NEVER:
                 self._held = bytes(data[start:])
-                return frames
+                return
         if type(data) is not bytes:
             # The caller may reuse its buffer, and frames must not change after they were returned.
             data, start = bytes(data[start:]), 0
         self._scan(data, start, frames)
-        return frames
 
     def _scan(self, data: bytes, start: int, frames: list[Frame]) -> None:
         """Slice complete frames out of the chunk. This is the hot loop."""

@@ -168,8 +168,8 @@ _DOMAIN: Final = b"bftkit/handshake"
 _VERSION_BYTES: Final = 2
 _FIRST_UPGRADABLE: Final = 2
 """The first protocol version from which a running cluster can be upgraded."""
-OTHER_ROLE: Final = "is not accepted on this connection"
-"""Ends the refusal of a client at the port for members, and the reverse."""
+OTHER_ROLE: Final = "role"
+"""The `key` in the refusal of a client at the port for members, and the reverse."""
 _OTHER_KEY: Final = "the key of {!r} is not the registered one"
 
 
@@ -310,7 +310,7 @@ class Handshake:
             raise HandshakeRefused(f"cluster {remote.cluster!r}; this is cluster {local.cluster!r}")
         self._check_genesis(remote)
         if remote.role not in self._accepted_roles:
-            raise HandshakeRefused(f"role {remote.role!r} {OTHER_ROLE}")
+            raise HandshakeRefused(f"role {remote.role!r} is not accepted on this connection", OTHER_ROLE)
         self._check_channel(remote)
         if self._expected_name is not None and remote.name != self._expected_name:
             raise HandshakeRefused(f"{remote.name!r} answers at the address of {self._expected_name!r}")

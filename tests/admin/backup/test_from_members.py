@@ -17,12 +17,16 @@ from bftkit import Client
 from bftkit.admin.backup import from_members
 from bftkit.admin.backup.from_members import BackupOptions, save_backup, save_from_member
 from bftkit.admin.request_file import read_operator_keys
+from bftkit.client.admin_messages import (
+    GetSnapshot,
+)
 from bftkit.client.config import client_parts
 from bftkit.core.merkle import MerkleTree
 from bftkit.errors import ConfigurationError, NotReady, Rejected, StorageError
+from bftkit.execution.requests import Reason
 from bftkit.network.credentials import write_signing_key
 from bftkit.node.backup.file import BackupFile
-from bftkit.node.backup.server import BACKUP_REQUESTS, BackupRequest, SnapshotList
+from bftkit.node.backup.server import SnapshotList, signed_snapshot_request
 from bftkit.node.node import Node
 from bftkit.storage.snapshots.store import ServedChunk
 from bftkit.wire.auth import SigningKey
@@ -92,7 +96,7 @@ def withhold_chunks(node: Node) -> None:
     take = node.runtime._admin.take
 
     async def silent(ask: Any, *rest: Any) -> None:
-        if ask.verb != "backup" or BACKUP_REQUESTS.decode(ask.body).chunk is None:
+        if not isinstance(ask.operation, GetSnapshot) or ask.operation.chunk is None:
             await take(ask, *rest)
 
     node.runtime._admin.take = silent  # type: ignore[method-assign, assignment]
@@ -179,14 +183,13 @@ async def test_only_operators_get_the_state(tmp_path):
             await save_backup(net.folder / "client", tmp_path / "backup", PATIENT)
         saved = await save_backup(net.folder, tmp_path / "backup", PATIENT)
         (operator,), first = read_operator_keys(net.folder), client_parts(net.folder)["settings"].genesis
-        of_another_client = replace(BackupRequest.signed(first, bytes(32), operator), height=saved.height, chunk=0)
+        of_another_client = replace(signed_snapshot_request(first, bytes(32), operator), height=saved.height, chunk=0)
         async with Client.open(net.folder, open_timeout_s=60) as client:
-            answers = await client.admin.ask("backup", BACKUP_REQUESTS.encode(of_another_client), timeout=60)
-            own = BackupRequest.signed(first, client.public_key, operator)
+            answers = await client.admin.ask(of_another_client, timeout=60)
+            own = signed_snapshot_request(first, client.public_key, operator)
             for chunk in (1, 2):  # a download that leaves out the first chunk is recorded too, once
-                body = BACKUP_REQUESTS.encode(replace(own, height=saved.height + 1, chunk=chunk))
-                await client.admin.ask("backup", body, timeout=60)
-        assert answers["n0"].body == b"the operator's signature is not valid"
+                await client.admin.ask(replace(own, height=saved.height + 1, chunk=chunk), timeout=60)
+        assert answers["n0"].refusal == Reason.invalid("the operator's signature is not valid")
         (net.folder / "operator" / "signing.key").unlink()
         write_signing_key(net.folder / "operator" / "signing.key", SigningKey.generate())
         with pytest.raises(Rejected, match="only operators of the group"):

@@ -8,7 +8,7 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.config.comparison import KEPT_SETTINGS
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.observability.machine_report import DiskUse, MachineReport
-from bftkit.observability.node_status import Freeze, MissingLink, SilentNode
+from bftkit.observability.node_status import Freeze, MissingLink, Silence, SilentNode
 from bftkit.observability.stall_reasons import disk_stall
 from tests.admin.doctor.patients import edit, expect, outcome
 from tests.cli.node_statuses import replica, silent
@@ -102,7 +102,9 @@ def test_a_stalled_member_without_roots_has_no_different_state(net):
 
 def test_members_that_only_the_client_cannot_dial_can_vote(net):
     site = site_of(net, {})
-    site.answers.statuses[2:] = [SilentNode(name, "no connection within 3000 ms") for name in NAMES[2:]]
+    site.answers.statuses[2:] = [
+        SilentNode(name, "no connection within 3000 ms", Silence.NOT_DIALLED) for name in NAMES[2:]
+    ]
     expect("quorum", site, "PASS", "4 of 4 can vote")
     expect("members", site, "PASS", "members hear n2 and n3")
     site.answers.statuses[:2] = [replica(name, silent_peers=("n3",)) for name in NAMES[:2]]

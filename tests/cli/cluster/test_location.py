@@ -13,7 +13,6 @@ from bftkit.bench.load.cluster import LocalCluster, NodeProcess
 from bftkit.cli.cluster.location import cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
 from bftkit.config.addresses import address_hints
-from bftkit.wire.handshake import OTHER_ROLE
 
 
 @pytest.fixture(autouse=True)
@@ -89,7 +88,7 @@ def test_one_address_leads_to_the_cluster(capsys):
         answer("cluster status --cluster old", UNREACHABLE)
         assert answer(f"call get colour --cluster {for_clients} --client old")["result"] == "blue"
         assert answer(f"call get colour --cluster {for_members}")["result"] == "blue"
-        assert OTHER_ROLE not in str(answer("cluster status"))
+        assert "is not accepted on this connection" not in str(answer("cluster status"))
         assert answer(f"call get colour --cluster {for_members} --client old")["result"] == "blue"
 
         # The addresses in the folder would work, but the user may mean another cluster.

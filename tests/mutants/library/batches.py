@@ -2,24 +2,25 @@
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 
 from bftkit.core.batch import BatchBody, make_batch
 from bftkit.errors import MalformedMessage
 from bftkit.execution.executor import Executor
-from bftkit.node.ingress.batch_allowances import BatchAllowances, PayerRole
+from bftkit.member.limits.batch_allowances import BatchAllowances, PayerRole
 from bftkit.replica import message_validation
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.messages import OfferBodies
 from bftkit.testing.byzantine.message_kinds import proposed_batches
 from bftkit.testing.byzantine.mutation import with_value
 from bftkit.wire.auth import verify
+from tests.member import test_ingress_charges as charges
+from tests.member.limits import test_batch_limiter as limits
+from tests.member.limits import test_contention as contention
 from tests.mutants.library.schedules import REPEATING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules
-from tests.node.ingress import test_batch_limiter as limits
-from tests.node.ingress import test_contention as contention
-from tests.node.ingress import test_pipeline_charges as charges
 from tests.replica.batching import test_body_index as index
 from tests.replica.batching import test_repetitions as repetitions
 from tests.replica.parts import Journal, batch_of, envelope, open_session, settings_of
@@ -96,7 +97,7 @@ def _check_a_late_answer() -> str | None:
 
 
 def fails(test: Callable[..., Any], *arguments: Any) -> tuple[DirectCheck]:
-    """Return a hunt by one test of a single part, such as the node's limits, which the simulator does not run."""
+    """Return a hunt by one test of a single part, such as the member's limits, which no simulated run reaches."""
     hunt = GroupTest(test, arguments)
 
     def look() -> str | None:
@@ -136,25 +137,23 @@ def _only_after_an_offer(original: Any) -> Any:
 
 
 def _verifying_first(original: Any) -> Any:
-    def open_all(self: Any, waiting: Any) -> Any:
-        callbacks = self._callbacks
-        self._callbacks = msgspec.structs.replace(callbacks, admit_batch=lambda *arguments: True)
-        events = original(self, waiting)
-        self._callbacks = callbacks
-        return [one for one in events if callbacks.admit_batch("n1", one[1].message, set())]
+    def take_frame(self: Any, peer: str, frame: Any) -> None:
+        deliver, admit = self._deliver, self._limits.batches.admit
+        self._deliver = lambda event: admit(peer, event.message) and deliver(event)
+        with patch.object(self._limits.batches, "admit", return_value=True):
+            original(self, peer, frame)
+        self._deliver = deliver
 
-    return open_all
+    return take_frame
 
 
-def _admitting_control_batches(original: Any) -> Any:
-    def open_all(self: Any, waiting: Any) -> Any:
-        admit = self._callbacks.admit_batch
-        self._callbacks = msgspec.structs.replace(
-            self._callbacks, admit_batch=lambda peer, body, charged: body.ref.control or admit(peer, body, charged)
-        )
-        return original(self, waiting)
+def _charging_copies(original: Any) -> Any:
+    def admit(self: Any, peer: str, body: BatchBody) -> bool:
+        if (paid := self._paid.get(body.ref.digest)) is not None:
+            self._charge(paid.payer, body)
+        return bool(original(self, peer, body))
 
-    return open_all
+    return admit
 
 
 def _only_when_new(original: Any) -> Any:
@@ -168,172 +167,172 @@ def _only_when_new(original: Any) -> Any:
 _LIMITS = (
     (
         "an origin may send any amount",
-        "batch_allowances:BatchAllowances.can_pay",
+        "limits.batch_allowances:BatchAllowances.can_pay",
         _answering(True),
         fails(limits.test_batches_beyond_the_allowance_wait_and_pass_in_order),
     ),
     (
         "an origin gets twice what correct ones use",
-        "batch_allowances:MORE_THAN_OTHERS",
+        "limits.batch_allowances:MORE_THAN_OTHERS",
         _value(2),
         fails(limits.test_beside_busy_members_an_origin_gets_about_as_much_as_they_use),
     ),
     (
         "long batches are cheap beside busy members",
-        "contention:Contention.others_are_busy",
+        "limits.contention:Contention.others_are_busy",
         _answering(False),
         fails(limits.test_beside_busy_members_an_origin_gets_half_of_the_share),
     ),
     (
         "a member in debt waits though it is alone",
-        "contention:Contention.is_alone",
+        "limits.contention:Contention.is_alone",
         _answering(False),
         fails(limits.test_an_origin_that_is_alone_never_waits),
     ),
     (
         "each batch of another member slows a member in debt",
-        "contention:CONTENDED",
+        "limits.contention:CONTENDED",
         _value(0.001),
         fails(contention.test_batches_of_others_count_only_if_they_wait_often),
     ),
     (
         "a batch that stops the node counts like many short ones",
-        "allowance:_weighed",
+        "limits.allowance:_weighed",
         lambda original: lambda us: us,
         fails(limits.test_batches_that_stop_the_node_for_long_get_less),
     ),
     (
         "a full queue costs its origin nothing",
-        "batch_limiter:FLOOD_SURCHARGE",
+        "limits.batch_limiter:FLOOD_SURCHARGE",
         _value(0),
         fails(limits.test_an_origin_that_fills_its_queue_is_not_read_and_gets_less),
     ),
     (
         "an origin gets a share from each member that it sends other batches to",
-        "batch_limiter:BatchLimiter._charge_for_supply",
+        "limits.batch_limiter:BatchLimiter._charge_for_supply",
         _only_after_an_offer,
         fails(limits.test_an_origin_pays_for_the_members_that_it_has_left_out),
     ),
     (
         "one faulty member's request costs a correct origin",
-        "batch_limiter:BatchLimiter._charge_for_supply",
+        "limits.batch_limiter:BatchLimiter._charge_for_supply",
         _on_the_first_request,
         fails(limits.test_requests_of_f_members_cost_the_origin_nothing, (1,)),
     ),
     (
         "a backup takes more than it can offer to the leader",
-        "batch_limiter:OFFER_SURCHARGE",
+        "limits.batch_limiter:OFFER_SURCHARGE",
         _value(0),
         fails(limits.test_a_backup_can_afford_to_offer_what_it_takes_from_a_member_that_leaves_the_leader_out, 5_000),
     ),
     (
         "a surcharge for a correct member raises the limit of a faulty one",
-        "batch_allowances:BatchAllowances.penalise",
+        "limits.batch_allowances:BatchAllowances.penalise",
         lambda original: BatchAllowances.spend,
         fails(limits.test_a_surcharge_for_a_correct_member_raises_no_limit_of_a_faulty_one),
     ),
     (
         "a batch that a proposal names goes on waiting",
-        "batch_limiter:BatchLimiter._is_needed",
+        "limits.batch_limiter:BatchLimiter._is_needed",
         _answering(False),
         fails(limits.test_a_waiting_batch_that_a_proposal_names_passes_at_once_and_is_not_fetched),
     ),
     (
         "a leader pays for each copy of a waiting batch",
-        "batch_limiter:BatchLimiter._admit_unasked",
+        "limits.batch_limiter:BatchLimiter._admit_unasked",
         _keeping_copies,
         fails(limits.test_a_leader_pays_once_for_the_copies_of_a_waiting_batch),
     ),
     (
         "each copy of a batch is charged",
-        "batch_limiter:BatchLimiter.admit",
-        lambda original: lambda self, peer, body, charged: original(self, peer, body, set()),
+        "limits.batch_limiter:BatchLimiter.admit",
+        _charging_copies,
         fails(limits.test_a_leader_pays_once_for_copies_that_arrive_together),
     ),
     (
         "a leader pays for the batches that its proposals overtake",
-        "batch_allowances:BatchAllowances.refund",
+        "limits.batch_allowances:BatchAllowances.refund",
         _answering(None),
         fails(limits.test_the_origin_pays_for_a_batch_that_a_proposal_has_only_overtaken, (1, 3)),
     ),
     (
         "a leader is compared with an idle member",
-        "batch_allowances:BatchAllowances._usual",
+        "limits.batch_allowances:BatchAllowances._usual",
         lambda original: lambda self, payer: original(self, payer._replace(role=PayerRole.ORIGIN)),
         fails(limits.test_a_leader_may_propose_as_much_as_the_busiest_origin_makes),
     ),
     (
         "a leader in debt goes on supplying its batches",
-        "batch_limiter:BatchLimiter._is_refused",
+        "limits.batch_limiter:BatchLimiter._is_refused",
         _answering(False),
         fails(limits.test_batches_that_a_leader_in_debt_names_are_taken_only_from_others),
     ),
     (
         "a leader that has overspent gets a new chance at once",
-        "batch_limiter:PENALTY_US",
+        "limits.batch_limiter:PENALTY_US",
         _value(0),
         fails(limits.test_a_leader_that_has_overspent_is_reported_and_gets_no_new_chance_at_once),
     ),
     (
         "the group waits for a leader that is in debt",
-        "batch_limiter:BatchLimiter.report_costly",
+        "limits.batch_limiter:BatchLimiter.report_costly",
         _answering(None),
         fails(limits.test_a_leader_is_reported_again_while_an_accomplice_supplies_its_batches),
     ),
     (
         "a leader has as many batches of its own ordered as of others",
-        "batch_limiter:OWN_PROPOSED_WEIGHT",
+        "limits.batch_limiter:OWN_PROPOSED_WEIGHT",
         _value(1),
         fails(limits.test_a_leader_gets_only_half_as_many_of_its_own_batches_through_its_proposals),
     ),
     (
         "a correct member makes more batches than the others take",
-        "batch_limiter:BatchLimiter._may_make_batches",
+        "limits.batch_limiter:BatchLimiter._may_make_batches",
         _answering(True),
         fails(limits.test_this_node_pauses_its_own_batches_while_it_cannot_pay_for_them),
     ),
     (
         "relayed batches count as a member's own work",
-        "batch_limiter:BatchLimiter._charge",
+        "limits.batch_limiter:BatchLimiter._charge",
         lambda original: lambda self, payer, body: original(self, payer._replace(role=PayerRole.ORIGIN), body),
         fails(limits.test_a_proposed_batch_costs_neither_the_member_whose_name_it_has_nor_the_leader_as_origin),
     ),
     (
         "bytes of no use are as cheap as others",
-        "batch_limiter:BatchLimiter.transfer_discount",
+        "limits.batch_limiter:BatchLimiter.transfer_discount",
         _answering(1),
         fails(limits.test_only_the_bytes_of_a_batch_that_is_of_use_are_cheap),
     ),
     (
         "an offerer in debt has the broadcast of an origin dropped",
-        "batch_limiter:BatchLimiter._is_unasked",
+        "limits.batch_limiter:BatchLimiter._is_unasked",
         lambda original: lambda self, peer, ref: original(self, peer, ref) and not self._bodies.is_wanted(ref.digest),
         fails(limits.test_an_offerer_in_debt_cannot_have_the_broadcast_of_a_correct_origin_dropped),
     ),
     (
         "one new decision makes old ones free",
-        "pipeline:VerifyPipeline._useless_part",
+        "ingress:Ingress._useless_part",
         lambda original: lambda self, message: int(original(self, message)),
         fails(charges.test_one_new_decision_does_not_make_old_ones_free),
     ),
     (
         "batches with a reconfiguration command are free",
-        "pipeline:VerifyPipeline._open_all",
-        _admitting_control_batches,
+        "limits.batch_limiter:BatchLimiter.admit",
+        lambda original: lambda self, peer, body: body.ref.control or original(self, peer, body),
         fails(charges.test_a_batch_with_a_reconfiguration_command_needs_admission_too),
     ),
     (
         "invalid batches are free",
-        "pipeline:VerifyPipeline._open_all",
+        "ingress:Ingress._take_frame",
         _verifying_first,
         fails(charges.test_a_batch_is_admitted_and_so_paid_for_before_it_is_found_invalid),
     ),
 )
-"""The node's limits for batches: what is wrong, the target in `bftkit.node.ingress`, the variant, and the hunt."""
+"""The member's limits for batches: what is wrong, the target in `bftkit.member`, the variant, and the hunt."""
 
 MUTANTS = (
     *(
-        Mutant(f"work: {wrong}", f"{wrong.capitalize()} (decision 0064).", f"bftkit.node.ingress.{target}", make, hunts)
+        Mutant(f"work: {wrong}", f"{wrong.capitalize()} (decision 0064).", f"bftkit.member.{target}", make, hunts)
         for wrong, target, make, hunts in _LIMITS
     ),
     Mutant(

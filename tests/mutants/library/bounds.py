@@ -1,23 +1,20 @@
 """What a member keeps, on its disk and in memory, without an end: the library, broken on purpose."""
 
 from typing import Any
-from unittest.mock import patch
 
-import anyio
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.node.ingress.allowance import HALVED_MS, SAVED_US, Allowance
+from bftkit.member.limits.allowance import HALVED_MS, SAVED_US, Allowance
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
-from bftkit.wire.framing import Frame
+from tests.member.limits import test_allowance as allowances
+from tests.member.limits.parts import Clock
+from tests.member.limits.test_rate_limiter import BODY, BULK, VOTE, Heard
 from tests.mutants.library.batches import fails
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
-from tests.node.ingress import test_allowance as allowances
-from tests.node.ingress.limits import Clock
-from tests.node.ingress.test_rate_limiter import BODY, BULK, VOTE, Heard
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -127,48 +124,43 @@ def _check_a_large_piece_of_work() -> str | None:
     heard.clock.now += HALVED_MS // 2
     # By now its work has faded to 7.1 parts, and the midpoint is 8.5. Twice the work of another member is 8.
     heard.limits.charge("n1", 4 * SAVED_US)
-    return None if anyio.run(_hear_while_time_passes, heard, BODY) else "its next batch passes at once"
+    return None if heard.hear(BODY) else "its next batch passes at once"
 
 
 def _check_votes_that_have_waited() -> str | None:
     """Votes that have waited long for their sender's debt are dropped, and the reply behind them is not."""
     heard = Heard(Clock())
     heard.limits.charge("n3", 2 * SAVED_US)
-    anyio.run(_hear_while_time_passes, heard, *[VOTE] * 100, BULK)
+    heard.hear(*[VOTE] * 100, BULK)
     return None if heard.frames == [BULK] else f"{heard.frames.count(VOTE)} old votes pass"
-
-
-async def _hear_while_time_passes(heard: Heard, *frames: Frame) -> int:
-    with patch.object(anyio, "sleep", heard.clock.sleep):
-        return await heard.hear(*frames)
 
 
 MUTANTS = (
     Mutant(
         "work: large pieces are favoured",
         "A flood of large batches gets more than twice the work of correct members.",
-        "bftkit.node.ingress.allowance:Allowance.midpoint_us",
+        "bftkit.member.limits.allowance:Allowance.midpoint_us",
         lambda original: Allowance.recent_us,
         (DirectCheck(_check_a_large_piece_of_work),),
     ),
     Mutant(
         "work: an old peak counts after a stall",
         "After a change of the leader, correct members look like a flood and hold back their batches for seconds.",
-        "bftkit.node.ingress.allowance:Allowance.midpoint_us",
+        "bftkit.member.limits.allowance:Allowance.midpoint_us",
         lambda original: lambda self, now_ms: (self._peak_us + self.recent_us(now_ms)) / 2,
         fails(allowances.test_after_a_stall_under_an_even_load_of_small_batches_none_waits, 1_000),
     ),
     Mutant(
         "work: each answer is a piece of its own",
         "A flood of requests with many answers gets more than twice the work of correct members.",
-        "bftkit.node.ingress.allowance:Allowance.spend",
+        "bftkit.member.limits.allowance:Allowance.spend",
         lambda original: lambda self, us: (self.grow(self._now_ms), original(self, us))[1],
         fails(allowances.test_all_charges_between_two_checks_are_one_piece),
     ),
     Mutant(
         "work: waiting votes are never dropped",
         "Old votes of a member in debt delay the proposals and answers behind them in its connection.",
-        "bftkit.node.ingress.rate_limiter:PATIENCE",
+        "bftkit.member.limits.rate_limiter:PATIENCE",
         lambda original: 1 << 60,
         (DirectCheck(_check_votes_that_have_waited),),
     ),
@@ -197,14 +189,14 @@ MUTANTS = (
     Mutant(
         "work: votes are compared with batches",
         "The batches of correct members raise how many votes a flooding member may send.",
-        "bftkit.node.ingress.rate_limiter:RateLimiter._usual_us",
+        "bftkit.member.limits.rate_limiter:RateLimiter._usual_us",
         lambda original: lambda self, kind: original(self, lambda account: account.all),
         (DirectCheck(_check_votes_beside_batches),),
     ),
     Mutant(
         "work: a member owes nothing",
         "The work that a member causes is not charged to it.",
-        "bftkit.node.ingress.allowance:Allowance.spend",
+        "bftkit.member.limits.allowance:Allowance.spend",
         doing_nothing,
         (DirectCheck(_check_a_member_in_debt),),
     ),

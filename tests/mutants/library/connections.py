@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
+from typing import NoReturn
 
 import anyio
 from anyio.streams.stapled import StapledObjectStream
@@ -10,10 +11,10 @@ from trio.testing import MockClock
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import STALLED_WRITE_MS, FramedConnection, NetworkTuning
 from bftkit.network.listener import UnauthenticatedConnections
-from bftkit.network.priority_channel import PROPOSALS
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import CAPS, FrameDecoder, FrameType, encode_frame
 from bftkit.wire.handshake import LocalIdentity
+from bftkit.wire.priority_channel import PROPOSALS
 from tests.mutants.library.wire import shake_hands
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
 
@@ -26,6 +27,17 @@ class _Peer:
 
     async def receive(self, max_bytes: int = 0) -> bytes:
         return self._data
+
+    async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
+        while True:
+            await anyio.sleep(0 if self._data else float("inf"))
+            on_bytes(self._data)
+
+    def stop_delivery(self) -> None:
+        pass
+
+    def decrypt(self, data: bytes) -> bytes:
+        return data
 
     def write(self, item: bytes) -> bool:
         return False
@@ -77,10 +89,15 @@ def _look_at_a_stalled_write() -> str | None:
 async def _seconds_between_reads(kind: FrameType, count: int = 100, size: int = 0) -> float:
     flood = b"".join([*encode_frame(kind, bytes(size)) * count, *encode_frame(FrameType.VOTE, b"vote")])
     connection = _connection(_Peer(flood), NetworkTuning())
-    await connection.receive()
-    began = anyio.current_time()
-    await connection.receive()
-    return anyio.current_time() - began
+    times: list[float] = []
+
+    def on_frames(frames: object) -> None:
+        times.append(anyio.current_time())
+        if len(times) == 2:
+            connection.close("enough")
+
+    await connection.run(on_frames)
+    return times[1] - times[0]
 
 
 def _look_at_a_flood_of_signals() -> str | None:

@@ -15,6 +15,7 @@ from bftkit.execution.requests import OpenSession, SessionOpened, SignedCommands
 from bftkit.execution.sessions import SessionTable
 from bftkit.testing.simulation import seeded_world
 from bftkit.wire.auth import SigningKey
+from tests.client.test_runtime import Rig
 from tests.client.test_session_pool import open_pool, receivers
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, POWER_CUTS, REPEATING
@@ -123,6 +124,14 @@ def _look_at_a_diverted_session() -> str | None:
     pool.on_disconnected(3, 0)
     shares = receivers(pool, 12)
     return None if shares == {0: 4, 1: 4, 2: 4} else f"commands by replica: {shares}"
+
+
+def _look_at_a_claim_to_lead() -> str | None:
+    """A member of a Byzantine group that says that it leads gets no commands for that."""
+    rig = Rig()
+    rig.open_session()
+    rig.claim(3, leads=True)
+    return "the member gets the next command" if rig.command() == [3] else None
 
 
 def _look_at_a_late_opening() -> str | None:
@@ -286,6 +295,13 @@ MUTANTS = (
         "bftkit.client.retry_policy:ReplicaSelector.diverted_to",
         doing_nothing,
         (DirectCheck(_look_at_a_diverted_session),),
+    ),
+    Mutant(
+        "client: any member may say that it leads",
+        "A Byzantine member draws the commands of all clients to itself.",
+        "bftkit.client.epoch_tracker:EpochTracker.is_crash_tolerant",
+        lambda original: lambda self: True,
+        (DirectCheck(_look_at_a_claim_to_lead),),
     ),
     Mutant(
         "client: a late opening counts like a withheld command",

@@ -1,78 +1,40 @@
 """What the work for a message costs, in a node and in the simulator, broken on purpose."""
 
 from typing import Any
-
-import anyio
-import msgspec
+from unittest.mock import patch
 
 from bftkit.core.batch import decode_header, make_batch
-from bftkit.core.inputs import Received
-from bftkit.core.outputs import Send
-from bftkit.node.ingress.allowance import OWED_US, SHARE_US_PER_MS
-from bftkit.replica.message_cost import batch_us, processing_us
-from bftkit.replica.messages import FetchBodies
-from bftkit.testing import Profile, World
+from bftkit.member.limits.allowance import OWED_US, SHARE_US_PER_MS
+from bftkit.replica.message_cost import batch_us
 from bftkit.wire.envelope import decode_body
 from bftkit.wire.framing import Frame, FrameType
-from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
-from tests.node.ingress.limits import Clock
-from tests.node.ingress.test_pipeline import PBFT, Stage, frame_of
-from tests.node.ingress.test_rate_limiter import Heard
-from tests.node.test_replica_loop import Rig
-from tests.replica.parts import Note, body_of
+from tests.member import test_egress, test_ingress_charges
+from tests.member.limits.parts import Clock
+from tests.member.limits.test_rate_limiter import Heard
+from tests.mutants.library.batches import fails
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, doing_nothing
+from tests.testing.sim import test_processor
 
 
-def _answering_for_free(original: Any) -> Any:
-    def init(self: Any, *arguments: Any, **options: Any) -> None:
-        original(self, *arguments, **options)
-        self._callbacks = msgspec.structs.replace(self._callbacks, on_answer=lambda peer, us, is_short: None)
+def _sending_for_free(original: Any) -> Any:
+    def send(self: Any, *arguments: Any) -> None:
+        charge = self._limits.charge
+        with patch.object(self._limits, "charge", lambda peer, us, is_short=False: charge(peer, 0, is_short)):
+            original(self, *arguments)
 
-    return init
-
-
-def _look_at_answers() -> str | None:
-    """A member pays for a batch that it has requested, and for a message to it alone."""
-    rig, body = Rig(), body_of("one")
-    rig.shard.handle(Received(0, 1, body))
-    rig.shard._turn([], rig.shard._gate.durable(rig.shard._sync.sync()))
-    rig.charged.clear()
-    rig.shard.handle(Received(0, 2, FetchBodies((body.ref.digest,))))
-    rig.let(Send(3, Note("answer")))
-    free = [name for name in ("n2", "n3") if not rig.charged[name]]
-    return f"{free} pay nothing for their answers" if free else None
-
-
-def _look_at_a_busy_member() -> str | None:
-    """A message to a simulated member waits until that member has verified the signatures of its last event."""
-    world, handled_at = World(1, Profile(clients=1, envelopes=1), engine="pbft"), list[int]()
-    world.start()
-    node = world.nodes[0]
-    node.later(0, lambda: [node.processor.verify(bytes(32), b"statement", bytes(64)) for _ in range(1_000)])
-    node.receive = lambda sender, message: handled_at.append(world.events.now_us)
-    world.events.after(1, node.deliver, 1, Note("next"))
-    world.events.run(1_000_000)
-    return None if handled_at[0] >= processing_us(0, 1_000) else f"1,000 signatures take {handled_at[0]} us"
+    return send
 
 
 def _as_if_from_its_origin(original: Any) -> Any:
-    def claims(self: Any, waiting: Any) -> Any:
-        def maker(peer: str, frame: Frame) -> str:
+    def items(self: Any, peer: str, frames: Any) -> Any:
+        for frame in frames:
             is_batch = frame.type is FrameType.BODY
             origin = decode_header(decode_body(frame.payload)[0]).origin if is_batch else None
-            return peer if origin is None else self._settings.membership.name(origin)
+            yield from original(
+                self, peer if origin is None else self._context.settings.membership.name(origin), [frame]
+            )
 
-        return original(self, [(maker(peer, frame), frame) for peer, frame in waiting])
-
-    return claims
-
-
-def _look_at_what_is_verified_ahead() -> str | None:
-    """Signature workers get the signatures of a batch that its origin has sent, and not those of a relayed one."""
-    pipeline = Stage(claims_in=lambda blob: [(b"key", bytes(blob), b"signature")]).pipeline
-    own, relayed = (make_batch(0, origin, [bytes([origin])], 1) for origin in (1, 2))
-    claims = pipeline._claims([(PBFT.membership.name(1), frame_of(body)) for body in (own, relayed)])
-    verified = [statement for _, statement, _ in claims]
-    return None if verified == [own.blob] else f"{len(verified)} batches are verified ahead, and the sender made one"
+    return items
 
 
 def _price_of(length: int, commands: int) -> int:
@@ -107,7 +69,7 @@ def _look_at_claimed_commands() -> str | None:
 def _look_at_long_batches_in_one_read() -> str | None:
     """A member with savings pays for a long batch before its next one passes."""
     heard, batch = Heard(Clock()), Frame(FrameType.BODY, bytes(100_000))
-    anyio.run(heard.hear, batch, batch, batch)
+    heard.hear(batch, batch, batch)
     return None if len(heard.parts) == 3 else "several pass for one debt"
 
 
@@ -122,7 +84,7 @@ MUTANTS = (
     Mutant(
         "work: long batches pass together",
         "A member with savings has many batches executed, and owes the price of one.",
-        "bftkit.node.ingress.rate_limiter:PLENTY_PORTION_BYTES",
+        "bftkit.member.limits.rate_limiter:PLENTY_PORTION_BYTES",
         lambda original: 1 << 60,
         (DirectCheck(_look_at_long_batches_in_one_read),),
     ),
@@ -150,23 +112,30 @@ MUTANTS = (
     Mutant(
         "work: answers are free",
         "A member may have a node encode one answer after the other, and pays only for its short requests.",
-        "bftkit.node.replica_loop:ReplicaLoop.__init__",
-        _answering_for_free,
-        (DirectCheck(_look_at_answers),),
+        "bftkit.member.egress:Egress.answer",
+        _sending_for_free,
+        fails(test_egress.test_a_member_pays_for_a_short_answer_and_for_its_signature),
+    ),
+    Mutant(
+        "work: requested batches are free",
+        "A member may have a node read and send one batch after the other, and pays only for its short requests.",
+        "bftkit.member.egress:Egress.send_body",
+        _sending_for_free,
+        fails(test_egress.test_a_member_pays_for_a_body_whether_or_not_it_reads_it),
     ),
     Mutant(
         "work: simulated members need no time for it",
         "The work for a message takes no virtual time, so no run shows an attack on the processor.",
         "bftkit.testing.sim.processor:SimulatedProcessor.end_event",
         doing_nothing,
-        (DirectCheck(_look_at_a_busy_member),),
+        (GroupTest(test_processor.test_messages_wait_while_a_member_works_and_are_then_taken_in_one_turn),),
     ),
     Mutant(
         "work: relayed batches are verified ahead",
         "Signature workers verify batches that the node then drops, and no member pays for that.",
-        "bftkit.node.ingress.pipeline:VerifyPipeline._claims",
+        "bftkit.member.ingress:Ingress._items",
         _as_if_from_its_origin,
-        (DirectCheck(_look_at_what_is_verified_ahead),),
+        fails(test_ingress_charges.test_workers_verify_ahead_only_the_batches_that_their_sender_pays_for),
     ),
 )
 """All of them."""

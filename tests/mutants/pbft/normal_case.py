@@ -16,6 +16,7 @@ from bftkit_pbft.window import window_length
 from tests.mutants.library.schedules import BUSY
 from tests.mutants.pbft.schedules import CALM, VIEWS
 from tests.mutants.runner import ConformanceHunt, GroupTest, Mutant, Schedules, doing_nothing
+from tests.plugins.pbft import test_normal_case
 from tests.plugins.pbft import test_view_change as view_changes
 from tests.replica.batching import test_repetitions as repetitions
 
@@ -74,6 +75,20 @@ def _replaceable(original: Any) -> Any:
             digest = proposal_digest(message.refs)
             if slot.digest != digest:
                 slot.refs, slot.digest, slot.voted, slot.commit_voted = None, b"", False, False
+        return original(state, sender, signer, message)
+
+    return consider_proposal
+
+
+def _counting_the_sender(original: Any) -> Any:
+    return lambda state, sender, signer, message: original(state, sender, sender, message)
+
+
+def _counting_for_two(original: Any) -> Any:
+    def consider_proposal(state: Any, sender: int, signer: int, message: Any) -> Any:
+        slot = normal_case.admit(state, sender, message, [])
+        if slot is not None:
+            slot.prepares.add((signer + 2) % state.quorum.members, message.statement(), message.signature)
         return original(state, sender, signer, message)
 
     return consider_proposal
@@ -183,6 +198,31 @@ MUTANTS = (
         "bftkit_pbft.normal_case:consider_proposal",
         _replaceable,
         (Schedules(profile=CALM, behaviour="contradicting itself"),),
+    ),
+    Mutant(
+        "pbft: a forwarded proposal is the vote of its forwarder",
+        "A prepared certificate holds the primary's signature in another member's place.",
+        "bftkit_pbft.normal_case:consider_proposal",
+        _counting_the_sender,
+        (GroupTest(test_normal_case.test_a_pre_prepare_is_the_prepare_of_the_primary, (3,)),),
+    ),
+    Mutant(
+        "pbft: a proposal counts as two votes",
+        "A proposal is prepared with fewer than 2f PREPAREs beside it (PBFT §4.2).",
+        "bftkit_pbft.normal_case:consider_proposal",
+        _counting_for_two,
+        (Schedules(profile=VIEWS),),
+    ),
+    Mutant(
+        "pbft: a PREPARE for the new view passes as a proposal",
+        "A backup can make a correct primary pay for the batches in its NEW-VIEW.",
+        "bftkit_pbft.normal_case:reproposed",
+        lambda original: lambda state, position: False,
+        (
+            GroupTest(
+                test_normal_case.test_a_pre_prepare_made_from_a_prepare_for_the_new_view_costs_the_primary_nothing
+            ),
+        ),
     ),
     Mutant(
         "pbft: a vote without the body",

@@ -15,7 +15,8 @@ from bftkit_raft.validation import proof_of_term
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.raft.elections import member
 from tests.mutants.raft.schedules import CALM, CRASHES, TERMS
-from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import ConformanceHunt, DirectCheck, GroupTest, Mutant, Schedules, doing_nothing
+from tests.plugins.raft import test_replication
 
 
 def _absent(seed: int) -> list[str]:
@@ -408,6 +409,13 @@ MUTANTS = (
         "bftkit_raft.election:become_follower",
         _keeping("deferred"),
         (Schedules("raft", 5, msgspec.structs.replace(TERMS, loss=0.25, hand_overs=6)),),
+    ),
+    Mutant(
+        "raft: the last commit index of an epoch is not sent",
+        "No heartbeat follows the end of an epoch, so followers would learn of it only by catching up.",
+        "bftkit_raft.replication:send_last_commit",
+        doing_nothing,
+        (GroupTest(test_replication.test_all_followers_get_the_commit_index_at_the_end_of_the_epoch),),
     ),
 )
 """All of them."""

@@ -3,8 +3,10 @@
 from contextlib import asynccontextmanager
 
 import anyio
+import msgspec
 import pytest
 
+from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminResponse
 from bftkit.errors import HandshakeRefused, MalformedMessage, WireError
 from bftkit.network.connection import NetworkTuning
 from bftkit.network.dialer import connect_client
@@ -35,7 +37,7 @@ class Echo:
         self.refusal = None
         self._changed = anyio.Event()
 
-    async def take_frames(self, connection, frames):
+    def take_frames(self, connection, frames):
         if self.refusal is not None:
             raise self.refusal
         for frame in frames:
@@ -234,3 +236,26 @@ async def test_an_error_of_the_handler_closes_only_that_connection(cluster):
         handler.refusal = None
         bob.send(encode_frame(FrameType.REQUEST, b"!"))
         assert [frame.payload for frame in await bob.receive()] == [b"!"]
+
+
+async def test_a_paused_client_is_not_read_and_others_are(cluster):
+    async with open_port(cluster) as (_, handler, connect):
+        alice = await connect("alice")
+        await handler.until(lambda: handler.ups)
+        handler.ups[0].pause_reading()
+        alice.send(encode_frame(FrameType.REQUEST, b"late"))
+        bob = await connect("bob")
+        bob.send(encode_frame(FrameType.REQUEST, b"!"))
+        await bob.receive()
+        handler.ups[0].resume_reading()
+        assert alice.outbox.statistics.frames_received == 0
+        assert [frame.payload for frame in await alice.receive()] == [b"late"]
+
+
+async def test_a_new_connection_gets_the_last_announcement_of_each_kind(cluster):
+    async with open_port(cluster) as (port, _, connect):
+        news = [AdminResponse(kind, body) for body in (b"old", b"new") for kind in (AVAILABILITY, LEADERSHIP)]
+        for each in news:
+            port.announce(each)
+        frames = await (await connect()).receive()
+        assert [msgspec.msgpack.decode(frame.payload, type=AdminResponse) for frame in frames] == news[2:]

@@ -21,7 +21,7 @@ class Edge:
     def disconnect(self, channel):
         self.channels.remove(channel)
 
-    async def take(self, channel, requests):
+    def take(self, channel, requests):
         self.taken.append((channel.public_key, requests))
         channel.send([b"".join(encode_frame(FrameType.REPLY, b"answer %d" % len(self.taken)))])
         if len(self.taken) == 2:

@@ -5,24 +5,37 @@ from __future__ import annotations
 import threading
 
 import anyio
-import msgspec
 import pytest
 
 from bftkit.admin.cluster import Cluster
-from bftkit.client.admin_messages import AdminRequest, AdminResponse
-from bftkit.core.inputs import ReadIndexRequest
-from bftkit.core.outputs import ReadIndexReady
+from bftkit.client.admin_messages import (
+    AdminRequest,
+    AdminResponse,
+    GetExplanation,
+    LinearizableQuery,
+    StaleQuery,
+)
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.requests import CommandFailure, Result, decode_result, encode_result
+from bftkit.execution.ordered_queries import ANSWER_TOO_LARGE
+from bftkit.execution.requests import (
+    OVERLOADED,
+    READS_ARE_ORDERED,
+    CommandFailure,
+    Reason,
+    Result,
+    decode_result,
+    encode_result,
+)
 from bftkit.execution.sessions import MAX_RESULTS_BYTES
+from bftkit.member.effects import RefuseRead, RunQueries
+from bftkit.member.reads import NO_READ_INDEX
 from bftkit.node.frontend import local_reads as reads
 from bftkit.node.frontend.local_reads import LocalReads, ReadOutcome
 from bftkit.replica.sync import read_index as read_queue
-from bftkit.replica.sync.read_index import READ_RETRY_MS
 from bftkit.testing.sim.workload import Sum
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import HEADER_BYTES, Frame, FrameType
-from tests.node.parts import Channel, Hands, admin_answer
+from tests.node.parts import Channel, admin_answer
 from tests.replica.parts import CLIENT, KEYS
 
 pytestmark = pytest.mark.anyio
@@ -50,21 +63,16 @@ class Machine:
 class Rig:
     def __init__(self) -> None:
         self.machine = Machine()
-        self.clock = Hands()
-        self.questions: list[ReadIndexRequest] = []
-        self.executed = 0
-        self.stage = LocalReads(self.machine, self.clock, self.questions.append, lambda: self.executed)
+        self.readers: list[object] = []
+        self.stage = LocalReads(self.machine, lambda reader, client: self.readers.append(reader), lambda result: None)
         self.outcomes: list[ReadOutcome] = []
 
     def read(self, request: bytes = b"") -> None:
         self.stage.read(request, self.outcomes.append)
 
-    def ready(self, position: int, question: int = -1) -> None:
-        self.stage.on_ready(ReadIndexReady(self.questions[question].token, position))
-
-    def execute(self, position: int) -> None:
-        self.executed = self.machine.height = position
-        self.stage.on_executed()
+    def release(self) -> None:
+        readers, self.readers = self.readers, []
+        self.stage.on_due(RunQueries(readers))
 
     async def until(self, outcomes: int) -> None:
         with anyio.fail_after(60):
@@ -86,91 +94,57 @@ class Running(Rig):
         await self.tasks.__aexit__(None, None, None)
 
 
-async def test_a_read_waits_for_its_read_index_and_the_execution_up_to_it():
+async def test_a_read_waits_until_the_member_releases_or_refuses_it():
     async with Running() as rig:
         rig.read()
-        rig.execute(4)
+        rig.read()
         await anyio.wait_all_tasks_blocked()
         assert rig.outcomes == []
-        rig.ready(5)
-        await anyio.wait_all_tasks_blocked()
-        assert rig.outcomes == []
-        rig.execute(6)
-        await rig.until(1)
-        assert rig.outcomes == [ReadOutcome(True, encode_result(b"6"), 6)]
+        rig.machine.height = 6
+        rig.stage.on_refused(RefuseRead(rig.readers.pop(), NO_READ_INDEX))
+        rig.release()
+        await rig.until(2)
+        assert rig.outcomes == [ReadOutcome(refusal=NO_READ_INDEX), ReadOutcome(encode_result(b"6"), 6)]
         assert rig.stage.count == 1
 
 
 async def test_reads_of_an_executed_position_are_answered_together(monkeypatch):
     monkeypatch.setattr(reads, "AT_ONCE", 8)
     async with Running() as rig:
-        rig.execute(9)
         for _ in range(21):
             rig.read()
-        rig.ready(3)
-        rig.ready(9)
+        rig.release()
         await rig.until(21)
-        assert len(rig.questions) == 2, "those who came meanwhile share a question"
         assert sorted(rig.machine.calls) == [5, 8, 8]
 
 
 async def test_a_failed_query_and_a_large_answer_allow_no_retry():
     async with Running() as rig:
         rig.read(b"large failure")
-        rig.ready(0)
+        rig.release()
         rig.read(b"%d" % (MAX_RESULTS_BYTES + 1))
-        rig.ready(0)
+        rig.release()
         rig.read(b"%d" % MAX_RESULTS_BYTES)
-        rig.ready(0)
+        rig.release()
         await rig.until(3)
-        assert [(outcome.ok, outcome.retry) for outcome in rig.outcomes] == [
-            (False, False),
-            (False, False),
-            (True, False),
-        ]
-
-
-async def test_the_read_index_is_requested_again_until_the_read_times_out(monkeypatch):
-    monkeypatch.setattr(reads, "TICK_S", 0.001)
-    async with Running() as rig:
-        rig.read()
-        rig.clock.now += READ_RETRY_MS
-        with anyio.fail_after(60):
-            while len(rig.questions) < 2:
-                await anyio.sleep(0.001)
-        assert rig.questions[0].token != rig.questions[1].token
-        rig.clock.now += read_queue.READ_TIMEOUT_MS
-        await rig.until(1)
-        assert not rig.outcomes[0].ok
-        assert rig.outcomes[0].retry
-
-
-async def test_too_many_reads_are_refused_with_a_retry(monkeypatch):
-    monkeypatch.setattr(read_queue, "MAX_READERS", 4)
-    rig = Rig()
-    for _ in range(3):
-        rig.read()
-    assert rig.outcomes == [ReadOutcome(False, b"overloaded", 0, retry=True)]
-    rig.stage.read(b"", rig.outcomes.append, CLIENT.public_key)
-    assert len(rig.outcomes) == 1, "there is room for another client"
+        assert [outcome.refusal for outcome in rig.outcomes] == [ANSWER_TOO_LARGE, ANSWER_TOO_LARGE, None]
 
 
 async def test_waiting_and_later_reads_are_refused_when_the_node_stops():
     async with Running() as rig:
         rig.read()
         rig.read()
-        rig.ready(100)
         rig.stage.close("the node is stopping")
         rig.read()
-        rig.execute(100)
+        rig.release()
         await anyio.wait_all_tasks_blocked()
-    assert rig.outcomes == [ReadOutcome(False, b"the node is stopping", 0, retry=True)] * 3
+    assert rig.outcomes == [ReadOutcome(refusal=Reason.unavailable("the node is stopping"))] * 3
 
 
 async def test_a_read_in_progress_gets_one_outcome_when_the_node_stops():
     async with Running() as rig:
         rig.read()
-        rig.ready(0)
+        rig.release()
         call = rig.machine.call
 
         async def stop_meanwhile(function, *arguments):
@@ -180,14 +154,7 @@ async def test_a_read_in_progress_gets_one_outcome_when_the_node_stops():
         rig.machine.call = stop_meanwhile
         await rig.until(1)
         await anyio.wait_all_tasks_blocked()
-    assert rig.outcomes == [ReadOutcome(False, b"the node has failed", 0, retry=True)]
-
-
-async def test_tokens_differ_between_incarnations():
-    one, other = Rig(), Rig()
-    one.read()
-    other.read()
-    assert one.questions[0].token != other.questions[0].token
+    assert rig.outcomes == [ReadOutcome(refusal=Reason.unavailable("the node has failed"))]
 
 
 # --- On a node -------------------------------------------------------------------------------------------------------
@@ -202,19 +169,22 @@ async def test_reads_need_no_log_entry_if_the_engine_supports_it():
         assert await node.query(b"", stale_ok=True) == b"5"
         assert node.runtime.replica.commits.height == height
         assert (await node.status()).counters["reads"] == 1
-        answer = await admin_answer(node, AdminRequest(7, "read"))
-        assert answer == AdminResponse(7, True, encode_result(b"5"), height)
+        answer = await admin_answer(node, AdminRequest(7, LinearizableQuery(b"")))
+        assert answer == AdminResponse(7, encode_result(b"5"), height)
 
 
 async def test_the_limit_of_reads_is_fair_between_clients(monkeypatch):
     monkeypatch.setattr(read_queue, "MAX_READERS", 4)
     async with Cluster.in_memory(1, Sum, engine="solo") as cluster:
         (node,) = cluster.nodes
-        node.runtime.reads._tell = lambda question: None
+        node.runtime.member.reads._ask = lambda question: None
         answers: list[AdminResponse] = []
         for number, key in enumerate((CLIENT, CLIENT, CLIENT, KEYS[0])):
-            await node.runtime._admin.take(AdminRequest(number, "read"), answers.append, Channel(key.public_key))
-        assert [(answer.id, answer.body) for answer in answers] == [(2, b"overloaded")]
+            await node.runtime._admin.take(
+                AdminRequest(number, LinearizableQuery(b"")), answers.append, Channel(key.public_key)
+            )
+        node.runtime.driver.turn()
+        assert [(answer.id, answer.refusal) for answer in answers] == [(2, OVERLOADED)]
 
 
 async def test_other_engines_order_reads_in_the_log():
@@ -224,8 +194,8 @@ async def test_other_engines_order_reads_in_the_log():
             height = node.runtime.replica.commits.height
             assert await node.query(b"") == b"5"
             assert node.runtime.replica.commits.height > height
-        answer = await admin_answer(cluster.nodes[0], AdminRequest(1, "read"))
-        assert (answer.ok, answer.retry) == (False, False)
+        answer = await admin_answer(cluster.nodes[0], AdminRequest(1, LinearizableQuery(b"")))
+        assert answer.refusal == READS_ARE_ORDERED
 
 
 class Held(Sum):
@@ -255,15 +225,18 @@ async def test_requests_behind_a_read_do_not_wait_for_it():
         channel = Channel(CLIENT.public_key)
         codec = Codec(AdminRequest)
         asks = [
-            AdminRequest(1, "read"),
-            AdminRequest(2, "explain"),
-            AdminRequest(3, "read", b"x" * (1 << 17)),
-            AdminRequest(4, "read", b"?"),
+            AdminRequest(1, LinearizableQuery(b"")),
+            AdminRequest(2, GetExplanation()),
+            AdminRequest(3, LinearizableQuery(b"x" * (1 << 17))),
+            AdminRequest(4, LinearizableQuery(b"?")),
         ]
         frames = [Frame(FrameType.ADMIN, codec.encode(ask)) for ask in asks]
-        await node.runtime.request_handler.take_frames(channel, frames)
+        node.runtime.clients.take_frames(channel, frames)
+        with anyio.fail_after(60):
+            while len(channel.writes) < 2:
+                await anyio.sleep(0.001)
         answers = [Codec(AdminResponse).decode(write[0][HEADER_BYTES:]) for write in channel.writes]
-        assert [(answer.id, answer.ok) for answer in answers] == [(2, True), (3, False)]
+        assert sorted((answer.id, answer.refusal is None) for answer in answers) == [(2, True), (3, False)]
         Held.may.set()
         with anyio.fail_after(60):
             while len(channel.writes) < 4:
@@ -281,9 +254,10 @@ async def test_a_failed_query_raises_in_the_nodes_own_program():
         for stale_ok in (False, True):
             with pytest.raises(Rejected, match="a query is empty"):
                 await node.query(b"?", stale_ok=stale_ok)
-        node.runtime.reads._tell = lambda question: None
+        node.runtime.member.reads._ask = lambda question: None
         with pytest.raises(NotReady, match="in time"):
             await node.query(b"", timeout=0.01)
+        before = len(node.runtime.reads._open)
         async with anyio.create_task_group() as tasks:
 
             async def ask() -> None:
@@ -291,7 +265,7 @@ async def test_a_failed_query_raises_in_the_nodes_own_program():
                     await node.query(b"", timeout=60)
 
             tasks.start_soon(ask)
-            while not len(node.runtime.reads._queue):
+            while len(node.runtime.reads._open) == before:
                 await anyio.lowlevel.checkpoint()
             node.stop()
 
@@ -299,7 +273,5 @@ async def test_a_failed_query_raises_in_the_nodes_own_program():
 async def test_an_answer_too_large_for_a_frame_is_refused(monkeypatch):
     monkeypatch.setattr(reads, "MAX_RESULTS_BYTES", 0)
     async with Cluster.in_memory(1, Sum, engine="solo") as cluster:
-        answer = await admin_answer(cluster.nodes[0], AdminRequest(1, "query"))
-        assert not answer.ok
-        assert b"larger" in answer.body
-        assert msgspec.structs.replace(answer, body=b"") == AdminResponse(1, False, b"", 0)
+        answer = await admin_answer(cluster.nodes[0], AdminRequest(1, StaleQuery(b"")))
+        assert answer == AdminResponse(1, refusal=ANSWER_TOO_LARGE)

@@ -1,17 +1,15 @@
 """What nodes report and do while a disk hangs, a command does not return, or a member is not heard."""
 
 import threading
-from types import SimpleNamespace
 
 import anyio
 import msgspec
 import pytest
 
 from bftkit.admin.cluster import Cluster
+from bftkit.member import health
 from bftkit.node.events import PeerSilent, QuorumLost, Stalled, StallEnded
-from bftkit.node.health import monitor, stalls
-from bftkit.node.health.catching_up import BEHIND_CHECKS
-from bftkit.node.monitoring.event_stream import NodeEvents
+from bftkit.node.health import stalls
 from bftkit.testing.sim.workload import Sum
 
 pytestmark = pytest.mark.anyio
@@ -25,8 +23,8 @@ def anyio_backend():
 
 @pytest.fixture(autouse=True)
 def _short_limits(monkeypatch):
-    monkeypatch.setattr(stalls, "STALL_S", 0.5)
-    monkeypatch.setattr(monitor, "STALL_S", 0.5)
+    monkeypatch.setattr(stalls, "STALL_MS", 500)
+    monkeypatch.setattr(health, "STALL_MS", 500)
 
 
 async def first(events, kind, is_wanted=lambda event: True):
@@ -102,33 +100,8 @@ async def test_a_raft_leader_that_hears_no_majority_says_why_it_steps_down(monke
     async with Cluster.in_memory(3, Sum, engine="raft") as cluster:
         leader = await leader_of(cluster)
         events = leader.events()
-
-        async def lose(peer, frames):
-            """The leader's own messages still arrive."""
-
-        monkeypatch.setattr(leader.runtime.limits, "admit", lambda peer, frames, submit: lose(peer, frames))
+        # Its own messages still arrive.
+        monkeypatch.setattr(leader.runtime.member.ingress, "receive", lambda peer, frames: None)
         await first(events, QuorumLost, lambda event: "no longer leads" in event.reason)
         other = next(node for node in cluster.nodes if node is not leader)
         assert (await other.submit(b"2", timeout=60)).result == b"3"
-
-
-@pytest.mark.parametrize(("ahead", "lags"), [((1,), False), ((1, 2), True)])
-async def test_a_member_that_lags_tells_its_clients_and_votes_late_but_one_liar_cannot_cause_that(ahead, lags):
-    announced = []
-    async with Cluster.in_memory(4, Sum, engine="hotstuff") as cluster:
-        await cluster.nodes[0].submit(b"1", timeout=60)
-        runtime = cluster.nodes[0].runtime
-        peers = runtime.replica.peers
-        with anyio.fail_after(60):
-            while peers.status[1:] != [peers.own_status()] * 3 or runtime.replica.commits.waiting:
-                await anyio.sleep(0.05)
-        parts = msgspec.structs.replace(runtime._parts, port=SimpleNamespace(announce=announced.append))
-        health = monitor.HealthMonitor(parts, runtime.replica_loop, runtime.apply_loop, NodeEvents("n0"))
-        health.check(0)
-        assert [news.ok for news in announced] == [False, True]
-        for peer in ahead:
-            peers.expect(peer, 1_000)
-        for _ in range(BEHIND_CHECKS + 1):
-            health.check(0)
-        assert [news.body.decode() for news in announced[2:]] == [monitor.CATCHING_UP] * lags
-        assert runtime.replica_loop.deferred.delays_votes == lags

@@ -3,11 +3,10 @@
 from itertools import count
 
 from bftkit.node.health.stalls import StallSampler
-from bftkit.observability.stall_reasons import is_stall, stalled_command
 
 
 def after_three_seconds(sampler: StallSampler, blocked_in: str | None = None) -> str:
-    return [sampler.sample(step / 4, blocked_in) for step in range(13)][-1]
+    return [sampler.sample(250 * step, blocked_in) for step in range(13)][-1]
 
 
 def test_work_that_advances_is_not_stalled_however_long_it_lasts():
@@ -16,23 +15,24 @@ def test_work_that_advances_is_not_stalled_however_long_it_lasts():
 
 
 def test_a_command_is_named_also_if_it_blocks_the_event_loop():
-    reason = after_three_seconds(StallSampler(lambda: None, lambda: (5, 2)), "apply")
+    sampler = StallSampler(lambda: None, lambda: (5, 2))
+    reason = after_three_seconds(sampler, "apply")
     assert reason == "command 5/2 has not returned for 3 s"
-    assert stalled_command(reason) == "5/2"
+    assert sampler.stalled_command == (5, 2)
 
 
 def test_a_command_is_not_blamed_while_the_disk_hangs():
     sampler = StallSampler(lambda: 0, lambda: (5, 2))
     reason = after_three_seconds(sampler)
-    assert (sampler.disk_hangs, is_stall(reason), stalled_command(reason)) == (True, True, None)
+    assert (sampler.disk_hangs, reason.startswith("its disk hangs"), sampler.stalled_command) == (True, True, None)
 
 
 def test_another_function_that_blocks_the_event_loop_is_named():
     reason = after_three_seconds(StallSampler(lambda: None, lambda: None), "check (bank.py)")
-    assert is_stall(reason)
+    assert reason.startswith("its event loop is blocked")
     assert reason.endswith("check (bank.py)")
 
 
 def test_no_work_is_blamed_for_a_suspended_process():
     sampler = StallSampler(lambda: 0, lambda: (5, 2))
-    assert [sampler.sample(now_s) for now_s in (0, 600, 600.1)] == ["", "", ""]
+    assert [sampler.sample(now_ms) for now_ms in (0, 600_000, 600_100)] == ["", "", ""]

@@ -26,14 +26,15 @@ from bftkit.errors import HandshakeRefused, Rejected, StorageError
 from bftkit.network.dialer import connect_client
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.reconfig.policy import EngineProposal
-from bftkit.replica.outputs import Report
+from bftkit.replica.reports import (
+    AccusedReport,
+)
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.sim.workload import Sum
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from tests.network.loopback_net import LoopbackNet, loopback_net
 from tests.node.parts import proposer_of
-from tests.observability.stand_in_sampler import WRITES, stand_in
 
 pytestmark = pytest.mark.anyio
 
@@ -54,7 +55,7 @@ def told(entries: list[dict], action: AuditAction) -> list[dict]:
 
 async def all_in_epoch(net: LoopbackNet, epoch: int) -> None:
     with anyio.fail_after(60):
-        while any(node.runtime.settings.epoch != epoch for node in net.nodes.values()):
+        while any(node.runtime.member.context.settings.epoch != epoch for node in net.nodes.values()):
             await anyio.sleep(0.02)
 
 
@@ -148,23 +149,6 @@ async def test_file_changes_and_refusals_are_recorded_with_their_actor(tmp_path)
     assert edited["actors"][0]["name"].endswith(f"(uid {Path(genesis).stat().st_uid})")
 
 
-async def test_a_profile_is_recorded_with_the_operator(monkeypatch, tmp_path):
-    stand_in(monkeypatch, tmp_path, f"sleep 1; {WRITES}")  # longer than a client waits for the last replica
-    async with loopback_net(tmp_path / "net") as net, Operator.open(net.folder) as operator:
-        assert (await operator.profile("n1", 1)).samples == 7
-        for node, seconds, reason in (("n1", 61, "1 to 60 seconds"), ("n9", 1, "there is no replica 'n9'")):
-            with pytest.raises(Rejected, match=reason):
-                await operator.profile(node, seconds)
-        key = operator.first.config.operators.keys[0].hex()
-    taken, refused = told(log_of(net, "n1"), AuditAction.PROFILED)
-    assert (taken["outcome"], taken["details"], taken["actors"][0]["key"]) == ("accepted", {"seconds": 1}, key)
-    assert (refused["outcome"], [actor["kind"] for actor in refused["actors"]]) == (
-        "refused",
-        [taken["actors"][1]["kind"]],
-    )
-    assert told(log_of(net, "n0"), AuditAction.PROFILED) == []
-
-
 async def test_recorded_evidence_can_be_verified():
     async with Cluster.in_memory(4, Sum) as cluster:
         node, genesis = cluster.nodes[0], cluster.genesis
@@ -172,8 +156,8 @@ async def test_recorded_evidence_can_be_verified():
         signatures = [cluster._keys["n2"].sign(statement_bytes(genesis.domain(), each)) for each in statements]
         evidence = Evidence(2, statements[0], signatures[0], statements[1], signatures[1])
         for _ in range(2):
-            node.runtime._on_report(Report("accused", "member 2 signed two statements", evidence))
-        node.runtime._on_report(Report("accused", "it did not", msgspec.structs.replace(evidence, signer=1)))
+            node.runtime._on_report(AccusedReport("member 2 signed two statements", evidence))
+        node.runtime._on_report(AccusedReport("it did not", msgspec.structs.replace(evidence, signer=1)))
     storage, (name,) = node.runtime._parts.audit.storage, node.runtime._parts.audit.storage.list("audit")
     lines = storage.read(f"audit/{name}", 0, 1 << 20).splitlines(keepends=True)
     history = History()

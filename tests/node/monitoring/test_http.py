@@ -10,8 +10,8 @@ import pytest
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import CERTIFICATE_DAYS
+from bftkit.node.driver import DriverCounters
 from bftkit.node.from_files import node_parts
-from bftkit.node.monitoring.counters import ReplicaLoopCounters
 from bftkit.node.monitoring.http import MetricsServer
 from bftkit.node.node import Node
 from docs.generators import tables
@@ -100,11 +100,11 @@ async def test_the_page_has_the_nodes_counters(tmp_path) -> None:
     values = dict(re.findall(r'^(\w+)\{engine="pbft",group="0"\} (\d+)$', page, re.MULTILINE))
     for name in ("consensus_committed_blocks_total", "consensus_head_finality_delay_ms_count", "bftkit_commands_total"):
         assert int(values[name]) >= 2, name
-    assert {f"bftkit_{name}_total" for name in ReplicaLoopCounters.__struct_fields__} < set(values)
+    assert {f"bftkit_{name}_total" for name in DriverCounters.__struct_fields__} < set(values)
     assert "consensus_current_round" in values
     documented = re.findall(r"^\| `(\w+)` \| (\w+) ", tables.metrics(), re.MULTILINE)
     assert set(documented) == set(re.findall(r"^# TYPE (\w+) (\w+)$", page, re.MULTILINE))
     assert int(values["bftkit_certificate_days_left"]) == CERTIFICATE_DAYS - 1
     work = dict(re.findall(r'^bftkit_stage_worked_us_total\{.*stage="(\w+)"\} (\d+)$', page, re.MULTILINE))
-    assert set(work) == {"clients", "pipeline", "replica", "storage", "application"}
+    assert set(work) == {"member", "storage", "application"}
     assert all(int(microseconds) > 0 for microseconds in work.values())

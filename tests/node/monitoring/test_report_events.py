@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from bftkit.node.events import PeerMisbehaved
+from bftkit.node.events import PeerMisbehaved, ReachedOthers
 from bftkit.node.monitoring.report_events import QUIET_MS, REASONS_PER_ADDRESS, ReportEvents
-from bftkit.replica.outputs import Report
+from bftkit.replica.reports import CaughtUpReport, RejectedReport, Report
 from bftkit.replica.settings import ReplicaTuning
 from tests.node.parts import Hands
 from tests.replica.parts import Host, body_of, settings_of
@@ -34,4 +34,10 @@ def test_a_replica_that_lags_does_not_blame_a_member_whose_quota_is_full():
     logged = [events.event(report, members, 0) for report in host.of(Report)]
     assert not any(isinstance(event, PeerMisbehaved) for event in logged)
     # Nor does the full quota hide real misbehaviour in the same minute.
-    assert events.event(Report("rejected", "nonsense", 1), members, 0) == PeerMisbehaved("n1", "nonsense")
+    assert events.event(RejectedReport("nonsense", 1), members, 0) == PeerMisbehaved("n1", "nonsense")
+
+
+def test_a_member_that_fetches_commits_again_and_again_says_once_that_it_has_caught_up():
+    events, members = ReportEvents(Hands()), settings_of(0).membership
+    logged = [events.event(CaughtUpReport(f"position {position}"), members, position) for position in range(25)]
+    assert [event for event in logged if event is not None] == [ReachedOthers(0)]

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from bftkit.admin import SwapRequest, swap_engine
 from bftkit.admin.cluster import Cluster
+from bftkit.client.admin_messages import ChangePhase, ChangeStep
 from bftkit.client.reconfigure import cancel, prepare, with_engine
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
@@ -107,7 +108,7 @@ async def test_a_group_changes_its_engine_under_load_and_loses_and_repeats_nothi
         assert (report.epoch, report.engine) == (1, after)
         assert [(each.epoch, each.engine) for each in first.runtime.changes.history()] == [(0, before), (1, after)]
         assert {node.runtime.changes.history()[1].sealed_at for node in cluster.nodes} == {report.sealed_at}
-        assert {node.runtime.changes.phase() for node in cluster.nodes} == {""}
+        assert {node.runtime.changes.phase() for node in cluster.nodes} == {None}
 
 
 async def test_pending_reads_are_answered_by_the_next_engine():
@@ -192,7 +193,7 @@ async def test_an_impossible_or_unauthorized_swap_is_rejected_with_the_reason():
             await swap_engine(node, SwapRequest(engine="solo", allow_downgrade=True))
         with pytest.raises(Rejected, match="nothing would change"):
             await swap_engine(node, SwapRequest(engine="pbft", options=OPTIONS["pbft"]))
-        assert (node.runtime.settings.epoch, node.runtime.changes.phase()) == (0, "")
+        assert (node.runtime.settings.epoch, node.runtime.changes.phase()) == (0, None)
 
 
 async def test_without_an_operators_key_nothing_changes():
@@ -282,7 +283,7 @@ async def test_a_swap_raises_not_ready_when_the_node_stops():
         node = cluster.nodes[0]
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(ask, node)
-            await wait_for(lambda: node.runtime.changes.phase() == "preparing")
+            await wait_for(lambda: node.runtime.changes.phase() == ChangePhase(ChangeStep.PREPARING, "preparing"))
             await cluster.stop("n0")
 
 
@@ -299,7 +300,7 @@ async def test_a_change_that_waits_for_a_member_can_be_taken_back():
         node = cluster.nodes[0]
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(ask, node)
-            await wait_for(lambda: node.runtime.changes.phase() == "preparing")
+            await wait_for(lambda: node.runtime.changes.phase() == ChangePhase(ChangeStep.PREPARING, "preparing"))
             under_way = node.runtime.replica.changes.open
             assert under_way is not None
             assert cluster.operator is not None
@@ -324,6 +325,6 @@ async def test_a_change_that_a_member_is_not_ready_for_is_taken_back_in_time(mon
                 await swap(node, "hotstuff", timeout=0.2, at=at)
         with pytest.raises(Rejected, match="may decide nothing for 0 to"):
             await swap(node, "hotstuff", fall_back_after_s=math.inf)
-        assert node.runtime.changes.phase() == ""
+        assert node.runtime.changes.phase() is None
         await swap(node, "hotstuff", timeout=20, allow_missing=True)
         assert node.runtime.settings.spec.name == "hotstuff"

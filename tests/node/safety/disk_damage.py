@@ -131,4 +131,4 @@ def outcome_of(group: DamagedGroup, node: SimulatedNode) -> str:
         return "waits"
     for _, index in node.replica.bodies.indices():
         node.log.read(index)
-    return "repaired" if node.log.damaged or node._state.snapshots.damaged else "unharmed"
+    return "repaired" if node.log.damaged or node._disk.state.snapshots.damaged else "unharmed"

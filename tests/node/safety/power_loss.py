@@ -58,12 +58,12 @@ class WatchedMember:
         self._standings: dict[int, Standing] = {}
         append = self.node._append
 
-        def appending(output: Append) -> int:
-            payload = output.payload or self.node._payloads.held(output.ref)
-            index = append(output)
+        def appending(output: Append) -> None:
+            payload = output.payload or self.node._disk.bodies.held(output.ref)
+            append(output)
+            index = self.node.log.next_index - 1
             self.appended.append(LoggedRecord(index, output.kind, output.epoch, _joined(payload)))
             assert index == len(self.appended)
-            return index
 
         self.node._append = appending  # type: ignore[method-assign]
 

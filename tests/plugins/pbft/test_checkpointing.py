@@ -157,6 +157,7 @@ def test_batches_that_turn_out_to_be_decided_long_ago_are_not_watched_any_more()
     replica.step(CaughtUp(0, 3, (A,), None))
     assert not replica.state.tracked_count
     assert not len(replica.state.pending)
+    assert not [output for timer in list(replica.state.armed) for output in replica.fire(timer, after=1_000)]
     assert not replica.state.armed
 
 

@@ -46,7 +46,7 @@ def test_the_plugin_offers_the_engine():
 
     assert bftkit_engine() is SPEC
     assert SPEC.name == "pbft"
-    assert set(SPEC.signing) == {"pre-prepare", "prepare", "commit", "view-change", "new-view"}
+    assert set(SPEC.signing) == {"prepare", "commit", "view-change", "new-view"}
 
 
 def test_reads_and_transfers_are_left_to_others():
@@ -156,5 +156,6 @@ def test_members_commit_what_they_are_given(members):
         group.submit(f"b{number}", number % members)
     group.run(100)
     assert all(len(one.decided) == 20 for one in group.instances)
-    assert all(not one.timers for one in group.instances)
     assert all(one.engine.status().waiting_for == "" for one in group.instances)
+    group.run(1_000)
+    assert all(not one.timers for one in group.instances)

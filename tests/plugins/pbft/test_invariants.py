@@ -28,7 +28,7 @@ def test_simulations_find_them_by_the_name_of_the_engine():
     assert load_invariants("solo", 1) is None
 
 
-@pytest.mark.parametrize("kind", ["pre-prepare", "prepare", "commit"])
+@pytest.mark.parametrize("kind", ["prepare", "commit"])
 def test_no_vote_below_a_view_that_was_asked_for(kind):
     watch = PbftInvariants(4)
     assert watch.signs(1, Statement(kind, 0, 3, A)) is None
@@ -105,11 +105,11 @@ def test_marks_only_rise_and_tables_are_bounded():
 def test_what_a_primary_proposes_is_what_was_decided():
     watch = PbftInvariants(4)
     assert watch.decided(3, certificate(1, 3, A)) is None
-    assert watch.signs(2, Statement("pre-prepare", 2, 3, A)) is None
-    assert "it proposes against" in (watch.signs(2, Statement("pre-prepare", 2, 3, B)) or "")
+    assert watch.signs(2, Statement("prepare", 2, 3, A)) is None
+    assert "it votes against" in (watch.signs(2, Statement("prepare", 2, 3, B)) or "")
 
 
-@pytest.mark.parametrize("kind", ["pre-prepare", "prepare", "commit"])
+@pytest.mark.parametrize("kind", ["prepare", "commit"])
 def test_votes_of_later_views_are_judged_when_the_decision_becomes_known(kind):
     watch = PbftInvariants(4)
     assert watch.signs(1, Statement(kind, 1, 3, B)) is None

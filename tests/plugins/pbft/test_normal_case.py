@@ -19,7 +19,7 @@ from bftkit_pbft.messages import (
     Suspect,
     proposal_digest,
 )
-from tests.plugins.pbft.lone import Lone, batch, commits, index_of, sent, signed
+from tests.plugins.pbft.lone import Lone, batch, commits, index_of, new_view, prepared_at, sent, signed, view_change
 
 A, B = batch("a"), batch("b")
 DA, DB = proposal_digest((A,)), proposal_digest((B,))
@@ -34,7 +34,15 @@ def test_a_primary_assigns_a_position_and_multicasts_a_pre_prepare():
 
 def test_a_primary_persists_its_proposal_before_it_is_sent():
     out = Lone(own=0).have(A)
-    assert index_of(out, Persist, Accepted) < index_of(out, Broadcast, PrePrepare) < index_of(out, Broadcast, Prepare)
+    assert index_of(out, Persist, Accepted) < index_of(out, Broadcast, PrePrepare)
+
+
+def test_a_primary_sends_no_prepare_beside_its_pre_prepare():
+    """ "a pre-prepare for m ... and 2f prepares from different backups" (§4.2)."""
+    primary = Lone(own=0)
+    out = primary.have(A) + primary.hear(1, Prepare(0, 1, DA))
+    assert not sent(out, Prepare | CommitVote)
+    assert sent(primary.hear(2, Prepare(0, 1, DA)), CommitVote)
 
 
 def test_a_primary_keeps_a_bounded_number_of_proposals_outstanding():
@@ -108,13 +116,50 @@ def test_a_reference_that_lies_about_its_body_is_never_voted_for():
     assert not sent(backup.have(A), Prepare)
 
 
-def test_a_pre_prepare_is_not_a_vote():
-    """Two PREPAREs of others and the own one make a quorum of 3; the pre-prepare adds nothing."""
+@pytest.mark.parametrize("sender", [0, 3])
+def test_a_pre_prepare_is_the_prepare_of_the_primary(sender):
+    """It makes a quorum of 3 with the own PREPARE and one more, also if another member has forwarded it."""
+    backup, proposal = Lone(), signed(0, PrePrepare(0, 1, (A,)))
+    backup.have(A)
+    assert not sent(backup.hear(sender, PrePrepareCopy(0, proposal) if sender else proposal), CommitVote)
+    assert sent(backup.hear(2, Prepare(0, 1, DA)), CommitVote)
+    assert backup.state.slots[1].prepared == prepared_at(0, 1, (A,))
+
+
+def test_a_primary_counts_once_with_a_pre_prepare_and_a_prepare():
     backup = Lone()
     backup.have(A)
-    backup.hear(0, PrePrepare(0, 1, (A,)))
-    assert not sent(backup.hear(2, Prepare(0, 1, DA)), CommitVote)
-    assert sent(backup.hear(3, Prepare(0, 1, DA)), CommitVote)
+    assert not sent(backup.hear(0, PrePrepare(0, 1, (A,))) + backup.hear(0, Prepare(0, 1, DA)), CommitVote)
+
+
+@pytest.mark.parametrize("messages", list(itertools.permutations([PrePrepare(0, 1, (A,)), Prepare(0, 1, DB)])))
+def test_a_pre_prepare_and_another_prepare_of_the_primary_are_evidence(messages):
+    backup = Lone()
+    out = [output for message in messages for output in backup.hear(0, message)]
+    (evidence,) = [one.evidence for one in out if isinstance(one, ReportEquivocation)]
+    assert evidence.signer == 0
+    assert evidence.proves_equivocation
+
+
+def test_a_repeated_pre_prepare_counts_again_after_a_restart():
+    before = Lone()
+    before.have(A)
+    before.hear(0, PrePrepare(0, 1, (A,)))
+    backup = Lone(records=before.records)
+    assert not sent(backup.hear(2, Prepare(0, 1, DA)) + backup.hear(3, Prepare(0, 1, DA)), CommitVote)
+    assert sent(backup.hear(0, PrePrepare(0, 1, (A,))), CommitVote)
+
+
+def test_a_pre_prepare_made_from_a_prepare_for_the_new_view_costs_the_primary_nothing():
+    backup = Lone(own=2)
+    votes = {signer: view_change(signer, 1, prepared_at(0, 1, (A,))) for signer in (0, 1, 3)}
+    for signer, vote in votes.items():
+        backup.hear(signer, vote)
+    backup.hear(1, new_view(1, votes))
+    forged = PrePrepare(1, 1, (A,), signed(1, Prepare(1, 1, DA)).signature)
+    backup.hear(3, PrePrepareCopy(1, forged))
+    out = backup.fire("retransmit", 1_000)
+    assert [one.proposer for one in out if isinstance(one, FetchBatches)] == [None]
 
 
 def test_the_prepared_certificate_is_durable_before_the_commit_leaves():
@@ -132,12 +177,11 @@ def test_prepares_count_when_they_match(different):
     backup = Lone()
     backup.have(A)
     backup.hear(0, PrePrepare(0, 1, (A,)))
-    backup.hear(2, Prepare(0, 1, DA))
     assert not sent(backup.hear(3, different), CommitVote)
 
 
 def test_a_member_counts_once():
-    backup = Lone()
+    backup = Lone(members=5)
     backup.have(A)
     backup.hear(0, PrePrepare(0, 1, (A,)))
     for _ in range(5):

@@ -1,8 +1,8 @@
 """Whom a replica blames, and whom it must not."""
 
 from bftkit.core.inputs import CaughtUp, CheckpointStable
-from bftkit.core.outputs import ForwardBatches, SetTimer
-from bftkit_pbft.messages import PrePrepare, Suspect
+from bftkit.core.outputs import CancelTimer, ForwardBatches, SetTimer
+from bftkit_pbft.messages import Prepare, PrePrepare, Suspect
 from bftkit_pbft.request_timers import deadline, window_is_full
 from tests.plugins.pbft.lone import Lone, batch, new_view, prepared_at, sent, view_change
 from tests.plugins.pbft.parts import checkpoint_at
@@ -12,11 +12,32 @@ def refs(name: str, count: int, origin: int) -> list:
     return [batch(f"{name}{index}", origin) for index in range(count)]
 
 
-def test_no_timer_runs_while_nothing_waits():
+def test_timers_end_without_effect_once_nothing_waits():
     replica = Lone()
     assert not replica.state.armed
     replica.order(1, batch("a"))
+    for timer in list(replica.state.armed):
+        assert replica.fire(timer, after=1_000) == []
     assert not replica.state.armed
+
+
+def test_a_further_batch_neither_sets_nor_stops_a_timer():
+    replica = Lone()
+    replica.order(1, batch("a"))
+    assert not [one for one in replica.order(2, batch("b")) if isinstance(one, SetTimer | CancelTimer)]
+
+
+def test_timers_of_an_earlier_batch_give_the_next_one_its_full_time():
+    replica = Lone()
+    replica.order(1, batch("a"))
+    replica.now = 200
+    replica.have(batch("b"), batch("c"))
+    replica.hear(0, PrePrepare(0, 2, (batch("b"),)))
+    assert replica.fire("retransmit", after=50) == [SetTimer("retransmit", 200)]
+    assert replica.fire("relay") == [SetTimer("relay", 200)]
+    assert sent(replica.fire("retransmit", after=200), Prepare)
+    assert replica.fire("watch", after=550) == [SetTimer("watch", 200)]
+    assert sent(replica.fire("watch", after=200), Suspect)
 
 
 def test_a_timer_runs_while_something_waits():

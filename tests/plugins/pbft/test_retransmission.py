@@ -38,6 +38,7 @@ def test_own_votes_are_repeated_until_the_position_is_decided():
     replica.hear(0, PrePrepare(0, 1, (A,)))
     assert sent(replica.fire("retransmit", after=250), Prepare)
     replica.order(1, A)
+    assert not replica.fire("retransmit", after=250)
     assert "retransmit" not in replica.state.armed
 
 

@@ -9,7 +9,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.core.outputs import Broadcast
 from bftkit.core.statement import Statement
-from bftkit.node.ingress.peer_codec import PeerCodec
+from bftkit.member.codec import PeerCodec
 from bftkit.replica.settings import ReplicaSettings
 from bftkit_pbft.engine import SPEC
 from bftkit_pbft.messages import (

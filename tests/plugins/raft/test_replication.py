@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
+from bftkit.core.batch_queue import LITTLE_BYTES
+from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Persist, Reject, Send
 from bftkit_raft.messages import (
     AppendAccepted,
     Appended,
     AppendEntries,
     AppendRejected,
+    ReadIndex,
     SnapshotNeeded,
 )
 from bftkit_raft.progress import Mode
@@ -227,14 +231,57 @@ def test_only_so_much_is_on_its_way_to_one_follower():
     assert lone.state.progress[1].next == 4
 
 
-def test_a_heartbeat_tells_what_is_committed():
+def commit_indices(out: list) -> dict[int, list[int]]:
+    """The commit indices that each follower is sent."""
+    return {peer: [one.commit for one in sent_to(out, peer, AppendEntries)] for peer in (1, 2)}
+
+
+def test_the_commit_index_travels_with_the_next_entry_or_heartbeat():
     lone = leading()
     lone.have(A)
-    out = lone.accept(2, by=(1,))
-    assert [one.commit for one in sent_to(out, 1, AppendEntries)] == [2], "at once, to whom has all the rest"
-    assert sent_to(out, 2, AppendEntries) == []
-    assert [one.commit for one in sent_to(lone.accept(2, by=(2,)), 2, AppendEntries)] == [2]
+    assert sent(lone.accept(2, by=(1, 2)), AppendEntries) == []
+    assert commit_indices(lone.have(B)) == {1: [2], 2: [2]}
+    assert sent(lone.accept(3, by=(1, 2)), AppendEntries) == []
+    assert commit_indices(lone.fire("heartbeat", 50)) == {1: [3], 2: [3]}
+
+
+def test_the_origin_of_a_batch_gets_the_commit_index_at_once():
+    lone = leading()
+    lone.have(batch("a", origin=2))
+    assert commit_indices(lone.accept(2, by=(1,))) == {1: [], 2: []}, "it has not acknowledged the entry yet"
+    assert commit_indices(lone.accept(2, by=(2,))) == {1: [], 2: [2]}
     assert sent(lone.accept(2, by=(2,)), AppendEntries) == [], "once"
+
+
+@pytest.mark.parametrize(
+    ("ref", "interval"),
+    [(msgspec.structs.replace(A, control=True), 8), (batch("a", size=LITTLE_BYTES), 8), (A, 2)],
+    ids=["reconfiguration", "long batch", "checkpoint"],
+)
+def test_all_followers_get_the_commit_index_at_once_where_the_group_waits_for_them(ref, interval):
+    lone = leading(interval=interval)
+    lone.have(ref)
+    assert commit_indices(lone.accept(2, by=(1, 2))) == {1: [2], 2: [2]}
+
+
+def test_all_followers_get_the_commit_index_at_once_at_the_start_of_a_term():
+    lone = Lone()
+    lone.win()
+    assert commit_indices(lone.accept(1, by=(1, 2))) == {1: [1], 2: [1]}
+
+
+def test_all_followers_get_the_commit_index_at_the_end_of_the_epoch():
+    lone = leading()
+    lone.have(A)
+    lone.accept(2, by=(1,))
+    assert commit_indices(lone.step(EpochEnded(lone.now, 2))) == {1: [2], 2: [2]}
+
+
+def test_a_follower_that_reads_by_the_lease_gets_the_commit_index_at_once():
+    lone = leading(lease_reads=True)
+    lone.have(A)
+    lone.accept(2, by=(1, 2), round_=lone.state.round)
+    assert commit_indices(lone.hear(2, ReadIndex(lone.state.term, 1, 1))) == {1: [], 2: [2]}
 
 
 def test_a_follower_that_lacks_what_was_compacted_is_told_so():

@@ -6,6 +6,7 @@ from bftkit.replica.batching.body_index import MAX_BODY_REQUESTS
 from bftkit.replica.batching.dissemination import FETCH_TIMER
 from bftkit.replica.inputs import Executed, PauseBatches, Submission, Submitted
 from bftkit.replica.messages import FetchBodies, OfferBodies
+from bftkit.replica.reports import QuotaFullReport
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.parts import Host, body_of, settings_of
 
@@ -127,12 +128,12 @@ def test_a_member_beyond_its_quota_is_reported_once_until_it_has_room():
     refused = []
     for number in range(12):
         host.hear(1, body_of(f"batch {number}", origin=1))
-        refused.append(len(host.reports("quota full")))
+        refused.append(len(host.of(QuotaFullReport)))
     assert refused[-1] == 1
     host.commit(body_of("batch 0", origin=1))
     host.hear(1, body_of("one more", origin=1))
     host.hear(1, body_of("too many again", origin=1))
-    assert len(host.reports("quota full")) == 2
+    assert len(host.of(QuotaFullReport)) == 2
 
 
 def test_own_batches_follow_the_speed_of_execution():

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit.core.ids import canonical
+from bftkit.execution.requests import OVERLOADED, Reason
 from bftkit.replica.batching.mempool import MAX_REPEATS, MIN_FULL_COMMANDS, Mempool
 from bftkit.replica.inputs import Submission
 from bftkit.replica.settings import ReplicaTuning
@@ -93,10 +94,10 @@ def test_a_request_in_progress_is_not_added_twice():
 
 def test_requests_that_are_too_large_or_too_many_are_refused():
     mempool = pool()
-    assert mempool.admit(submission(1, size=101)) == "the request is larger than a batch"
+    assert mempool.admit(submission(1, size=101)) == Reason.invalid("the request is larger than a batch")
     for number in range(5):
         assert mempool.admit(submission(number, size=100)) is None
-    assert mempool.admit(submission(9, size=1)) == "overloaded"
+    assert mempool.admit(submission(9, size=1)) == OVERLOADED
     mempool.close_batches(1, 9)
     assert mempool.admit(submission(9, size=1)) is None
 
@@ -105,7 +106,7 @@ def test_a_client_finds_room_although_another_has_filled_the_mempool():
     mempool = pool()
     flood = [msgspec.structs.replace(submission(number, size=100), client=b"flood") for number in range(6)]
     calm = msgspec.structs.replace(submission(9, size=100), client=b"calm")
-    assert [mempool.admit(each) for each in flood] == [None] * 5 + ["overloaded"]
+    assert [mempool.admit(each) for each in flood] == [None] * 5 + [OVERLOADED]
     assert not mempool.has_room_for(b"flood", b"another", 100)
     assert mempool.has_room_for(b"flood", flood[0].key, 100), "it is on its way already"
     assert mempool.has_room_for(b"calm", calm.key, 100)

@@ -17,7 +17,7 @@ from bftkit.core.inputs import Received
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement, statement_bytes
-from bftkit.node.ingress.peer_codec import PeerCodec
+from bftkit.member.codec import PeerCodec
 from bftkit.reconfig.change import Change, ChangeRequest
 from bftkit.reconfig.commands import AnyControl
 from bftkit.reconfig.epoch_chain import EpochTransition, same_members, transition_statement
@@ -26,7 +26,7 @@ from bftkit.replica.inputs import EngineLoaded, LinkDown, LinkUp, OrderControlCo
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, LoadEngine, SaveSnapshot
 from bftkit.replica.recovery import LoggedRecord, RecoveredReplica, recover
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
-from bftkit.testing.sim.epoch_context import EpochContext
+from bftkit.testing.sim.codec import SimulatedCodec
 from bftkit.wire.auth import SigningKey
 from tests.replica.parts import KEYS, Host, Net, Options, ScriptedEngine, body_of, genesis_of, scripted_spec
 
@@ -142,19 +142,27 @@ class Traveller(Host):
     def _go_to(self, settings: ReplicaSettings) -> None:
         self.settings = settings
         self.engine: ScriptedEngine = self.replica.engine  # type: ignore[assignment]
-        self.terms = EpochContext(settings, lambda key, statement, signature: True, {}, frames=False)
+        self._codec = SimulatedCodec(settings)
+        self._early: list[tuple[int, Any]] = []
         self.timers = {timer: due for timer, due in self.timers.items() if not timer.startswith(ENGINE_TIMER)}
 
     @property
     def epoch(self) -> int:
         return self.replica.settings.epoch
 
+    def wrap(self, message: Any) -> Any:
+        """Return a message as it travels from this member."""
+        return self._codec.encode(message).carried
+
     def hear(self, sender: int, message: Any) -> list[Any]:
         return [output for event in self._heard(sender, message) for output in self.step(event)]
 
     def _heard(self, sender: int, message: Any) -> list[Received]:
-        opened = self.terms.open(sender, message)
-        if opened is None or (opened.message is None and opened.epoch in (None, self.settings.epoch)):
+        opened = self._codec.open(sender, self._codec.frame(message), lambda key, statement, signature: True)
+        epoch = self.settings.epoch
+        if opened is not None and opened.message is None and (opened.epoch is None or opened.epoch > epoch):
+            self._early.append((sender, message))
+        if opened is None or (opened.message is None and opened.epoch in (None, epoch)):
             return []
         return [Received(self.now, sender, opened.message, opened.epoch)]
 
@@ -164,7 +172,7 @@ class Traveller(Host):
                 spec = self.installed.get(name)
                 return [EngineLoaded(self.now, name, spec, "" if spec else f"{name} is not installed")]
             case EnterEpoch(settings):
-                early = self.terms.early()
+                early = self._early
                 self._go_to(settings)
                 return [event for sender, message in early for event in self._heard(sender, message)]
             case SaveSnapshot() | InstallSnapshot():
@@ -175,7 +183,7 @@ class Traveller(Host):
             to, message = self.sent[index]
             if getattr(message, "links", ()):
                 PeerCodec(self.settings).encode(message)  # raises where it fits no frame
-            self.sent[index] = (to, self.terms.wrap(message))
+            self.sent[index] = (to, self.wrap(message))
         epoch = self.settings.epoch
         return [replace(event, epoch=epoch) if isinstance(event, Received) else event for event in events]
 

@@ -98,9 +98,9 @@ def test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_bef
     snapshot = net[0].replica.serving.snapshot
     assert snapshot is not None
     offer = SnapshotAvailable(*snapshot, epoch=0)
-    one.hear(0, net[0].terms.wrap(offer))
+    one.hear(0, net[0].wrap(offer))
     assert one.replica.state_transfer.download is None, "one member may have invented it"
-    one.hear(1, net[1].terms.wrap(offer))
+    one.hear(1, net[1].wrap(offer))
     assert one.replica.state_transfer.download is not None
     net.back(3, damaged)
     assert not damaged.replica.commits.lacks_state
@@ -119,7 +119,7 @@ def test_a_replica_that_skips_epochs_on_the_word_of_a_byzantine_member_still_get
         CheckpointCertificate(links[0].start, None), MerkleRoot(1_000, 262_144, bytes(32)), 1, links
     )
     for _ in range(2):  # the first one only has the engine looked for
-        net[3].hear(0, net[0].terms.wrap(offer))
+        net[3].hear(0, net[0].wrap(offer))
     net.lose = lambda sender, to, message: 0 in (sender, to)
     net.gone(0)
     net.tick(12)
@@ -169,7 +169,7 @@ def offered(net: Journey, *offers: tuple[int, tuple[EpochTransition, ...]]) -> i
     for member, links in offers:
         last = next(link for link in reversed(links) if link.config.epoch)
         certificate, head = CheckpointCertificate(last.start, None), MerkleRoot(1_000, 262_144, bytes(32))
-        net[3].hear(member, net[member].terms.wrap(SnapshotAvailable(certificate, head, last.config.epoch, links)))
+        net[3].hear(member, net[member].wrap(SnapshotAvailable(certificate, head, last.config.epoch, links)))
     return net[3].epoch
 
 
@@ -234,8 +234,8 @@ def test_a_removed_replica_does_not_leave_if_a_later_epoch_contains_it_again():
     without = link_from(genesis, change_of(genesis, next_config(genesis, members=genesis.config.members[:4])))
     again = next_config(without.genesis(), learners=genesis.config.members[4:])
     links = (without, link_from(without.genesis(), change_of(without.genesis(), again)))
-    net[4].hear(0, net[0].terms.wrap(EpochTransitions(links[:1])))
-    net[4].hear(1, net[1].terms.wrap(EpochTransitions(links)))
+    net[4].hear(0, net[0].wrap(EpochTransitions(links[:1])))
+    net[4].hear(1, net[1].wrap(EpochTransitions(links)))
     net.tick(3)
     assert not net[4].replica.halted
 

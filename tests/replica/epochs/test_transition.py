@@ -22,6 +22,12 @@ from bftkit.replica.messages import (
 )
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot
 from bftkit.replica.replica import Replica
+from bftkit.replica.reports import (
+    DivergedReport,
+    HaltedReport,
+    UnreadyReport,
+    UnsignedReport,
+)
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.epochs.changes import OPERATOR, Journey, Traveller, bare, change_of, next_config
 from tests.replica.parts import KEYS, Vote
@@ -83,7 +89,7 @@ def test_committed_batches_stay_for_lagging_replicas_although_they_are_offered_a
     net.decide(asked)
     net.decide(net.control())
     assert net.epochs == [1] * 4
-    net[0].hear(1, net[1].terms.wrap(OfferBodies((asked,), 0)))
+    net[0].hear(1, net[1].wrap(OfferBodies((asked,), 0)))
     assert net[0].replica.mempool.is_pending(asked.digest)
     genesis = net[0].replica.settings.genesis
     net[1].step(OrderControlCommand(net[1].now, prepare(genesis, change_of(genesis), [OPERATOR])))
@@ -122,7 +128,7 @@ def test_only_the_transition_is_signed_after_the_end_of_an_epoch_also_across_cra
         assert len(host.engine.told(EpochEnded)) >= 1
         host.do(Broadcast(Vote(9, 9, b"c" * 32)))
         assert host.messages(Vote) == []
-        assert host.reports("unsigned")
+        assert host.of(UnsignedReport)
         said = [output.message for output in host.of(Broadcast)]
         signed |= {message.genesis for message in said if isinstance(message, TransitionVote)}
         host = host.restarted()
@@ -142,7 +148,7 @@ def test_a_member_that_restarts_at_any_record_of_a_change_ends_in_the_same_epoch
         again = whole.restarted(kept)
         net.back(3, again)
         assert (net.epochs, net.agree()) == ([1] * 4, True), f"{kept} records"
-        assert again.reports("unsigned") + again.reports("diverged") == []
+        assert again.of(UnsignedReport) + again.of(DivergedReport) + again.of(HaltedReport) == []
 
 
 def test_a_member_whose_state_differs_at_the_end_of_the_epoch_halts():
@@ -279,7 +285,7 @@ def test_a_member_without_the_engine_blocks_the_change_until_it_is_cancelled():
     host = lacking(net, 3)
     change = net.ask()
     net.tick()
-    assert [report.detail for report in host.reports("unready")] == ["other is not installed"]
+    assert [report.detail for report in host.of(UnreadyReport)] == ["other is not installed"]
     assert net[0].replica.status().waiting_on == (3,)
     assert not [ref for ref in net[0].replica.mempool.uncommitted if ref.control]
     net.decide(net.order(cancel(net.genesis, change.digest(), [OPERATOR])))

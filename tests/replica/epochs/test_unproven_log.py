@@ -9,6 +9,9 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.replica.inputs import EngineLoaded
 from bftkit.replica.messages import Commits, EpochTransitions, SnapshotChunk
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, LoadEngine
+from bftkit.replica.reports import (
+    RejectedReport,
+)
 from tests.replica.epochs.changes import SPECS, Journey, bare
 from tests.replica.parts import body_of
 
@@ -34,7 +37,7 @@ def lie(net: Journey, count: int) -> None:
     for number in range(count):
         net.share(f"false {number}", by=(3,))
         entries.append(CommitEntry(known + 1 + number, (body_of(f"false {number}").ref,), CommitProof()))
-    net[3].hear(0, net[0].terms.wrap(Commits(tuple(entries), known + count, 0)))
+    net[3].hear(0, net[0].wrap(Commits(tuple(entries), known + count, 0)))
 
 
 def test_the_certified_state_replaces_the_commits_that_a_replica_missed():
@@ -51,7 +54,7 @@ def test_no_member_adds_to_the_log_once_the_next_epoch_is_known():
     host = net[3]
     perform = host._one
     host._one = lambda output: [] if isinstance(output, LoadEngine) else perform(output)  # type: ignore[method-assign]
-    host.hear(1, net[1].terms.wrap(EpochTransitions(net[1].replica.transitions)))
+    host.hear(1, net[1].wrap(EpochTransitions(net[1].replica.transitions)))
     lie(net, 1)
     host.commit(net.share("of the old leader", by=(3,)))
     assert (host.epoch, host.replica.halted, host.replica.commits.position) == (0, "", 1)
@@ -69,7 +72,7 @@ def test_a_false_state_is_not_taken_from_the_only_member_that_can_be_reached():
     net.link(3, 0)
     net.run()
     net.tick(3)
-    assert (net[3].epoch, net[3].replica.commits.lacks_state, len(net[3].reports("rejected"))) == (1, True, 1)
+    assert (net[3].epoch, net[3].replica.commits.lacks_state, len(net[3].of(RejectedReport))) == (1, True, 1)
     net.back(3)
     assert net.agree()
 

@@ -6,6 +6,9 @@ import pytest
 
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.replica.messages import PeerStatus
+from bftkit.replica.reports import (
+    ForgotReport,
+)
 from bftkit.replica.rollback.incarnation import NO_MARK
 from tests.replica.parts import Host, Note
 from tests.replica.rollback import new_logs
@@ -64,7 +67,7 @@ def test_the_mark_of_an_earlier_log_stops_a_replica_however_often_it_has_restart
     for run in range(40):
         host = started(host.restarted(), bytes([run + 100]) * len(SECOND))
     host.hear(1, returns(FIRST_MARK))
-    (report,) = host.reports("forgot")
+    (report,) = host.of(ForgotReport)
     assert "n1 has shown that this replica has run before with another log" in report.detail
 
 

@@ -15,6 +15,9 @@ from bftkit.replica.inputs import LinkUp
 from bftkit.replica.message_validation import validate_message
 from bftkit.replica.messages import Commits, PeerStatus
 from bftkit.replica.records import RecordKind
+from bftkit.replica.reports import (
+    ForgotReport,
+)
 from bftkit.replica.rollback.incarnation import NO_MARK, RUN_BYTES, ProgressMark, with_signed_mark
 from bftkit.replica.rollback.tracker import INCARNATIONS_KEPT, IncarnationTracker
 from bftkit.replica.sync.timers import PROGRESS_TIMER
@@ -273,15 +276,15 @@ def test_a_replica_that_was_set_back_falls_silent_for_good():
     later = again(host, records=3)
     later.hear(1, shows())
     later.hear(2, shows(mark))
-    (report,) = later.reports("forgot")
-    assert report.data == mark
+    (report,) = later.of(ForgotReport)
+    assert report.mark == mark
     assert "n2 has shown" in report.detail
     later.hear(3, shows())
     assert not later.sent
     last = again(later, run=3)
     for peer in (1, 2, 3):
         last.hear(peer, shows())
-    assert last.reports("forgot")[0].data == mark
+    assert last.of(ForgotReport)[0].mark == mark
     assert not last.sent
 
 

@@ -19,6 +19,9 @@ from bftkit.replica.messages import (
     StableCheckpoint,
 )
 from bftkit.replica.outputs import InstallSnapshot
+from bftkit.replica.reports import (
+    CaughtUpReport,
+)
 from bftkit.replica.rollback.incarnation import NO_MARK
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.replica.sync.timers import SYNC_TIMER
@@ -132,7 +135,7 @@ def test_a_lagging_replica_fetches_commits_and_their_bodies(positions):
     told = behind.engine.told(CaughtUp)
     assert told[-1].position == positions
     assert sum(len(event.refs) for event in told) == positions
-    assert behind.reports("caught up")
+    assert behind.of(CaughtUpReport)
     before = len(net.delivered)
     for host in (ahead, behind):
         host.timers.pop("replica/fetch", None)
@@ -304,7 +307,7 @@ def test_a_batch_of_an_earlier_epoch_is_ordered_again_for_new_members():
     net = Journey()
     old = net.fill("old")
     net.change()
-    net[0].hear(3, net[3].terms.wrap(OfferBodies((old.ref,), 99)))
+    net[0].hear(3, net[3].wrap(OfferBodies((old.ref,), 99)))
     assert net[0].engine.told(BatchesAvailable)[-1].refs == (old.ref,)
     net.decide(old)
     assert net.agree()

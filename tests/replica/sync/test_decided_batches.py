@@ -23,11 +23,11 @@ def test_no_decided_batch_is_ordered_again_after_a_state_transfer_and_a_restart(
     world.start()
     world.events.run(60_000)
     lagging, others = world.nodes[3], world.nodes[:3]
-    receive, missed = lagging.receive, lagging.replica.commits.position
+    deliver, missed = lagging.deliver, lagging.replica.commits.position
     # It gets the bodies of all batches, and no decision.
-    lagging.receive = lambda sender, message: receive(sender, message) if isinstance(message, BatchBody) else None
+    lagging.deliver = lambda sender, message: deliver(sender, message) if isinstance(message, BatchBody) else None
     assert world.events.run(5_000_000, lambda: all(node.replica.commits.base > missed for node in others))
-    lagging.receive = receive
+    lagging.deliver = deliver
     assert len(lagging.replica.mempool) > 5
     assert world.events.run(10_000_000, lambda: world.counters["state transfers"] > 0)
     world.members.switch_off(lagging)

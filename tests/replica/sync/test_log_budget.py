@@ -8,9 +8,11 @@ import pytest
 from bftkit.core.epoch import Limits
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.replica.inputs import DiskMeasured
-from bftkit.replica.outputs import Report
 from bftkit.replica.recovery import recover
 from bftkit.replica.replica import Replica
+from bftkit.replica.reports import (
+    Report,
+)
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.testing.faults.profile import Profile
 from tests.replica.parts import body_of, settings_of
@@ -61,7 +63,7 @@ def test_a_scarce_disk_lowers_the_limit_and_is_reported_once():
     replica = member(state=10 * MIB)
     assert measure(replica, 2_000 * MIB) == []
     (report,) = measure(replica, 100 * MIB, log=110 * MIB, snapshots=20 * MIB)
-    assert (report.data, replica.log_budget.limit) == ((100 * MIB, 824 * MIB), 100 * MIB)
+    assert (report.free_bytes, report.missing_bytes, replica.log_budget.limit) == (100 * MIB, 824 * MIB, 100 * MIB)
     assert (measure(replica, 0), replica.log_budget.limit) == ([], 16 * MIB)
     assert (measure(replica, 2_000 * MIB), replica.log_budget.limit) == ([], 512 * MIB)
     assert len(measure(replica, 0)) == 1

@@ -9,6 +9,9 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.replica.inputs import SnapshotInstalled
 from bftkit.replica.messages import FetchSnapshot, SnapshotAvailable
+from bftkit.replica.reports import (
+    RejectedReport,
+)
 from bftkit.replica.sync.snapshot_download import CHUNKS_AHEAD, Download
 from bftkit.replica.sync.state_transfer import MAX_IDLE_TICKS, MAX_SNAPSHOT_BYTES, WRONG_CHUNK
 from tests.replica.parts import Host, certified, checkpoint_at, scripted_spec, settings_of
@@ -27,7 +30,7 @@ def test_a_source_that_sends_a_wrong_chunk_is_abandoned_at_once(data):
     send_chunk(host)
     send_chunk(host, data=data)
     assert host.replica.state_transfer.download is None
-    assert [(report.detail, report.data) for report in host.reports("rejected")] == [(WRONG_CHUNK, 2)]
+    assert [(report.detail, report.sender) for report in host.of(RejectedReport)] == [(WRONG_CHUNK, 2)]
     host.fire("replica/sync")
     assert (download_of(host).source, download_of(host).received) == (3, 0)
 
@@ -314,7 +317,7 @@ def test_a_byzantine_member_that_misnames_a_snapshot_does_not_discredit_those_th
     head = msgspec.structs.replace(host.cut(STATE).head, size=95)
     host.hear(1, offered(host, head=head))
     host.hear(2, host.cut(STATE).message(8, 0))
-    assert host.reports("rejected") == []
+    assert host.of(RejectedReport) == []
     assert [message.head for _, message in host.messages(FetchSnapshot)] == [head] * 2
 
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from bftkit.client.reconfigure import prepare
-from bftkit.replica.inputs import FURTHER_ALREADY, ChunksLost, LinkUp, OrderControlCommand, SnapshotInstalled
+from bftkit.replica.inputs import ChunksLost, LinkUp, OrderControlCommand, SnapshotInstalled
 from bftkit.replica.messages import (
     CheckpointVote,
     Commits,
@@ -16,6 +16,10 @@ from bftkit.replica.messages import (
     SnapshotChunk,
 )
 from bftkit.replica.outputs import InstallSnapshot
+from bftkit.replica.reports import (
+    HaltedReport,
+    RejectedReport,
+)
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.epochs.changes import OPERATOR, change_of, governed, place
 from tests.replica.parts import Host, Net, certified, checkpoint_at
@@ -108,7 +112,7 @@ def test_a_snapshot_that_does_not_match_its_certificate_is_refused_and_its_sourc
     settle(net, 3)
     assert behind.replica.commits.position == 0
     assert behind.executor.height == 0
-    assert behind.reports("rejected")
+    assert behind.of(RejectedReport)
     installs = len(behind.of(InstallSnapshot))
     ahead.step(LinkUp(0, 1))
     settle(net)
@@ -174,7 +178,7 @@ def test_useless_snapshot_offers_are_ignored():
     head = behind.cut(STATE).head
     for change in ({"size": 0}, {"chunk_bytes": 0}, {"chunk_bytes": 7}):
         behind.hear(2, offered(behind, head=msgspec.structs.replace(head, **change)))
-    assert len(behind.reports("rejected")) == 3
+    assert len(behind.of(RejectedReport)) == 3
     behind.hear(2, offered(behind, head=msgspec.structs.replace(head, size=2**60)))
     assert behind.messages(FetchSnapshot) == [], "a single member cannot offer so large a snapshot"
     behind.hear(2, offered(behind))
@@ -306,7 +310,7 @@ def test_a_snapshot_with_a_different_log_halts_the_replica():
     other = certified(checkpoint_at(8, 3))
     host.step(SnapshotInstalled(0, other, host.cut(STATE).head))
     assert "position 8" in host.replica.halted
-    assert host.reports("diverged")
+    assert host.of(HaltedReport)
 
 
 def test_a_snapshot_that_the_application_refuses_leads_to_another_attempt():
@@ -401,15 +405,17 @@ def test_an_installed_snapshot_clears_the_failures_of_its_source_and_all_offers(
 
 
 @pytest.mark.parametrize("executed", [0, 12])
-@pytest.mark.parametrize(("problem", "reports"), [(FURTHER_ALREADY, []), ("other roots", ["a snapshot: other roots"])])
-def test_a_snapshot_that_this_replica_has_overtaken_is_no_misbehaviour_unless_it_is_false(problem, reports, executed):
+@pytest.mark.parametrize(("is_outdated", "reports"), [(True, []), (False, ["a snapshot: it does not fit"])])
+def test_a_snapshot_that_this_replica_has_overtaken_is_no_misbehaviour_unless_it_is_false(
+    is_outdated, reports, executed
+):
     host = fetching(2)
     host.executing = False
     send_all(host)
     install, host.executing = host.jobs.pop(), True
     decide(host, executed)
     assert host.replica.commits.executed == executed
-    host.step(SnapshotInstalled(0, install.certificate, install.head, problem))
-    assert [report.detail for report in host.reports("rejected")] == reports
+    host.step(SnapshotInstalled(0, install.certificate, install.head, "it does not fit", is_outdated=is_outdated))
+    assert [report.detail for report in host.of(RejectedReport)] == reports
     assert host.replica.state_transfer.installing is None
     assert "replica/sync" in host.timers

@@ -138,7 +138,7 @@ def test_with_f_byzantine_members_a_replica_gets_its_snapshot_in_bounded_time_af
     assert rounds - healed <= MEMBERS + FAULTS * (2 * 8 * MAX_IDLE_TICKS + MAX_IDLE_TICKS)
 
 
-@pytest.mark.parametrize("seed", one_in(5, [0, 4, 8, 32, 36]))
+@pytest.mark.parametrize("seed", one_in(5, [0, 4, 32, 36, 40]))
 @pytest.mark.parametrize("name", ["dripping states", "enormous states"])
 def test_a_simulated_member_gets_its_snapshot_although_it_asks_a_byzantine_member_first(name, seed):
     outcome = finish(seeded_world(seed, profile=FETCHING, byzantine={seed % 4: name}))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from random import Random
 
 import msgspec
@@ -18,6 +18,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.core.statement import Statement
 from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
+from bftkit.replica.message_validation import validate_message
 from bftkit.replica.messages import (
     CheckpointVote,
     Commits,
@@ -41,9 +42,7 @@ from bftkit.testing.byzantine.forged_certificates import FORGED_AT_ONCE
 from bftkit.testing.byzantine.mutation import mutations
 from bftkit.testing.byzantine.unsolicited import FLOOD_OF_BODIES, FLOOD_OF_CHECKPOINTS, FLOOD_OF_OFFERS
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim import apply_loop as application
-from bftkit.testing.sim import frontend as edge
-from bftkit.testing.sim.codec import VerifyStage
+from bftkit.testing.sim import frontend
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish, make_world
 from bftkit_pbft.messages import (
@@ -154,8 +153,8 @@ def test_message_kinds_are_distinguished():
 
 
 def test_a_behaviour_that_changes_no_message_does_not_affect_the_run(monkeypatch):
-    monkeypatch.setattr(application, "FALSE_REPLIES", 0.0)
-    monkeypatch.setattr(edge, "PREMATURE_REPLIES", 0.0)
+    monkeypatch.setattr(frontend, "FALSE_REPLIES", 0.0)
+    monkeypatch.setattr(frontend, "PREMATURE_REPLIES", 0.0)
     distrusted, unchanged = (world_of(3, 4, ROUGH, n0=lambda to, message: [(to, message)]) for _ in range(2))
     distrusted.nodes[0].behaviour = None
     assert finish(distrusted).ok
@@ -301,12 +300,12 @@ def test_a_flood_of_certificates_ends_each_with_an_invalid_signature():
 @pytest.mark.parametrize("name", ["nagging", "asking for all"])
 def test_fabricated_messages_pass_validation(name):
     world = world_of(1, 4, BRIEF)
-    stage = VerifyStage(world.settings, world.signatures.verify)
+    validated = partial(validate_message, world.settings, world.signatures.verify, 0)
     vote = Prepare(5, 9, bytes(32))
     (_, first), *made_up = behaviour(name)(1, vote)
     assert first == vote
     assert len({type(message) for _, message in made_up}) >= 4
-    assert all(to == 1 and stage.open(0, message) == message for to, message in made_up)
+    assert all(to == 1 and validated(message) == message for to, message in made_up)
 
 
 @pytest.mark.parametrize("name", ["equivocating", "forking", "forking and withholding"])

@@ -12,12 +12,13 @@ from bftkit.execution.requests import (
     OpenSession,
     ReadReply,
     ReadRequest,
+    Reason,
     Refusal,
     Reply,
     SessionOpened,
     SignedCommands,
 )
-from bftkit.node.frontend.request_handler import request_id
+from bftkit.member.requests import request_id
 from bftkit.plugins import load_engine
 from bftkit.testing.byzantine.client_replies import false_replies
 from bftkit.testing.faults.profile import Profile
@@ -36,7 +37,7 @@ BUSY = Profile(clients=3, envelopes=12, think_ms=20, reads=0.5)
         (ReadReply(NONCE, 9, b"a"), {ReadReply, Busy}),
         (SignedCommands(SESSION, 3, 2, 0, msgspec.Raw(b"\x90"), b""), {Reply, Refusal, Busy}),
         (Reply(SESSION, 3, 2, 9, (b"a", b"b")), {Reply, Refusal, Busy}),
-        (Refusal(SESSION, 3, 2, "no"), {Reply, Refusal, Busy}),
+        (Refusal(SESSION, 3, 2, Reason.invalid("no")), {Reply, Refusal, Busy}),
     ],
 )
 def test_false_replies_match_the_request_and_differ_from_the_correct_reply(message, kinds):
@@ -53,7 +54,7 @@ def test_false_replies_match_the_request_and_differ_from_the_correct_reply(messa
 
 
 def test_a_busy_reply_has_no_false_variants():
-    assert false_replies(Busy(SESSION, 1, "no")) == ()
+    assert false_replies(Busy(SESSION, 1, Reason.invalid("no"))) == ()
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])

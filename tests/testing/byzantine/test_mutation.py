@@ -9,7 +9,7 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.replica.messages import Commits, OfferBodies, PeerStatus, StableCheckpoint
-from bftkit.testing.byzantine.mutation import leaves, mutations, with_value
+from bftkit.testing.byzantine.mutation import alterations, leaves, mutations, with_value
 
 REF = BatchRef(b"d" * 32, 1, 2, 30)
 OTHER = BatchRef(b"e" * 32, 2, 2, 30)
@@ -91,3 +91,11 @@ def test_no_place_gets_the_same_value_twice():
         for one in (each() for each in mutations(message, message))
     ]
     assert len(set(made)) == len(made)
+
+
+def test_alterations_reach_every_element_and_the_extremes():
+    refs = tuple(BatchRef(bytes([number]) * 32, 1, 2, 30) for number in range(5))
+    made = list(alterations(OfferBodies(refs, 0)))
+    assert OfferBodies(refs, 0) not in made
+    for path, value in ((("refs", 3, "count"), 2**63 - 1), (("refs", 2, "origin"), -1), (("refs", 3, "digest"), b"")):
+        assert with_value(OfferBodies(refs, 0), path, value) in made

@@ -8,8 +8,11 @@ from hypothesis import strategies as st
 
 from bftkit.core.outputs import Broadcast, CancelTimer, Send, SetTimer
 from bftkit.replica.durability_gate import DurabilityGate
-from bftkit.replica.outputs import Append, DeleteBodies, Execute, Report, Trim
+from bftkit.replica.outputs import Append, DeleteBodies, Execute, Trim
 from bftkit.replica.records import RecordKind
+from bftkit.replica.reports import (
+    ViewReport,
+)
 from bftkit.testing.checks.durability import DurabilityAudit
 from bftkit.testing.checks.safety import Violation
 from bftkit_pbft.messages import Prepare
@@ -29,7 +32,7 @@ VISIBLE = [
     Send(1, "a"),
     Broadcast("b"),
     Execute(1, 1, (), None, False, False),
-    Report("view", ""),
+    ViewReport("", 0, None),
     Trim(3),
 ]
 

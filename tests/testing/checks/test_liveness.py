@@ -7,7 +7,6 @@ import pytest
 from bftkit.core.batch import BatchRef
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
-from bftkit.core.outputs import SetTimer
 from bftkit.plugins import load_engine
 from bftkit.replica.batching.dissemination import FETCH_TIMER
 from bftkit.replica.inputs import Submission
@@ -28,8 +27,9 @@ def node():
     world = make_world(1, load_engine("pbft"), 4, Profile(clients=1, envelopes=2, duration_ms=500))
     assert finish(world).ok
     node = world.nodes[0]
-    node.timers.running.clear()
-    node.timers.of_engine.clear()
+    timers = node.member.context.timers
+    for timer in timers:
+        timers.cancel(timer)
     assert PendingWorkCheck(None).problem(node) is None
     return node
 
@@ -75,7 +75,7 @@ def let_execute(node) -> None:
 def start(*timers: str):
     def run(node) -> None:
         for timer in timers:
-            node.timers.set(SetTimer(timer, 1_000))
+            node.member.context.timers.set(timer, node.clock.now_ms() + 1_000)
 
     return run
 

@@ -13,7 +13,6 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
 from bftkit.node.runtime import SNAPSHOT_DIRECTORY
 from bftkit.plugins import load_engine
-from bftkit.replica.batching.dissemination import BEYOND_QUOTA
 from bftkit.replica.inputs import Submission
 from bftkit.replica.sync.state_transfer import Download
 from bftkit.storage.snapshots.store import SUFFIX
@@ -153,7 +152,7 @@ def remember_requests(node) -> None:
 
 
 def crowd(node) -> None:
-    node.frontend._readers._gathering.extend([None] * 2_049)
+    node.member.reads._queue._gathering.extend([None] * 2_049)
 
 
 def download_more(node) -> None:
@@ -179,7 +178,7 @@ def keep_snapshots(node) -> None:
 
 
 def hold_outputs(node) -> None:
-    node.gate._waiting.extend((1 << 40, None) for _ in range(40 * 4 * 6 + 1))
+    node.member.disk.gate._waiting.extend((1 << 40, None) for _ in range(40 * 4 * 6 + 1))
 
 
 @pytest.mark.parametrize(
@@ -270,9 +269,9 @@ def test_a_request_is_never_longer_than_what_may_wait():
     lengths: list[int] = []
     carry = world.links.request
 
-    def request(member, data, client=None):
+    def request(member, client, data, **options):
         lengths.append(len(data))
-        carry(member, data, client)
+        carry(member, client, data, **options)
 
     world.links.request = request
     assert finish(world).ok
@@ -287,7 +286,7 @@ def test_bounds_are_reached():
         "refused: overloaded",
         "refused: the sequences are beyond the session's window",
         "refused: executed earlier; the results are no longer kept",
-        f"refused: {BEYOND_QUOTA}",
+        "quota full",
     }
     for seed in range(100):
         profile = msgspec.structs.replace(

@@ -12,9 +12,29 @@ from bftkit.core.log import extend_log_root
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
 from bftkit.execution.executor import state_root_of
-from bftkit.execution.requests import ReadReply, Refusal, Reply, SessionOpened
+from bftkit.execution.requests import (
+    ReadReply,
+    Reason,
+    Refusal,
+    RefusalCode,
+    Reply,
+    SessionOpened,
+)
 from bftkit.plugins import load_engine
-from bftkit.replica.outputs import Execute, Report
+from bftkit.replica.outputs import Execute
+from bftkit.replica.reports import (
+    AccusedReport,
+    CaughtUpReport,
+    DivergedReport,
+    DivergedState,
+    HaltedReport,
+    QuotaFullReport,
+    RejectedReport,
+    StableReport,
+    StatesDifferReport,
+    UnsignedReport,
+    ViewReport,
+)
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.reference_machine import answer_to
 from bftkit.testing.checks.safety import Checkers, Violation
@@ -114,17 +134,17 @@ def test_an_acknowledged_command_must_be_where_the_reply_says():
         checkers.acknowledged(Reply(SESSION, 1, 1, 2, (b"1",)), ((b"1",),))
     with pytest.raises(Violation, match="was not executed there"):
         checkers.acknowledged(Reply(SESSION, 2, 1, 1, (b"2",)), ((b"2",),))
-    checkers.acknowledged(Refusal(SESSION, 1, 1, "gone", executed=True), ((b"1",),))
+    checkers.acknowledged(Refusal(SESSION, 1, 1, Reason(RefusalCode.EXECUTED, "gone")), ((b"1",),))
     with pytest.raises(Violation, match="its sequence number was not"):
-        checkers.acknowledged(Refusal(SESSION, 2, 1, "gone", executed=True), ((b"2",),))
+        checkers.acknowledged(Refusal(SESSION, 2, 1, Reason(RefusalCode.EXECUTED, "gone")), ((b"2",),))
 
 
 def test_what_was_refused_for_good_is_executed_neither_before_nor_afterwards():
     checkers = checkers_with(b"1", b"2")
     apply(checkers, 0, 1, [b"1"], [b"1"])
     with pytest.raises(Violation, match="refused for good, but was executed"):
-        checkers.acknowledged(Refusal(SESSION, 1, 1, "no"), ((b"1",),))
-    checkers.acknowledged(Refusal(SESSION, 2, 1, "no"), ((b"2",),))
+        checkers.acknowledged(Refusal(SESSION, 1, 1, Reason.invalid("no")), ((b"1",),))
+    checkers.acknowledged(Refusal(SESSION, 2, 1, Reason.invalid("no")), ((b"2",),))
     with pytest.raises(Violation, match="was refused for good"):
         apply(checkers, 0, 2, [b"2"], [b"3"])
 
@@ -152,7 +172,7 @@ def test_replies_to_one_request_are_equal():
     checkers.asks_for_session(b"n")
     checkers.answered(0, Reply(SESSION, 1, 1, 5, (b"x",)))
     checkers.answered(1, Reply(SESSION, 1, 1, 5, (b"x",)))
-    checkers.answered(1, Refusal(SESSION, 1, 1, "no"))
+    checkers.answered(1, Refusal(SESSION, 1, 1, Reason.invalid("no")))
     with pytest.raises(Violation, match="answers"):
         checkers.answered(2, Reply(SESSION, 1, 1, 5, (b"y",)))
     checkers.answered(0, SessionOpened(b"n", SESSION))
@@ -344,7 +364,12 @@ def test_a_checkpoint_needs_the_votes_of_a_quorum_and_the_roots_of_the_log():
     root = extend_log_root(bytes(32), 1, ref(1).digest)
     right = Checkpoint(1, 1, root, b"s" * 32, b"c" * 32)
 
-    def judge(event: str, checkpoint: Checkpoint, signers: int = 3, about: Checkpoint | None = None) -> None:
+    def judge(
+        event: type[StableReport | CaughtUpReport],
+        checkpoint: Checkpoint,
+        signers: int = 3,
+        about: Checkpoint | None = None,
+    ) -> None:
         statement = (about or checkpoint).statement()
         signed = statement_bytes(world.settings.domain, statement)
         key = world.settings.membership.public_key
@@ -355,9 +380,9 @@ def test_a_checkpoint_needs_the_votes_of_a_quorum_and_the_roots_of_the_log():
             checkers.signs(index, statement)
         checkers.executing(0, execute(1, 1, ref(1)))
         checkers.roots_at_position(0, 1, (right.state_root, right.sessions_root))
-        checkers.reported(1, Report(event, "position 1", CheckpointCertificate(checkpoint, certificate)))
+        checkers.reported(1, event("position 1", CheckpointCertificate(checkpoint, certificate)))
 
-    for event in ("stable", "caught up"):
+    for event in (StableReport, CaughtUpReport):
         judge(event, right)
         with pytest.raises(Violation, match="n1 takes 2 votes for a checkpoint at position 1"):
             judge(event, right, signers=2)
@@ -397,30 +422,42 @@ def test_a_restarted_member_keeps_its_durable_progress():
         begun_again(*marks, rotten=True)
 
 
-@pytest.mark.parametrize("event", ["unsigned", "accused", "diverged", "states differ", "rejected"])
-def test_honest_members_report_no_fault_of_each_other(event):
-    with pytest.raises(Violation):
-        Checkers().reported(0, Report(event, "something", evidence(1) if event == "accused" else 1))
-
-
 def evidence(signer: int) -> Evidence:
     return Evidence(signer, Statement("vote", 0, 1, b"a" * 32), b"", Statement("vote", 0, 1, b"b" * 32), b"")
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        UnsignedReport("something", evidence(1).first),
+        AccusedReport("something", evidence(1)),
+        HaltedReport("something"),
+        DivergedReport("something", DivergedState(*[Checkpoint(1, 1, b"", b"", b"")] * 2)),
+        StatesDifferReport("something", 1),
+        RejectedReport("something", 1),
+        RejectedReport("something"),
+    ],
+    ids=lambda report: report.label,
+)
+def test_honest_members_report_no_fault_of_each_other(report):
+    with pytest.raises(Violation):
+        Checkers().reported(0, report)
 
 
 def test_only_a_suspect_may_be_accused_and_rejected():
     checkers = Checkers()
     checkers.suspects[1] = "two-faced"
-    checkers.reported(0, Report("accused", "two votes", evidence(1)))
-    checkers.reported(0, Report("rejected", "nonsense", 1))
+    checkers.reported(0, AccusedReport("two votes", evidence(1)))
+    checkers.reported(0, RejectedReport("nonsense", 1))
     with pytest.raises(Violation, match="who is honest"):
-        checkers.reported(0, Report("accused", "two votes", evidence(2)))
+        checkers.reported(0, AccusedReport("two votes", evidence(2)))
     with pytest.raises(Violation, match="rejects what n2 sent"):
-        checkers.reported(0, Report("rejected", "nonsense", 2))
-    with pytest.raises(Violation, match="diverged"):
-        checkers.reported(0, Report("diverged", "another state", None))
+        checkers.reported(0, RejectedReport("nonsense", 2))
+    with pytest.raises(Violation, match="halted"):
+        checkers.reported(0, HaltedReport("another log"))
 
 
 def test_quotas_and_changes_of_state_are_no_fault():
     checkers = Checkers()
-    checkers.reported(0, Report("quota full", "a batch beyond its origin's quota", 1))
-    checkers.reported(0, Report("view", "view 3", None))
+    checkers.reported(0, QuotaFullReport("a batch beyond its origin's quota", 1))
+    checkers.reported(0, ViewReport("view 3", 3, None))

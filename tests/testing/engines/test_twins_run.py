@@ -160,7 +160,7 @@ def test_after_the_scenario_honest_members_lead_in_turn():
     case = played("members 4\ntwins 1\nleader n0, blocks n0 n1 n2 | n3 n0'\n")
     leaders = re.findall(r"(\S+) NewView v(\d+) [^>]*-> all", "\n".join(case.trace))
     assert leaders
-    assert all(name == f"n{1 + (int(view) - 1) % 3}" for name, view in leaders)
+    assert all(name == f"n{1 + int(view) % 3}" for name, view in leaders)
 
 
 def test_the_same_scenario_goes_the_same_way_again():

@@ -7,9 +7,11 @@ from collections import Counter
 import pytest
 
 from bftkit.execution.requests import (
+    OVERLOADED,
     UNKNOWN_SESSION,
     Busy,
     OpenSession,
+    Reason,
     Refusal,
     Reply,
     SessionOpened,
@@ -19,7 +21,7 @@ from bftkit.execution.requests import (
     decode_request,
     request_statement,
 )
-from bftkit.node.frontend.request_handler import LAGGING_RETRY_MS
+from bftkit.member.requests import LAGGING_RETRY_MS
 from bftkit.plugins import load_engine
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.client import MOST_COMMANDS, MOST_OPEN, POLICY
@@ -40,9 +42,12 @@ class Watched:
         self.sent: list[tuple[int, OpenSession | SignedCommands]] = []
         self.believed: list[tuple[object, tuple[tuple[bytes, ...], ...]]] = []
         self.world.links.is_up = lambda member: True
-        self.world.links.request = lambda member, data, listener=None: self.sent.append((member, decode_request(data)))
+        self.world.links.request = self.request
         self.world.checkers.acknowledged = self.believe
         self.client = self.world.add_client("client", envelopes)
+
+    def request(self, member: int, client: int, data: bytes, *, is_copy: bool = False) -> None:
+        self.sent.append((member, decode_request(data)))
 
     def believe(self, reply: object, versions: tuple[tuple[bytes, ...], ...]) -> None:
         if not isinstance(reply, SessionOpened):
@@ -110,7 +115,7 @@ def test_a_session_unknown_to_a_quorum_is_replaced():
     unknown = Busy(SESSION, 1, UNKNOWN_SESSION, LAGGING_RETRY_MS)
     for member, busy in ((0, unknown), (0, unknown), (1, Busy((9, 9), 1, UNKNOWN_SESSION)), (1, unknown)):
         watched.client.receive(member, busy)
-    watched.client.receive(2, Busy(SESSION, 1, "overloaded"))
+    watched.client.receive(2, Busy(SESSION, 1, OVERLOADED))
     assert watched.world.counters["sessions lost"] == 0, "one of them may lag, the other be Byzantine"
     watched.sent.clear()
     watched.client.receive(2, unknown)
@@ -194,9 +199,9 @@ def test_a_reply_is_accepted_when_enough_members_send_it():
     envelope = watched.envelopes()[0]
     watched.answer(envelope, 1, 1, 1)
     watched.answer(envelope, 2, height=6)
-    watched.client.receive(3, Refusal(SESSION, envelope.first, envelope.count, "no"))
-    watched.client.receive(0, Busy(SESSION, envelope.first, "no room"))
-    watched.client.receive(2, Busy(SESSION, envelope.first, "no room", 100))
+    watched.client.receive(3, Refusal(SESSION, envelope.first, envelope.count, Reason.invalid("no")))
+    watched.client.receive(0, Busy(SESSION, envelope.first, Reason.invalid("no room")))
+    watched.client.receive(2, Busy(SESSION, envelope.first, Reason.invalid("no room"), 100))
     watched.client.receive(0, Reply((8, 8), envelope.first, envelope.count, 5, ()))
     assert watched.believed == []
     watched.answer(envelope, 2, height=5)
@@ -214,7 +219,7 @@ def test_a_refusal_by_enough_members_is_accepted():
     watched.run(20)
     envelope = watched.envelopes()[0]
     for member in (0, 2):
-        watched.client.receive(member, Refusal(SESSION, envelope.first, envelope.count, "gone"))
+        watched.client.receive(member, Refusal(SESSION, envelope.first, envelope.count, Reason.invalid("gone")))
     assert [type(reply) for reply, _ in watched.believed] == [Refusal]
     assert watched.client.height == 0
 
@@ -227,13 +232,16 @@ def test_a_run_refused_for_good_is_split_and_each_part_concludes():
     commands = decode_commands(envelope.commands)
     watched.sent.clear()
     for member in (0, 2):
-        watched.client.receive(member, Busy(SESSION, envelope.first, "one of them is bad"))
+        watched.client.receive(member, Busy(SESSION, envelope.first, Reason.invalid("one of them is bad")))
     parts = watched.envelopes()
     assert [part.first for part in parts] == list(range(envelope.first, envelope.first + envelope.count))
     for member in (0, 2):
-        watched.client.receive(member, Busy(SESSION, envelope.first, "one of them is bad"))
+        watched.client.receive(member, Busy(SESSION, envelope.first, Reason.invalid("one of them is bad")))
     (reply, versions) = watched.believed.pop()
-    assert (reply, versions) == (Refusal(SESSION, envelope.first, 1, "one of them is bad"), ((commands[0],),))
+    assert (reply, versions) == (
+        Refusal(SESSION, envelope.first, 1, Reason.invalid("one of them is bad")),
+        ((commands[0],),),
+    )
     for part in parts[1:]:
         watched.answer(part, 1, 3)
     assert [versions for _, versions in watched.believed] == [((command,),) for command in commands[1:]]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bftkit.core.batch import make_batch
 from bftkit.plugins import load_engine
 from bftkit.replica.message_cost import processing_us
+from bftkit.replica.messages import PeerStatus
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.network import EpochMessage
 from bftkit.testing.sim.processor import TURN_US, SimulatedProcessor
@@ -51,16 +52,18 @@ def test_bytes_cost_time_in_frames_and_by_reference():
         assert busy_until_us(member) == processing_us(0, data=len(body.blob))
 
 
-def test_a_member_that_works_lets_the_next_event_wait():
-    world = make_world(1, load_engine("pbft"), 4, Profile(clients=1, envelopes=1))
+def test_messages_wait_while_a_member_works_and_are_then_taken_in_one_turn():
+    world = make_world(1, load_engine("pbft"), 4, Profile(clients=0))
     world.start()
     world.events.run(100_000)
-    node, times = world.nodes[0], []
-    node.receive = lambda sender, message: times.append((world.events.now_us, message))
+    node, free_at_us = world.nodes[0], 100_000 + processing_us(0, 1_000)
+    counters = node.member.counters
+    received = counters.received
     node.later(0, lambda: [node.processor.verify(b"key", b"statement", b"wrong") for _ in range(1_000)])
-    for message in range(3):
-        world.events.after(1 + message, node.deliver, 1, message)
-    world.events.run(300_000)
-    assert [one for one in times if type(one[1]) is int] == [
-        (100_000 + processing_us(0, 1_000), one) for one in range(3)
-    ]
+    for sender in (1, 2, 3):
+        world.events.after(sender, node.deliver, sender, PeerStatus(0, 0, 0))
+    world.events.run(free_at_us - 1)
+    assert counters.received == received
+    turns = counters.turns
+    world.events.run(free_at_us)
+    assert (counters.received, counters.turns) == (received + 3, turns + 1)

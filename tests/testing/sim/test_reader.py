@@ -8,13 +8,15 @@ import msgspec
 import pytest
 
 from bftkit.client import ordered_reads
-from bftkit.client.admin_messages import AdminRequest, AdminResponse
-from bftkit.core.inputs import ReadIndexRequest
+from bftkit.client.admin_messages import AdminResponse
 from bftkit.core.outputs import ReadIndexReady
 from bftkit.core.quorum import FaultModel
 from bftkit.execution.requests import (
+    OVERLOADED,
     ReadReply,
     ReadRequest,
+    Reason,
+    RefusalCode,
     client_domain,
     decode_request,
     encode_result,
@@ -31,8 +33,6 @@ from bftkit.testing.simulation import finish, make_world, run_schedule
 from bftkit.testing.solo import solo_spec
 from tests.portions import one_in
 
-KEY = b"k" * 32
-
 
 class Watched:
     """A reader in a world where only the test answers."""
@@ -42,9 +42,10 @@ class Watched:
         self.world = make_world(1, spec, 1 if engine == "solo" else 4, Profile(clients=0))
         self.key = self.world.signatures.public_key("reader")
         self.sent: list[tuple[int, bytes]] = []
+        self.asked: list[tuple[int, bytes]] = []
         self.judged: list[tuple] = []
-        self.world.links.request = lambda member, data, client=None: self.sent.append((member, data))
-        self.world.links.read = lambda member, key, data: self.sent.append((member, data))
+        self.world.links.request = lambda member, client, data, **_: self.sent.append((member, data))
+        self.world.links.read = lambda member, client, number, query: self.asked.append((number, query))
         self.world.checkers.read = lambda *judged: self.judged.append(judged)
         self.reader = self.make_reader(3)
 
@@ -58,9 +59,6 @@ class Watched:
 
     def requests(self) -> list[ReadRequest]:
         return [request for _, data in self.sent if isinstance(request := decode_request(data), ReadRequest)]
-
-    def asks(self) -> list[AdminRequest]:
-        return [msgspec.msgpack.decode(data, type=AdminRequest) for _, data in self.sent]
 
 
 def test_an_ordered_read_is_signed_and_accepted_on_enough_equal_replies():
@@ -106,21 +104,21 @@ def test_few_reads_are_in_flight_and_all_differ():
 def test_a_read_from_one_member_is_retried_until_answered():
     watched = Watched("solo")
     watched.reader.read()
-    (ask,) = watched.asks()
-    watched.reader.answered(AdminResponse(ask.id, False, b"not yet", 0, retry=True))
+    ((number, query),) = watched.asked
+    watched.reader.answered(AdminResponse(number, refusal=Reason.unavailable("not yet")))
     assert not watched.reader.idle
     watched.run(3 * RETRY_MS)
-    assert len(watched.asks()) > 1
-    watched.reader.answered(AdminResponse(ask.id, True, encode_result(b"a"), 5))
-    watched.reader.answered(AdminResponse(ask.id, True, encode_result(b"a"), 6))
-    assert watched.judged == [(ask.body, b"a", 5, 0)]
+    assert len(watched.asked) > 1
+    watched.reader.answered(AdminResponse(number, encode_result(b"a"), 5))
+    watched.reader.answered(AdminResponse(number, encode_result(b"a"), 6))
+    assert watched.judged == [(query, b"a", 5, 0)]
 
 
 def test_a_read_refused_for_good_is_a_violation():
     watched = Watched("solo")
     watched.reader.read()
     with pytest.raises(Violation, match="was not answered: it raised"):
-        watched.reader.answered(AdminResponse(1, False, b"it raised", 0))
+        watched.reader.answered(AdminResponse(1, refusal=Reason.invalid("it raised")))
 
 
 READS = Profile(clients=2, envelopes=6, think_ms=20, reads=1.0)
@@ -162,19 +160,26 @@ def test_no_reads_are_sent_unless_the_profile_has_them():
 
 
 class Member:
-    """A member of one, whose engine does not answer by itself."""
+    """A member of one, whose engine's read indices are lost."""
 
     def __init__(self) -> None:
         self.world = make_world(1, solo_spec(), 1, Profile(clients=0))
-        self.answers: list[tuple[int, bytes, AdminResponse]] = []
-        self.questions: list[ReadIndexRequest] = []
-        self.world.links.answer_read = lambda *answer: self.answers.append(answer)
+        self.client = self.world.add_client("reader", 0)
+        self.answers: list[AdminResponse] = []
+        self.questions: list[int] = []
+        """The token of each request for a read index."""
+        self.world.links.answer_read = lambda member, client, answer: self.answers.append(answer)
         (self.node,) = self.world.nodes
+        self.node.rewrite = self.without_read_indices
         self.node.start()
-        self.node.turn = lambda *events: self.questions.extend(events)
+
+    def without_read_indices(self, outputs: list) -> list:
+        self.questions += (one.token for one in outputs if isinstance(one, ReadIndexReady))
+        return [one for one in outputs if not isinstance(one, ReadIndexReady)]
 
     def ask(self, number: int = 1) -> None:
-        self.node.frontend.read(KEY, msgspec.msgpack.encode(AdminRequest(number, "read", b"q")))
+        self.node.read(self.client, number, b"q")
+        self.run(5)
 
     def run(self, ms: int) -> None:
         self.world.events.run(self.world.events.now_us + 1_000 * ms)
@@ -183,13 +188,14 @@ class Member:
 def test_a_member_waits_for_its_engine_and_for_its_application():
     member = Member()
     member.ask()
-    (question,) = member.questions
-    member.node.frontend.ready(ReadIndexReady(question.token, 2))
+    (token,) = member.questions
+    member.node.member.reads.on_ready(ReadIndexReady(token, member.node.replica.commits.position + 1))
+    member.run(100)
     assert member.answers == []
-    member.node.replica.commits.executed = 2
-    member.node.frontend.serve()
-    ((index, key, answer),) = member.answers
-    assert (index, key, answer.id, answer.ok) == (0, KEY, 1, True)
+    member.world.add_client("writer", 1)
+    member.run(100)
+    (answer,) = member.answers
+    assert (answer.id, answer.refusal) == (1, None)
 
 
 def test_a_member_retries_its_engine_and_times_out_waiting_reads():
@@ -198,8 +204,8 @@ def test_a_member_retries_its_engine_and_times_out_waiting_reads():
     member.run(read_queue.READ_RETRY_MS + 100)
     assert len(member.questions) >= 2
     member.run(read_queue.READ_TIMEOUT_MS)
-    ((_, _, answer),) = member.answers
-    assert (answer.ok, answer.retry) == (False, True)
+    (answer,) = member.answers
+    assert answer.refusal.code is RefusalCode.UNAVAILABLE
     asked = len(member.questions)
     member.run(read_queue.READ_TIMEOUT_MS)
     assert len(member.questions) == asked, "no read waits"
@@ -210,20 +216,18 @@ def test_a_member_limits_the_number_of_waiting_reads(monkeypatch):
     member = Member()
     for number in range(3):
         member.ask(number)
-    ((_, _, answer),) = member.answers
-    assert (answer.id, answer.body, answer.retry) == (2, b"overloaded", True)
+    (answer,) = member.answers
+    assert (answer.id, answer.refusal) == (2, OVERLOADED)
 
 
 def test_each_incarnation_uses_other_read_tokens():
     member = Member()
     member.ask()
-    first = member.questions[0].token
-    del member.node.turn
+    first = member.questions[0]
     member.world.members.crashed(member.node)
     member.run(1_000)
-    member.node.turn = lambda *events: member.questions.extend(events)
     member.ask()
-    assert abs(member.questions[-1].token - first) > 1_000
+    assert abs(member.questions[-1] - first) > 1_000
 
 
 def test_a_machine_that_raises_on_a_query_is_a_violation():

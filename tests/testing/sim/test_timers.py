@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from bftkit.core.inputs import TimerFired
 from bftkit.core.outputs import CancelTimer, SetTimer
 from bftkit.plugins import load_engine
-from bftkit.replica.sync.timers import PROGRESS_TIMER
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.timers import MOST_LATENESS, SimulatedTimers
+from bftkit.testing.sim.node import MOST_LATENESS
 from bftkit.testing.simulation import finish, make_world
 from bftkit.testing.solo import solo_spec
 
@@ -17,19 +17,37 @@ MS = 1_000
 
 
 class Watched:
-    """A member with nothing to do, and timers beside its own."""
+    """A member with nothing to do, and timers beside those of its replica."""
 
     def __init__(self, seed: int = 1, late: float = 0.0, rate: int = 1_000, **choices: object) -> None:
-        profile = Profile(clients=0, clock_rates=(rate,))
+        profile = Profile(clients=0, clock_rates=(rate,), late_timers=late)
         self.world = make_world(seed, solo_spec(), 1, profile, **choices)
         self.world.start()
         (self.node,) = self.world.nodes
         self.fired: list[tuple[str, int]] = []
+        self.again: list[SetTimer] = []
+        """What the replica returns when one of these timers fires."""
         self.began_us = self.world.events.now_us
-        self.timers = SimulatedTimers(self.node, self.node.clock, 1, late, self.note)
+        self.world.hits.clear()
+        self.watch()
 
-    def note(self, timer: str) -> None:
-        self.fired.append((timer, self.world.events.now_us - self.began_us))
+    def watch(self) -> None:
+        step = self.node.replica.step
+
+        def noting(event):
+            if isinstance(event, TimerFired) and "/" not in event.timer:
+                self.fired.append((event.timer, self.world.events.now_us - self.began_us))
+                return self.again
+            return step(event)
+
+        self.node.replica.step = noting
+
+    def perform(self, output: SetTimer | CancelTimer) -> None:
+        """Let the replica return an output in its next step."""
+        self.again, again = [output], self.again
+        self.node.turn(TimerFired(0, "now"))
+        self.fired.pop()
+        self.again = again
 
     def run(self, ms: int) -> list[tuple[str, int]]:
         self.world.events.run(self.world.events.now_us + ms * MS)
@@ -38,73 +56,51 @@ class Watched:
 
 def test_a_timer_runs_out_once_after_its_delay():
     watched = Watched()
-    watched.timers.set(SetTimer("view", 30))
-    assert "view" in watched.timers
-    assert len(watched.timers) == 1
+    watched.perform(SetTimer("view", 30))
     assert watched.run(29) == []
     assert watched.run(1) == [("view", 30 * MS)]
-    assert "view" not in watched.timers
-    assert len(watched.timers) == 0
     assert len(watched.run(1_000)) == 1
-
-
-def test_engine_timers_are_listed_separately():
-    watched = Watched()
-    watched.timers.set(SetTimer(PROGRESS_TIMER, 30))
-    watched.timers.set(SetTimer("engine/view", 20))
-    watched.timers.set(SetTimer("engine/relay", 40))
-    assert watched.timers.of_engine == {"view", "relay"}
-    watched.run(25)
-    assert watched.timers.of_engine == {"relay"}
-    watched.timers.cancel(CancelTimer("engine/relay"))
-    assert watched.timers.of_engine == set()
 
 
 def test_a_timer_that_is_set_again_runs_out_later_and_once():
     watched = Watched()
-    watched.timers.set(SetTimer("view", 30))
+    watched.perform(SetTimer("view", 30))
     watched.run(20)
-    watched.timers.set(SetTimer("view", 30))
+    watched.perform(SetTimer("view", 30))
     assert watched.run(1_000) == [("view", 50 * MS)]
 
 
 def test_a_timer_may_be_set_to_run_out_sooner():
     watched = Watched()
-    watched.timers.set(SetTimer("view", 30))
-    watched.timers.set(SetTimer("view", 10))
+    watched.perform(SetTimer("view", 30))
+    watched.perform(SetTimer("view", 10))
     assert watched.run(1_000) == [("view", 10 * MS)]
 
 
 def test_a_cancelled_timer_does_not_run_out_and_others_do():
     watched = Watched()
     for timer in ("one", "other"):
-        watched.timers.set(SetTimer(timer, 10))
-    watched.timers.cancel(CancelTimer("one"))
-    watched.timers.cancel(CancelTimer("none"))
+        watched.perform(SetTimer(timer, 10))
+    watched.perform(CancelTimer("one"))
+    watched.perform(CancelTimer("none"))
     assert watched.run(100) == [("other", 10 * MS)]
 
 
 def test_a_timer_may_set_itself_again_when_it_runs_out():
     watched = Watched()
-    watched.timers = SimulatedTimers(
-        watched.node,
-        watched.node.clock,
-        1,
-        0.0,
-        lambda timer: (watched.note(timer), watched.timers.set(SetTimer(timer, 10))),
-    )
-    watched.timers.set(SetTimer("tick", 10))
+    watched.again = [SetTimer("tick", 10)]
+    watched.perform(SetTimer("tick", 10))
     assert [at for _, at in watched.run(35)] == [10 * MS, 20 * MS, 30 * MS]
 
 
 def test_jitter_is_drawn_and_stays_within_its_bound():
     watched = Watched()
     for number in range(200):
-        watched.timers.set(SetTimer(f"t{number}", 10, jitter_ms=5))
+        watched.perform(SetTimer(f"t{number}", 10, jitter_ms=5))
     delays = [at // MS for _, at in watched.run(1_000)]
     assert set(delays) == {10, 11, 12, 13, 14, 15}
     calm = Watched(decisions={})
-    calm.timers.set(SetTimer("t", 10, jitter_ms=5))
+    calm.perform(SetTimer("t", 10, jitter_ms=5))
     assert calm.run(100) == [("t", 10 * MS)], "none where nothing is decided"
 
 
@@ -118,7 +114,7 @@ def test_elections_end_with_default_jitter(members):
 def test_some_timers_are_late_but_never_early_nor_for_ever():
     watched = Watched(late=1.0)
     for number in range(200):
-        watched.timers.set(SetTimer(f"t{number}", 10))
+        watched.perform(SetTimer(f"t{number}", 10))
     delays = [at // MS for _, at in watched.run(10_000)]
     assert len(delays) == 200
     assert set(delays) == {10 * times for times in range(1, MOST_LATENESS + 1)}
@@ -129,7 +125,7 @@ def test_no_timer_is_late_once_everything_has_healed():
     watched = Watched(late=1.0)
     watched.world.heal()
     for number in range(50):
-        watched.timers.set(SetTimer(f"t{number}", 10))
+        watched.perform(SetTimer(f"t{number}", 10))
     assert {at for _, at in watched.run(10)} == {10 * MS}
     assert watched.world.hits["late_timers"] == 0
 
@@ -137,35 +133,27 @@ def test_no_timer_is_late_once_everything_has_healed():
 @pytest.mark.parametrize(("rate", "at_us"), [(1_000, 99_000), (900, 110_000), (1_100, 90_000)])
 def test_delays_go_by_the_member_s_own_clock(rate, at_us):
     watched = Watched(rate=rate)
-    watched.timers.set(SetTimer("view", 99))
+    watched.perform(SetTimer("view", 99))
     assert watched.run(1_000) == [("view", at_us)]
 
 
 def test_a_clock_jump_brings_deadlines_nearer():
     watched = Watched()
     for timer, delay in (("passed", 20), ("nearer", 100)):
-        watched.timers.set(SetTimer(timer, delay))
+        watched.perform(SetTimer(timer, delay))
     watched.run(5)
-    watched.timers.advance_clock(40)
+    before = watched.node.clock.now_ms()
+    watched.node.advance_clock(40)
+    assert watched.node.clock.now_ms() == before + 40
     assert watched.run(0) == [("passed", 5 * MS)]
     assert watched.run(1_000) == [("passed", 5 * MS), ("nearer", 60 * MS)]
 
 
-def test_a_member_jumps_with_its_timers():
-    watched = Watched()
-    node = watched.node
-    node.timers.set(SetTimer("node/sync", 50_000))
-    before = node.clock.now_ms()
-    node.timers.advance_clock(60_000)
-    assert node.clock.now_ms() == before + 60_000
-    watched.run(1)
-    assert "node/sync" not in node.timers
-
-
 def test_a_crash_ends_all_timers():
     watched = Watched()
-    watched.timers.set(SetTimer("view", 10))
+    watched.perform(SetTimer("view", 10))
     watched.node.crash(CrashMode.NOTHING)
     watched.run(5)
     watched.node.start()
+    watched.watch()
     assert watched.run(1_000) == []

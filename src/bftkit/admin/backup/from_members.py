@@ -25,7 +25,10 @@ from bftkit.admin.backup.writing import (
 from bftkit.admin.operator import NO_KEY, Operator
 from bftkit.admin.request_file import keys_of_operators, read_operator_keys
 from bftkit.client.admin import ClientAdmin
-from bftkit.client.admin_messages import AdminResponse
+from bftkit.client.admin_messages import (
+    AdminResponse,
+    GetSnapshot,
+)
 from bftkit.client.client import Client
 from bftkit.client.config import client_parts, cluster_of
 from bftkit.clock import SystemClock
@@ -33,7 +36,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import BftkitError, ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.node.backup.file import BackupManifest
-from bftkit.node.backup.server import BACKUP_CHUNKS, BACKUP_REQUESTS, SNAPSHOT_LISTS, BackupRequest, SnapshotList
+from bftkit.node.backup.server import BACKUP_CHUNKS, SNAPSHOT_LISTS, SnapshotList, signed_snapshot_request
 from bftkit.state.stream import verify_chunk
 from bftkit.wire.sanitize import printable
 
@@ -115,7 +118,7 @@ async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIt
     async with Client(**{**parts, "settings": settings}) as client:
         chain = Operator(client.admin, settings.genesis)
         await chain.refresh()
-        request = BackupRequest.signed(chain.first, client.public_key, keys_of_operators(chain.genesis, keys)[0])
+        request = signed_snapshot_request(chain.first, client.public_key, keys_of_operators(chain.genesis, keys)[0])
         yield _Members(client.admin, chain, request, path, options)
 
 
@@ -123,7 +126,7 @@ class _Members:
     """The members of a cluster as the sources of one backup."""
 
     def __init__(
-        self, admin: ClientAdmin, chain: Operator, request: BackupRequest, path: Path, options: BackupOptions
+        self, admin: ClientAdmin, chain: Operator, request: GetSnapshot, path: Path, options: BackupOptions
     ) -> None:
         self._admin = admin
         self._chain = chain
@@ -220,7 +223,7 @@ class _Members:
     async def save_newest_of(self, member: str) -> SavedBackup:
         if member not in self._admin.names:
             raise Rejected(f"there is no member {member!r}; there are {', '.join(self._admin.names)}")
-        answer = await self._admin.ask_one(member, "backup", self._body(0), timeout=self._options.timeout_s)
+        answer = await self._admin.ask_one(member, self._request_for(0), timeout=self._options.timeout_s)
         if answer is None:
             raise NotReady(f"{member} does not answer: --from-folder reads the folder of a member that does not run")
         held = self._list_in(member, answer)
@@ -232,14 +235,14 @@ class _Members:
             self._described_problems() or f"{member} has no snapshot yet: --from-folder with --replay executes its log"
         )
 
-    def _body(self, height: int, chunk: int | None = None) -> bytes:
-        return BACKUP_REQUESTS.encode(msgspec.structs.replace(self._request, height=height, chunk=chunk))
+    def _request_for(self, height: int, chunk: int | None = None) -> GetSnapshot:
+        return msgspec.structs.replace(self._request, height=height, chunk=chunk)
 
     async def _lists(self, height: int) -> dict[str, SnapshotList]:
         """Request a snapshot of at least this height; return what each member has. Rejected if the key is refused."""
-        answers = await self._admin.ask("backup", self._body(height), timeout=self._options.timeout_s)
+        answers = await self._admin.ask(self._request_for(height), timeout=self._options.timeout_s)
         lists = {name: held for name, answer in answers.items() if (held := self._list_in(name, answer)) is not None}
-        refusals = sum(not answer.ok and not answer.retry for answer in answers.values())
+        refusals = sum(answer.refusal is not None and answer.is_final for answer in answers.values())
         if len(lists) < self._admin.equal_answers_needed <= refusals:
             raise Rejected(self._described_problems())
         return lists
@@ -330,8 +333,8 @@ class _Members:
         answers: dict[int, AdminResponse | None] = {}
 
         async def request(number: int) -> None:
-            body = self._body(manifest.checkpoint.height, number)
-            answers[number] = await self._admin.ask_one(member, "backup", body, timeout=timeout)
+            operation = self._request_for(manifest.checkpoint.height, number)
+            answers[number] = await self._admin.ask_one(member, operation, timeout=timeout)
 
         async with anyio.create_task_group() as tasks:
             for number in numbers:
@@ -348,8 +351,8 @@ class _Members:
 
 
 def _body_of(answer: AdminResponse) -> bytes:
-    if not answer.ok:
-        raise UnusableSnapshot(printable(answer.body[:300].decode("utf-8", "replace")))
+    if answer.refusal is not None:
+        raise UnusableSnapshot(printable(answer.refusal.text[:300]))
     return answer.body
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_space, size
 from bftkit.admin.doctor.site import LocalNode
-from bftkit.admin.wal_inspect import TORN, inspect_folder
+from bftkit.admin.wal_inspect import inspect_folder
 from bftkit.errors import ConfigurationError, StorageError, UnsupportedFormat
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.data_folder import folder_problem
@@ -113,7 +113,7 @@ def log(node: LocalNode) -> Iterator[Observation]:
     except StorageError as error:
         yield Observation("FAIL", str(error), replace)
     else:
-        found = [damage for damage in report.damage if damage.meaning != TORN]
+        found = [damage for damage in report.damage if damage.severity != "torn"]
         if not found:
             yield Observation("PASS", f"{size(sum(segment.bytes for segment in report.segments))}, intact")
             return

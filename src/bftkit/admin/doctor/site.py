@@ -9,6 +9,9 @@ import anyio
 
 from bftkit.admin.doctor.findings import CannotCheck
 from bftkit.client.admin import read_answer
+from bftkit.client.admin_messages import (
+    GetMachine,
+)
 from bftkit.client.client import Client
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, find_client_file, read_client_file
 from bftkit.config.addresses import OwnAddresses, is_loopback, own_addresses
@@ -164,7 +167,7 @@ class Site:
                 answers.statuses = await client.admin.status(timeout=timeout)
                 before = time.time()
                 replies = await client.admin.ask(
-                    "machine", timeout=timeout, expected=[each.id for each in answers.answering]
+                    GetMachine(), timeout=timeout, expected=[each.id for each in answers.answering]
                 )
                 answers.asked_ms = 1000 * before, 1000 * time.time()
                 for name, reply in sorted(replies.items()):

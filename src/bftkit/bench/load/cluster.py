@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -263,14 +263,19 @@ class LocalCluster:
         return [node.pid for node in self.nodes.values()]
 
     def stop(self) -> None:
-        """Stop all nodes, and kill those that have not stopped within `STOP_TIMEOUT_S`."""
-        for node in self.nodes.values():
-            node.signal(signal.SIGTERM)
-        deadline = time.monotonic() + STOP_TIMEOUT_S
-        for node in self.nodes.values():
-            if not node.wait(max(0.1, deadline - time.monotonic())):
-                node.signal(signal.SIGKILL)
-                node.wait(STOP_TIMEOUT_S)
+        """Stop all nodes."""
+        stop_nodes(self.nodes.values())
+
+
+def stop_nodes(nodes: Collection[NodeProcess]) -> None:
+    """Stop nodes at the same time, and kill those that have not stopped within `STOP_TIMEOUT_S`."""
+    for node in nodes:
+        node.signal(signal.SIGTERM)
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    for node in nodes:
+        if not node.wait(max(0.1, deadline - time.monotonic())):
+            node.signal(signal.SIGKILL)
+            node.wait(STOP_TIMEOUT_S)
 
 
 def stop_recorded(directory: Path, *, kill: bool = False) -> list[str]:

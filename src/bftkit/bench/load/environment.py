@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from bftkit.bench.load.cluster import PROC
-from bftkit.node.ingress.signature_workers import allowed_cores, cpu_limit
+from bftkit.node.cores import allowed_cores, cpu_limit
 from bftkit.storage.file_system import IN_MEMORY, file_system
 
 LIBRARIES = ("bftkit", "anyio", "msgspec", "cryptography", "uvloop")

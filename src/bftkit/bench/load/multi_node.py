@@ -21,8 +21,8 @@ from bftkit.bench.load.cluster import LocalCluster, NodeProcess, node_folders
 from bftkit.config.loader import NodeConfig, load_node_config
 from bftkit.core.engine import EngineSpec
 from bftkit.node.components import CustomizeComponents
+from bftkit.node.cores import allowed_cores
 from bftkit.node.from_files import node_parts
-from bftkit.node.ingress.signature_workers import allowed_cores
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
 from bftkit.node.process import (

@@ -143,7 +143,7 @@ def _play_numbered(
     *,
     as_json: bool,
 ) -> int:
-    from bftkit.node.ingress.signature_workers import cores
+    from bftkit.node.cores import cores
     from bftkit.plugins import load_engine
     from bftkit.testing.campaign.process_pool import worker_pool
     from bftkit.testing.engines.twins import CHUNK, run_twins

@@ -7,7 +7,7 @@ import anyio
 from anyio.abc import SocketStream
 
 from bftkit.errors import BftkitError
-from bftkit.network.authenticator import Authenticator, NoHandshake
+from bftkit.network.authenticator import Authenticator, NoHandshake, NotDialled
 from bftkit.network.connection import FramedConnection, close_stream
 from bftkit.network.dialer import open_stream
 
@@ -88,9 +88,10 @@ class MemberSearch:
 
     def _failure(self) -> BftkitError:
         if not self._tried:
-            return NoHandshake(f"cannot connect: no address of {self._name} is known; name one in [peers]")
+            return NotDialled(f"cannot connect: no address of {self._name} is known; name one in [peers]")
         errors = [self.failures[address] for address in self._tried]
         refusal = next((error for error in errors if not isinstance(error, NoHandshake)), None)
         if refusal is not None or len(errors) == 1:
             return refusal or errors[0]
-        return NoHandshake(", ".join(f"{self.failures[address]} ({address})" for address in self._tried))
+        kind = NotDialled if isinstance(errors[0], NotDialled) else NoHandshake
+        return kind(", ".join(f"{self.failures[address]} ({address})" for address in self._tried))

@@ -5,11 +5,13 @@ The signature covers the key of the connection: another client that sees the req
 """
 
 from collections import deque
-from typing import Self
 
 import anyio.to_thread
 import msgspec
 
+from bftkit.client.admin_messages import (
+    GetSnapshot,
+)
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import digest_of
@@ -17,9 +19,9 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.errors import Rejected, StorageError
 from bftkit.node.components import NodeComponents
+from bftkit.node.driver import MemberDriver
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
-from bftkit.node.replica_loop import ReplicaLoop
 from bftkit.node.state.keeper import StateKeeper
 from bftkit.replica.inputs import SnapshotFetched, SnapshotWanted
 from bftkit.storage.snapshots.store import ServedChunk
@@ -36,20 +38,9 @@ def _permission_bytes(first: Genesis, asker: bytes) -> bytes:
     return statement_bytes(first.domain(), Statement(BACKUP_KIND, 0, 0, digest_of(BACKUP_KIND, asker)))
 
 
-class BackupRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A request for the `SnapshotList` of a node, or for one chunk of a snapshot."""
-
-    operator: bytes
-    """Public key of the operator who signs."""
-    signature: bytes
-    height: int = 0
-    """With `chunk`, the height of its snapshot. Without: the node takes a snapshot unless it has one as high."""
-    chunk: int | None = None
-
-    @classmethod
-    def signed(cls, first: Genesis, asker: bytes, key: SigningKey) -> Self:
-        """Return a request for the present snapshots; `asker` is the public key of the client that sends it."""
-        return cls(key.public_key, key.sign(_permission_bytes(first, asker)))
+def signed_snapshot_request(first: Genesis, asker: bytes, key: SigningKey) -> GetSnapshot:
+    """Return a request for the present snapshots; `asker` is the public key of the client that sends it."""
+    return GetSnapshot(key.public_key, key.sign(_permission_bytes(first, asker)))
 
 
 class SnapshotList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -61,7 +52,6 @@ class SnapshotList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """Positions that must be decided before the checkpoint at which the node takes the requested snapshot."""
 
 
-BACKUP_REQUESTS: Codec[BackupRequest] = Codec(BackupRequest)
 SNAPSHOT_LISTS: Codec[SnapshotList] = Codec(SnapshotList)
 BACKUP_CHUNKS: Codec[ServedChunk] = Codec(ServedChunk)
 
@@ -69,23 +59,20 @@ BACKUP_CHUNKS: Codec[ServedChunk] = Codec(ServedChunk)
 class BackupServer:
     """Answers the requests of operators for the snapshots of one node."""
 
-    def __init__(self, parts: NodeComponents, loop: ReplicaLoop, state: StateKeeper, audit: AuditRecorder) -> None:
+    def __init__(self, parts: NodeComponents, driver: MemberDriver, state: StateKeeper, audit: AuditRecorder) -> None:
         self._first = parts.first_genesis
         self._clock = parts.clock
-        self._loop = loop
+        self._driver = driver
         self._state = state
         self._audit = audit
         self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
         """Client, operator and height of the latest downloads that the audit log has."""
 
-    async def answer(self, body: bytes, asker: ClientConnection | None) -> bytes:
+    async def answer(self, request: GetSnapshot, asker: ClientConnection | None) -> bytes:
         """Return the encoded answer to a request; `asker` is None for the node's own program, which needs no signature.
 
-        Raises:
-            MalformedMessage: the body is no `BackupRequest`.
-            Rejected: no operator has signed it, or the chunk is not here.
+        Raises Rejected if no operator has signed it, or the chunk is not here.
         """
-        request = BACKUP_REQUESTS.decode(body)
         if asker is not None:
             problem = self._authority_problem(request, asker.public_key)
             if problem:
@@ -100,28 +87,28 @@ class BackupServer:
             return SNAPSHOT_LISTS.encode(self._list(request.height))
         return BACKUP_CHUNKS.encode(await self._chunk(request.height, request.chunk))
 
-    def _authority_problem(self, request: BackupRequest, asker: bytes) -> str:
+    def _authority_problem(self, request: GetSnapshot, asker: bytes) -> str:
         """Return why a request lacks the authority of an operator of the present epoch; empty if it has that."""
-        if request.operator not in self._loop.replica.settings.genesis.config.operators.keys:
+        if request.operator not in self._driver.replica.settings.genesis.config.operators.keys:
             return "only operators of the group may fetch its state"
         is_valid = verify(request.operator, _permission_bytes(self._first, asker), request.signature)
         return "" if is_valid else "the operator's signature is not valid"
 
     def _held(self) -> tuple[tuple[CheckpointCertificate, MerkleRoot], ...]:
-        serving = self._loop.replica.serving
+        serving = self._driver.replica.serving
         return tuple(held for held in (serving.snapshot, serving.older_snapshot) if held is not None)
 
     def _list(self, height: int) -> SnapshotList:
         held = self._held()
         if height <= max((certificate.checkpoint.height for certificate, _ in held), default=0):
             return SnapshotList(held, 0)
-        self._loop.handle(SnapshotWanted(self._clock.now_ms(), height))
-        return SnapshotList(held, self._loop.replica.commits.positions_to_wanted_snapshot)
+        self._driver.handle(SnapshotWanted(self._clock.now_ms(), height))
+        return SnapshotList(held, self._driver.replica.commits.positions_to_wanted_snapshot)
 
     async def _chunk(self, height: int, number: int) -> ServedChunk:
         chunk = None
         if any(certificate.checkpoint.height == height for certificate, _ in self._held()):
-            self._loop.handle(SnapshotFetched(self._clock.now_ms()))
+            self._driver.handle(SnapshotFetched(self._clock.now_ms()))
             try:
                 chunk = await anyio.to_thread.run_sync(self._state.serve, height, number)
             except StorageError as error:

@@ -1,38 +1,32 @@
-"""Administrative requests to one node: status, explanation, reads, proofs, changes, profiles."""
-
-from collections.abc import Callable
+"""Administrative requests to one node: status, explanation, reads, proofs, changes, backups."""
 
 import anyio
 import msgspec
 
-from bftkit.client.admin_messages import (
-    COMMANDS,
-    EPOCH_HISTORIES,
-    PROOFS,
-    READS_ARE_ORDERED,
-    ROW_ANSWERS,
-    ROW_REQUESTS,
-    AdminRequest,
-    AdminResponse,
-)
+from bftkit.client import admin_messages
 from bftkit.errors import BftkitError, MalformedMessage, NotReady, Rejected
+from bftkit.execution.requests import Reason
 from bftkit.execution.state_machine import application_name
+from bftkit.member.disk import DISK_IS_FULL
+from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, ReadOutcome, query_state
 from bftkit.node.health.monitor import CHECK_S
-from bftkit.node.monitoring.metrics import NodeMetrics
-from bftkit.node.monitoring.profiler import Profiler
+from bftkit.node.monitoring.metrics import NodeMetrics, counters_of
 from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
-from bftkit.node.reconfig.dry_run import CHANGES, dry_run
+from bftkit.node.reconfig.dry_run import dry_run
 from bftkit.node.reconfig.epoch_history import epoch_history
-from bftkit.node.replica_loop import DISK_IS_FULL
-from bftkit.node.safety.freeze import FROZEN_VERBS
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import MissingLink, NodeStatus
 
-Reply = Callable[[AdminResponse], None]
-"""Called with the response to one request, now or later."""
+_ALWAYS_SERVED = (
+    admin_messages.GetStatus,
+    admin_messages.GetMachine,
+    admin_messages.GetExplanation,
+    admin_messages.GetEpochs,
+)
+"""What a node still answers when it is frozen or stops."""
 
 
 class AdminHandler:
@@ -41,92 +35,88 @@ class AdminHandler:
     def __init__(self, node: NodeView, metrics: NodeMetrics) -> None:
         self._node = node
         self._metrics = metrics
-        self.profiling: Profiler = Profiler(node.replica, node.audit)
 
-    async def take(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
+    async def take(self, ask: admin_messages.AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle a request; `asker` is None if it comes from the program that the node runs in.
 
-        Reads and profiles take long: `reply` is called after this has returned, so that later requests need not wait.
+        The reply to a linearizable read comes after this has returned.
         """
-        node = self._node
-        limits, spec = node.replica.settings.limits, node.replica.settings.spec
-        if ask.verb == "profile" and not node.request_handler.closed:
-            self.profiling.take(ask, reply, asker)
-            return
-        if ask.verb != "read":
-            reply(await self._answer_now(ask, asker))
-        elif len(ask.body) > limits.max_command_bytes:
-            reply(AdminResponse(ask.id, False, f"a query is longer than {limits.max_command_bytes} bytes".encode()))
-        elif not spec.answers_reads:
-            reply(AdminResponse(ask.id, False, READS_ARE_ORDERED.encode()))
-        elif node.replica.checkpoints.divergence:
-            reply(AdminResponse(ask.id, False, node.replica.checkpoints.divergence.encode(), retry=True))
-        else:
-            client = b"" if asker is None else asker.public_key
-            node.reads.read(ask.body, lambda outcome: reply(outcome.answer(ask)), client)
+        operation = ask.operation
+        if isinstance(operation, admin_messages.LinearizableQuery):
+            self.read(ask.id, operation.query, reply, b"" if asker is None else asker.public_key)
+        elif not isinstance(operation, admin_messages.Listen):
+            reply(await self._answer_now(ask.id, operation, asker))
 
-    async def _answer_now(self, ask: AdminRequest, asker: ClientConnection | None) -> AdminResponse:
+    def read(self, number: int, query: bytes, reply: Reply, client: bytes) -> None:
+        """Begin a linearizable read of the client with this key."""
+        longest = self._node.replica.settings.limits.max_command_bytes
+        if len(query) > longest:
+            reply(
+                admin_messages.AdminResponse(number, refusal=Reason.invalid(f"a query is longer than {longest} bytes"))
+            )
+        else:
+            self._node.reads.read(query, lambda outcome: reply(outcome.answer(number)), client)
+
+    async def _answer_now(
+        self,
+        number: int,
+        operation: admin_messages.NodeOperation | admin_messages.StaleQuery,
+        asker: ClientConnection | None,
+    ) -> admin_messages.AdminResponse:
         node = self._node
         height = node.apply_loop.executor.height
-        if node.request_handler.closed and ask.verb not in FROZEN_VERBS:
-            return AdminResponse(ask.id, False, node.request_handler.closed.encode(), height, retry=True)
-        if ask.verb == "status":
-            return AdminResponse(ask.id, True, msgspec.json.encode(await status_of(node)), height)
-        if ask.verb == "machine":
-            return AdminResponse(ask.id, True, msgspec.json.encode(node.machine()), height)
-        if ask.verb == "explain":
-            full = [f"It waits for {DISK_IS_FULL}."] if node.replica_loop.disk_is_full else []
-            sentences = [*node.health.explain(), *node.replica.explain(), *full, *node.freezer.explain()]
-            return AdminResponse(ask.id, True, msgspec.json.encode(sentences), height)
-        if ask.verb == "query" and node.apply_loop.is_replaying:
-            return AdminResponse(ask.id, False, REPLAYING.encode(), height, retry=True)
-        if ask.verb == "query":
-            try:
-                outcome: ReadOutcome = await node.apply_loop.call(query_state, node.apply_loop.executor, ask.body)
-            except BftkitError as error:  # of the database: the apply loop stops the node
-                return AdminResponse(ask.id, False, str(error).encode(), height, retry=True)
-            return outcome.answer(ask)
-        return await self._answer_about_log(ask, asker, height)
-
-    async def _answer_about_log(self, ask: AdminRequest, asker: ClientConnection | None, height: int) -> AdminResponse:
-        node = self._node
         try:
-            if ask.verb == "lineage":
-                history = epoch_history(node.changes, height, _number_in("an epoch", ask))
-                return AdminResponse(ask.id, True, EPOCH_HISTORIES.encode(history), height)
-            if ask.verb == "prove":
-                return AdminResponse(
-                    ask.id, True, PROOFS.encode(node.prover.prove(_number_in("a height", ask))), height
-                )
-            if ask.verb == "prove-row":
-                answer = await node.prover.prove_row(ROW_REQUESTS.decode(ask.body))
-                return AdminResponse(ask.id, True, ROW_ANSWERS.encode(answer), height)
-            if ask.verb == "backup":
-                return AdminResponse(ask.id, True, await node.backups.answer(ask.body, asker), height)
-            if ask.verb == "over":
-                return AdminResponse(
-                    ask.id, True, msgspec.json.encode(node.replica.changes.is_closed(ask.body)), height
-                )
-            if ask.verb == "change":
-                node.changes.order(COMMANDS.decode(ask.body), asker)
-                return AdminResponse(ask.id, True, b"", height)
-            if ask.verb == "rehearse":
+            if node.member.requests.closed and not isinstance(operation, _ALWAYS_SERVED):
+                raise NotReady(node.member.requests.closed)
+            if isinstance(operation, admin_messages.StaleQuery):
+                outcome = await self._query(operation.query)
+                return admin_messages.AdminResponse(number, outcome.body, outcome.height, outcome.refusal)
+            return admin_messages.AdminResponse(number, await self._perform(operation, asker, height), height)
+        except NotReady as error:
+            return admin_messages.AdminResponse(number, b"", height, Reason.unavailable(str(error)))
+        except (MalformedMessage, Rejected) as error:
+            return admin_messages.AdminResponse(number, b"", height, Reason.invalid(str(error)))
+
+    async def _query(self, query: bytes) -> ReadOutcome:
+        apply_loop = self._node.apply_loop
+        if apply_loop.is_replaying:
+            raise NotReady(REPLAYING)
+        try:
+            outcome: ReadOutcome = await apply_loop.call(query_state, apply_loop.executor, query)
+        except BftkitError as error:  # of the database: the apply loop stops the node
+            raise NotReady(str(error)) from error
+        return outcome
+
+    async def _perform(
+        self, operation: admin_messages.NodeOperation, asker: ClientConnection | None, height: int
+    ) -> bytes:
+        """Return the body of the response; raises Rejected or NotReady."""
+        node = self._node
+        match operation:
+            case admin_messages.GetStatus():
+                return msgspec.json.encode(await status_of(node))
+            case admin_messages.GetMachine():
+                return msgspec.json.encode(node.machine())
+            case admin_messages.GetExplanation():
+                full = [f"It waits for {DISK_IS_FULL}."] if node.member.disk.is_full else []
+                sentences = [*node.health.explain(), *node.replica.explain(), *full, *node.freezer.explain()]
+                return msgspec.json.encode(sentences)
+            case admin_messages.GetEpochs():
+                return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
+            case admin_messages.ProveBatch():
+                return admin_messages.PROOFS.encode(node.prover.prove(operation.height))
+            case admin_messages.ProveRow():
+                return admin_messages.ROW_ANSWERS.encode(await node.prover.prove_row(operation))
+            case admin_messages.SubmitChange():
+                node.changes.order(operation.command, asker)
+                return b""
+            case admin_messages.TryChange():
                 delays = self._metrics.consensus.finality_delay_ms
-                forecast = await dry_run(node.changes, node.apply_loop, delays, CHANGES.decode(ask.body))
-                return AdminResponse(ask.id, True, msgspec.json.encode(forecast), height)
-        except (MalformedMessage, Rejected, NotReady) as error:
-            return AdminResponse(ask.id, False, str(error).encode(), height, retry=isinstance(error, NotReady))
-        return AdminResponse(ask.id, False, f"unknown request {ask.verb[:40]!r}".encode(), height)
-
-
-def _number_in(what: str, ask: AdminRequest) -> int:
-    if not ask.body.isdigit() or len(ask.body) > _MOST_DIGITS:
-        raise MalformedMessage(f"{what} is written in decimal digits")
-    return int(ask.body)
-
-
-_MOST_DIGITS = 18
-"""Keeps epochs and heights within 64 bits."""
+                return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
+            case admin_messages.IsChangeClosed():
+                return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
+            case admin_messages.GetSnapshot():
+                return await node.backups.answer(operation, asker)
 
 
 async def _roots_unless_stalled(node: NodeView) -> tuple[int, bytes, bytes]:
@@ -159,12 +149,6 @@ async def status_of(node: NodeView) -> NodeStatus:
     names = settings.membership
     status, divergence = replica.status(), replica.checkpoints.divergence
     waiting_for = f"an operator: {divergence}" if divergence else status.waiting_for or None
-    counters = msgspec.structs.asdict(node.replica_loop.counters)
-    counters |= {"commands": node.apply_loop.commands, "verified": node.pipeline.counters.verified}
-    counters |= {"surplus": node.pipeline.counters.surplus}
-    counters |= {"rejected": node.pipeline.counters.rejected, "requests": node.request_handler.counters.requests}
-    counters |= {"reads": node.reads.count, "unheard": node.limits.dropped}
-    counters |= {"delayed_batches": node.limits.batches.delayed}
     working = NodeStatus(
         id=settings.name,
         versions=own_versions(),
@@ -173,7 +157,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         epoch=settings.epoch,
         application=application_name(node.apply_loop.executor.application),
         application_version=node.apply_loop.executor.application_version,
-        change=node.changes.phase() or None,
+        change=phase.text if (phase := node.changes.phase()) else None,
         view=status.view,
         mode=status.mode,
         leader=names.name(status.leader) if status.leader is not None else None,
@@ -186,7 +170,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         quorum=names.quorum.quorum,
         fault_model=names.fault_model,
         view_for_each_position=settings.spec.view_for_each_position,
-        waiting_for=DISK_IS_FULL if node.replica_loop.disk_is_full else waiting_for,
+        waiting_for=DISK_IS_FULL if node.member.disk.is_full else waiting_for,
         waiting_on=tuple(names.name(member) for member in status.waiting_on),
         peers=tuple(names.name(peer) for peer in settings.others if replica.peers.connected[peer]),
         unconnected={
@@ -195,16 +179,16 @@ async def status_of(node: NodeView) -> NodeStatus:
             if link.last_reason and not link.connected
         },
         awaits_confirmation=replica.incarnations.awaits_marks,
-        disk_full=node.replica_loop.disk_is_full,
+        disk_full=node.member.disk.is_full,
         different_states=divergence or None,
         address=(node.addresses and node.addresses.address) or None,
         client_address=(node.addresses and node.addresses.client_address) or None,
         peer_addresses=node.addresses.known() if node.addresses else {},
-        clients=node.request_handler.clients,
-        counters=counters,
+        clients=node.member.requests.clients,
+        counters=counters_of(node),
         stages=tuple(stages_of(node)),
-        last_rejection=node.pipeline.counters.last_rejection or None,
-        last_refusal=node.request_handler.counters.last_refusal or None,
+        last_rejection=node.member.ingress.last_rejection or None,
+        last_refusal=node.member.requests.last_refusal or None,
         audit=node.audit.head(),
         damage=node.damage or None,
         refusals=tuple(f"{each.address}: {each.reason}" for port in node.refusals for each in port.latest()),
@@ -212,6 +196,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         tls=node.uses_tls,
         frozen=None,
         stall=node.health.stalls.reason or None,
-        silent_peers=node.health.silent_peers,
+        stalled_command=node.health.stalls.stalled_command,
+        silent_peers=node.member.health.silent_peers,
     )
     return node.freezer.status(working)

@@ -5,22 +5,20 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-import anyio
 import msgspec
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.clock import Clock
-from bftkit.errors import WireError
 from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.authenticator import Authenticator, HelloFactory
 from bftkit.network.connection import FramedConnection, NetworkTuning
 from bftkit.network.credentials import CredentialFiles
 from bftkit.network.listener import Listener, OnRefused, Refusals, host_and_port
-from bftkit.network.priority_channel import CLIENTS
 from bftkit.node.safety.data_folder import room_for_clients
 from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit.wire.priority_channel import CLIENTS
 
 CLIENT_ROLES: Final = frozenset({"client", "admin"})
 """Roles in a certificate that may connect to this port."""
@@ -66,18 +64,26 @@ class ClientConnection:
         self._connection.close("answers are not read quickly enough", tell=True)
         return False
 
+    def pause_reading(self) -> None:
+        """Pass on no frames of this connection until `resume_reading`; this may be repeated."""
+        self._connection.pause_reading()
+
+    def resume_reading(self) -> None:
+        """End the pause, if there is one; frames come later, never within this call."""
+        self._connection.resume_reading()
+
     def close(self, reason: str) -> None:
         """End the connection and send the client the reason; unsent frames are lost."""
         self._connection.close(reason, tell=True)
 
 
 class ClientHandler(Protocol):
-    """Receives the frames of all clients: the node's `RequestHandler`."""
+    """Receives the frames of all clients."""
 
-    async def take_frames(self, connection: ClientConnection, frames: list[Frame], /) -> None:
-        """Handle frames, in the order in which the client sent them.
+    def take_frames(self, connection: ClientConnection, frames: list[Frame], /) -> None:
+        """Handle frames, in the order in which the client sent them; the event loop may call this outside any task.
 
-        The port reads from this client again only after this returns. It closes the connection on a `WireError`.
+        The port closes the connection on a `WireError`; `ClientListener.run` raises any other error.
         """
         ...
 
@@ -122,8 +128,7 @@ class ClientListener:
         self._addresses = addresses
         self._max_connections = room_for_clients(max_connections)
         self._per_key: Counter[bytes] = Counter()
-        self._handler: ClientHandler | None = None
-        self._announcement: bytes | None = None
+        self._announcements: dict[int, bytes] = {}
 
     @property
     def address(self) -> str:
@@ -149,9 +154,8 @@ class ClientListener:
             ConfigurationError: the address is in use.
         """
         await self._listener.open()
-        self._handler = handler
         task_status.started()
-        await self._listener.run(partial(self._serve, on_refused), on_refused)
+        await self._listener.run(partial(self._serve, handler, on_refused), on_refused)
 
     def broadcast(self, news: AdminResponse) -> None:
         """Send a response to all connections that did not request it, such as a new epoch."""
@@ -160,15 +164,15 @@ class ClientListener:
             connection.send([frame])
 
     def announce(self, news: AdminResponse) -> None:
-        """Send a response to all connections, and to each new one until the next call."""
-        self._announcement = reply_frame(FrameType.ADMIN_REPLY, news)
+        """Send a response to all connections, and to each new one until the next call with the same id."""
+        self._announcements[news.id] = reply_frame(FrameType.ADMIN_REPLY, news)
         self.broadcast(news)
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
         """Use renewed certificates for new connections."""
         self._endpoint.use_credentials(credentials)
 
-    async def _serve(self, on_refused: OnRefused, connection: FramedConnection) -> None:
+    async def _serve(self, handler: ClientHandler, on_refused: OnRefused, connection: FramedConnection) -> None:
         fault = self._limit_problem(connection)
         if fault is not None:
             host = host_and_port(connection.address)[0]
@@ -183,16 +187,17 @@ class ClientListener:
         client = ClientConnection(connection)
         self.connections.append(client)
         self._per_key[client.public_key] += 1
+        handler.connect(client)
+        if self._announcements:
+            client.send(list(self._announcements.values()))
         try:
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(connection.run)
-                await self._read(connection, client)
+            await connection.run(partial(handler.take_frames, client))
         finally:
-            connection.close("this side has stopped")
             self.connections.remove(client)
             self._per_key[client.public_key] -= 1
             if not self._per_key[client.public_key]:
                 del self._per_key[client.public_key]
+            handler.disconnect(client)
 
     def _limit_problem(self, connection: FramedConnection) -> str | None:
         """Return the limit that one more connection would exceed, or None."""
@@ -201,23 +206,6 @@ class ClientListener:
         if connection.peer.role == "client" and len(self.connections) >= self._max_connections:
             return f"more than {self._max_connections} clients"
         return None
-
-    async def _read(self, connection: FramedConnection, client: ClientConnection) -> None:
-        handler = self._handler
-        if handler is None:
-            return
-        handler.connect(client)
-        if self._announcement is not None:
-            client.send([self._announcement])
-        try:
-            while True:
-                await handler.take_frames(client, await connection.receive())
-        except WireError as error:
-            # If `receive` raised it, the connection has its reason already, and this call changes nothing.
-            connection.close(str(error), tell=True)
-        finally:
-            connection.close("this side has stopped")
-            handler.disconnect(client)
 
 
 def reply_frame(kind: FrameType, message: msgspec.Struct) -> bytes:

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Protocol
 
 import anyio
 from anyio import TASK_STATUS_IGNORED
@@ -17,8 +16,8 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import NotReady, OutcomeUnknown
+from bftkit.node.frontend.client_frames import ClientFrames
 from bftkit.node.frontend.local_reads import LocalReads
-from bftkit.node.frontend.request_handler import RequestHandler
 from bftkit.replica.batching.dissemination import NO_VOTE
 from bftkit.replica.explain import lack_of_members, lack_of_witnesses
 from bftkit.replica.outputs import Execute
@@ -30,9 +29,10 @@ from bftkit.wire.framing import HEADER_BYTES
 class LocalClient:
     """Serves the program that the node runs in, with one client whose only replica is this node."""
 
-    def __init__(self, replica: Replica, request_handler: RequestHandler, reads: LocalReads) -> None:
+    def __init__(self, replica: Replica, edge: ClientFrames, reads: LocalReads) -> None:
         self._replica = replica
-        self._requests = request_handler
+        self._edge = edge
+        self._requests = edge.requests
         self._reads = reads
         self._proofs = HeightProofs()
         self._client: Client | None = None
@@ -124,7 +124,7 @@ class LocalClient:
 
     def _require_vote(self) -> None:
         """Raise NotReady if this node takes no commands, because it is a learner or the members' states differ."""
-        problem = self._replica.checkpoints.divergence if self._replica.settings.has_vote else NO_VOTE
+        problem = self._replica.checkpoints.divergence if self._replica.settings.has_vote else NO_VOTE.text
         if problem:
             raise NotReady(problem)
 
@@ -137,7 +137,7 @@ class LocalClient:
             key,
             self._requests.domain,
             Quorum.of(FaultModel.CRASH, 1),
-            LocalConnector(key.public_key, self._requests),
+            LocalConnector(key.public_key, self._edge),
             ClientSettings(
                 names=(settings.name,),
                 max_command_bytes=config.limits.max_command_bytes,
@@ -157,7 +157,7 @@ class LocalClient:
 
 
 class LocalChannel:
-    """Pass reply frames from the node to the client; a `ReplyChannel` of the request handler."""
+    """Pass reply frames from the node to the client; the member's `Connection` for it."""
 
     def __init__(self, public_key: bytes, sink: ClientSink) -> None:
         self.public_key = public_key
@@ -169,21 +169,10 @@ class LocalChannel:
         self._sink.on_replies(0, [buffer[HEADER_BYTES:] for buffer in buffers])
         return True
 
+    def pause_reading(self) -> None:
+        """Do nothing: the session bounds what is in flight."""
 
-class Edge(Protocol):
-    """The methods of the node's `RequestHandler` that a local client uses."""
-
-    def connect(self, channel: LocalChannel) -> None:
-        """Add a channel for replies."""
-        ...
-
-    def disconnect(self, channel: LocalChannel) -> None:
-        """Remove the channel."""
-        ...
-
-    async def take(self, channel: LocalChannel, requests: Sequence[bytes]) -> None:
-        """Handle encoded requests. While the node refuses requests, each gets a reply that says so."""
-        ...
+    resume_reading = pause_reading
 
 
 class LocalConnector:
@@ -192,32 +181,27 @@ class LocalConnector:
     The client is built with a quorum of one, because a program trusts the node that it runs.
     """
 
-    def __init__(self, public_key: bytes, edge: Edge) -> None:
+    def __init__(self, public_key: bytes, edge: ClientFrames) -> None:
         self._public_key = public_key
         self._edge = edge
-        # The session bounds what is in flight, so this queue needs no bound of its own.
-        self._send, self._receive = anyio.create_memory_object_stream[Sequence[bytes]](math.inf)
+        self._channel: LocalChannel | None = None
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Pass requests on until cancelled."""
-        channel = LocalChannel(self._public_key, sink)
+        """Stay connected until cancelled."""
+        channel = self._channel = LocalChannel(self._public_key, sink)
         self._edge.connect(channel)
         try:
             sink.on_up(0)
             task_status.started()
-            async for requests in self._receive:
-                await self._edge.take(channel, requests)
+            await anyio.sleep_forever()
         finally:
+            self._channel = None
             self._edge.disconnect(channel)
-            self._send.close()
-            self._receive.close()
 
     def send(self, replica: int, requests: Sequence[bytes]) -> None:
-        """Queue encoded requests for the node."""
-        try:
-            self._send.send_nowait(requests)
-        except (anyio.BrokenResourceError, anyio.ClosedResourceError):
-            return
+        """Queue encoded requests for the member's next turn."""
+        if self._channel is not None:
+            self._edge.take(self._channel, requests)
 
     def ask(self, replica: int, question: bytes) -> bool:
         """Refuse admin requests: the program can call the node itself."""

@@ -4,7 +4,10 @@ from contextlib import suppress
 
 import anyio
 
-from bftkit.client.admin_messages import RowAnswer, RowRequest
+from bftkit.client.admin_messages import (
+    ProveRow,
+    RowAnswer,
+)
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES
 from bftkit.errors import ClientError, NotReady, Rejected, StorageError
@@ -66,7 +69,7 @@ class Prover:
             raise Rejected(f"the proof of height {height} has {size} bytes, and an answer at most {MOST_BYTES}")
         return InclusionProof(path, stable, body[0], bytes(body[1]))
 
-    async def prove_row(self, request: RowRequest) -> RowAnswer:
+    async def prove_row(self, request: ProveRow) -> RowAnswer:
         """Return the proof of a row at the stable checkpoint.
 
         Raises NotReady if that is older than the request allows, and Rejected if the application is not typed or the
@@ -93,7 +96,7 @@ class Prover:
     async def own_proof(self, first: Genesis, row: bytes, timeout: float) -> RowEvidence:
         """Return the evidence for a row, for the node's own program; raises as `Node.prove`."""
         deadline = anyio.current_time() + timeout
-        request = RowRequest(row, await self._local.barrier(timeout))
+        request = ProveRow(row, await self._local.barrier(timeout))
         while True:
             try:
                 answer = await self.prove_row(request)

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -17,11 +18,11 @@ import msgspec
 
 from bftkit.client.admin_messages import AVAILABILITY, AdminRequest, AdminResponse
 from bftkit.errors import WireError
-from bftkit.execution.requests import decode_request
+from bftkit.execution.requests import Reason, RefusalCode, decode_request
+from bftkit.member.requests import CLOSED_RETRY_MS, request_id
 from bftkit.network.connection import FramedConnection
 from bftkit.network.listener import Listener
 from bftkit.node.frontend.client_listener import reply_frame
-from bftkit.node.frontend.request_handler import CLOSED_RETRY_MS, request_id
 from bftkit.node.health.stalls import StallSampler
 from bftkit.wire.framing import Frame, FrameType
 
@@ -67,7 +68,7 @@ class StandIn:
     def _sample(self) -> str:
         frame = sys._current_frames().get(self._loop_thread)
         place = None if frame is None else f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name})"
-        return self._stalls.sample(time.monotonic(), place)
+        return self._stalls.sample(time.monotonic_ns() // 1_000_000, place)
 
     async def _stand_in(self, beats: int) -> None:
         async with anyio.create_task_group() as tasks:
@@ -86,22 +87,25 @@ class StandIn:
             connection.close(self._stalls.reason, tell=True)
         self._connections += 1
         try:
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(connection.run)
-                connection.send([reply_frame(FrameType.ADMIN_REPLY, self._refusal(AVAILABILITY))])
-                try:
-                    while True:
-                        connection.send([self._answer(frame) for frame in await connection.receive()])
-                except (WireError, msgspec.DecodeError, RecursionError) as error:
-                    connection.close(str(error), tell=True)
+            connection.send([reply_frame(FrameType.ADMIN_REPLY, self._refusal(AVAILABILITY))])
+            await connection.run(partial(self._refuse, connection))
         finally:
             self._connections -= 1
+
+    def _refuse(self, connection: FramedConnection, frames: list[Frame]) -> None:
+        try:
+            connection.send([self._answer(frame) for frame in frames])
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise WireError(str(error)) from error
 
     def _answer(self, frame: Frame) -> bytes:
         if frame.type is FrameType.ADMIN:
             return reply_frame(FrameType.ADMIN_REPLY, self._refusal(_decode_question(frame.payload).id))
         request = request_id(decode_request(frame.payload))
-        return reply_frame(FrameType.REPLY, request.busy(self._stalls.reason, CLOSED_RETRY_MS))
+        return reply_frame(FrameType.REPLY, request.busy(self._reason(), CLOSED_RETRY_MS))
 
     def _refusal(self, number: int) -> AdminResponse:
-        return AdminResponse(number, False, self._stalls.reason.encode(), retry=True)
+        return AdminResponse(number, msgspec.json.encode(self._stalls.stalled_command), refusal=self._reason())
+
+    def _reason(self) -> Reason:
+        return Reason(RefusalCode.STALLED, self._stalls.reason)

@@ -1,1 +1,1 @@
-"""Measures and profiles a node, and records its important events in an audit log."""
+"""Measures a node, and records its important events in an audit log."""

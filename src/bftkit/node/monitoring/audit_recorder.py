@@ -142,15 +142,6 @@ class AuditRecorder:
         event = request_event(AuditAction.CHANGE_SUBMITTED, self._replica.settings.genesis.config, command)
         self._record_once(event._replace(actors=(*event.actors, by), outcome="accepted"))
 
-    def profiled(self, seconds: int, operator: bytes, problem: str, asker: ClientConnection) -> None:
-        """Record a request for a profile; `problem` is the reason of a refusal."""
-        by, details = _actor_of(asker), {"seconds": seconds}
-        if problem:
-            self._record_once(Event(AuditAction.PROFILED, self._name, (by,), "refused", problem))
-            return
-        actors = (Actor("operator", key=operator.hex()), by)
-        self._record(Event(AuditAction.PROFILED, self._name, actors, "accepted", details=details))
-
     def snapshot_read(self, height: int, operator: bytes, problem: str, asker: ClientConnection) -> None:
         """Record that a client fetches the snapshot of a height; `problem` is the reason of a refusal."""
         by = _actor_of(asker)

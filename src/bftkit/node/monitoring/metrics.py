@@ -9,21 +9,31 @@ from bftkit.observability.metrics import CounterMetric, Gauge, Histogram, Regist
 FINALITY_BUCKETS_MS = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 200, 500, 1000, 2000, 5000, 10_000, 30_000)
 """Upper bounds of the buckets of the finality delay, in milliseconds."""
 
-_LOOP_COUNTERS = {
-    "turns": "Turns of the replica loop.",
+_OF_THE_NODE = {
+    "turns": "Turns of the member.",
+    "turn_us": "Microseconds that turns took, with the syncs and commands that ran within them.",
     "steps": "Inputs that the replica has handled.",
+    "received": "Messages received from peers.",
     "messages_sent": "Messages sent to peers.",
     "signatures": "Statements signed.",
+    "verified": "Signatures checked in messages of peers, also those found in the cache.",
     "fsyncs": "Syncs of the log.",
     "sync_us": "Microseconds that syncs of the log took.",
-    "sync_waited_us": "Microseconds between the request for a sync of the log and its start.",
     "blocks": "Decided positions with at least one batch.",
+    "commands": "Commands executed.",
+    "requests": "Requests of clients.",
+    "reads": "Reads that this node answered without the log.",
+    "rejected": "Invalid messages of peers.",
+    "foreign": "Messages of another group or epoch.",
+    "surplus": "Redundant votes of peers, dropped without verification.",
+    "unheard": "Messages dropped because their sender exceeded its rate limit.",
+    "delayed_batches": "Batches of other members that had to wait because their sender exceeded its allowance.",
     "dropped": "Frames dropped because the outbox was full or closed.",
     "disk_full": "Syncs that failed because the disk was full.",
-    "oversized": "Messages that were too large for a frame.",
-    "deferred": "Batch bodies and requests dropped while the disk lagged; their senders repeat them.",
+    "oversized": "Messages and replies that were too large for a frame.",
+    "deferred": "Messages and requests dropped while the disk lagged; their senders repeat them.",
 }
-"""Help texts of `ReplicaLoopCounters`, by field."""
+"""Help texts of `counters_of`, by name."""
 
 _STAGE_COUNTERS = {
     "items": "Items that a stage has taken.",
@@ -34,15 +44,8 @@ _STAGE_COUNTERS = {
 """Help texts of the sums in `Stage`, by field."""
 
 COUNTERS = {
-    "commands": "Commands executed.",
-    "requests": "Requests of clients.",
-    "reads": "Reads that this node answered without the log.",
-    "rejected": "Invalid messages of peers.",
-    "surplus": "Redundant votes of peers, dropped without verification.",
-    "unheard": "Messages dropped because their sender exceeded its rate limit.",
-    "delayed_batches": "Batches of other members that had to wait because their sender exceeded its allowance.",
+    **_OF_THE_NODE,
     "refused_connections": "Connections that either side refused.",
-    **_LOOP_COUNTERS,
     **{f"stage_{name}": text for name, text in _STAGE_COUNTERS.items()},
 }
 """Help texts of the counters `bftkit_NAME_total`, by name."""
@@ -60,6 +63,13 @@ GAUGES = {
     "stage_depth": "Items that wait at a stage.",
 }
 """Help texts of the gauges `bftkit_NAME`, by name."""
+
+
+def counters_of(node: NodeView) -> dict[str, int]:
+    """Return the events in a node since its start, by name."""
+    others = {"commands": node.apply_loop.commands, "reads": node.reads.count}
+    others["delayed_batches"] = node.member.limits.batches.delayed
+    return msgspec.structs.asdict(node.member.counters) | msgspec.structs.asdict(node.driver.counters) | others
 
 
 class ConsensusMetrics(msgspec.Struct, frozen=True):
@@ -100,24 +110,17 @@ class NodeMetrics:
         replica = node.replica
         _raise_to(self.consensus.committed_blocks, replica.commits.height)
         self.consensus.current_round.value = replica.engine.view
-        for name in _LOOP_COUNTERS:
-            self._count(name, getattr(node.replica_loop.counters, name))
-        self._count("commands", node.apply_loop.commands)
-        self._count("rejected", node.pipeline.counters.rejected)
-        self._count("surplus", node.pipeline.counters.surplus)
+        for name, count in counters_of(node).items():
+            self._count(name, count)
         self._count("refused_connections", node.audit.refusals)
-        self._count("unheard", node.limits.dropped)
-        self._count("delayed_batches", node.limits.batches.delayed)
-        self._count("requests", node.request_handler.counters.requests)
-        self._count("reads", node.reads.count)
         self._gauge("height", replica.commits.height)
         self._gauge("applied_height", node.apply_loop.executor.height)
         self._gauge("peers", sum(replica.peers.connected))
-        self._gauge("clients", node.request_handler.clients)
-        self._gauge("available", int(node.health.is_available))
-        self._gauge("waiting", int(bool(replica.status().waiting_for) or node.replica_loop.disk_is_full))
+        self._gauge("clients", node.member.requests.clients)
+        self._gauge("available", int(not node.member.health.problem))
+        self._gauge("waiting", int(bool(replica.status().waiting_for) or node.member.disk.is_full))
         self._gauge("frozen", int(node.freezer.is_frozen))
-        self._gauge("gate_depth", node.replica_loop.gate_depth)
+        self._gauge("gate_depth", node.member.disk.gate.depth)
         if node.certificate is not None:
             self._gauge("certificate_days_left", node.certificate.days_left())
         for stage in stages_of(node):

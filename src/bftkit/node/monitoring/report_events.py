@@ -3,26 +3,12 @@
 from bftkit.clock import Clock
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
-from bftkit.node.events import (
-    ChangeProgress,
-    DiskFull,
-    DiskHasSpace,
-    DiskScarce,
-    EngineChanged,
-    FellBehind,
-    LeaderChanged,
-    NodeEvent,
-    PeerMisbehaved,
-    PeerRefused,
-    ReachedOthers,
-    SignatureWithheld,
-    StateCertified,
-    StatesDiffer,
-)
-from bftkit.replica.outputs import Report
+from bftkit.member.health import PeerSilentReport, QuorumLostReport
+from bftkit.node import events
+from bftkit.replica import reports
 
 QUIET_MS = 60_000
-"""For how long no further misbehaviour of a member becomes an event: it could send any number of bad messages."""
+"""For how long a repeated report becomes no event: a member could send any number of bad messages."""
 
 REASONS_PER_ADDRESS = 8
 """Refusals of one address that become events within `QUIET_MS`, each with another reason."""
@@ -39,39 +25,45 @@ class ReportEvents:
         self._reported_ms: dict[tuple[str, str | None], int] = {}
         """When the misbehaviour of a member, or the refusal of an address, last became an event."""
 
-    def event(self, report: Report, membership: Membership, position: int) -> NodeEvent | None:
+    def event(self, report: reports.Report, membership: Membership, position: int) -> events.NodeEvent | None:  # noqa: PLR0911  # a table
         """Return the event for a report, or None; `position` is the last one that is decided here."""
-        detail, data = report.detail, report.data
-        match report.event:
-            case "view":
-                return LeaderChanged(_name(membership, data.leader), data.view)
-            case "epoch":
-                return EngineChanged(data.config.epoch, data.config.engine, data.start.height + 1)
-            case "change" | "unready":
-                return ChangeProgress(detail)
-            case "stable":
-                return StateCertified(data.position, data.checkpoint.height)
-            case "states differ":
-                return StatesDiffer(data, detail)
-            case "behind":
-                return FellBehind(detail)
-            case "caught up":
-                return ReachedOthers(position)
-            case "disk scarce":
-                return DiskScarce(*data)
-            case "disk full":
-                return DiskFull()
-            case "disk has space":
-                return DiskHasSpace()
-            case "unsigned":
-                return SignatureWithheld(detail)
-            case "rejected":
-                return self._misbehaviour(_name(membership, data), detail)
-            case "accused":
-                return self._misbehaviour(_name(membership, data.signer), "it signed two contradicting statements")
+        match report:
+            case reports.ViewReport():
+                return events.LeaderChanged(_name(membership, report.leader), report.view)
+            case reports.EpochReport(transition=transition):
+                return events.EngineChanged(
+                    transition.config.epoch, transition.config.engine, transition.start.height + 1
+                )
+            case reports.ChangeReport() | reports.UnreadyReport():
+                return events.ChangeProgress(report.detail)
+            case reports.StableReport(certificate=certificate):
+                return events.StateCertified(certificate.position, certificate.checkpoint.height)
+            case reports.StatesDifferReport():
+                return events.StatesDiffer(report.height, report.detail)
+            case reports.BehindReport():
+                return events.FellBehind(report.detail)
+            # Under load a member reaches the others many times before it keeps up with them.
+            case reports.CaughtUpReport() if report.certificate is not None or self._is_due(("caught up", None)):
+                return events.ReachedOthers(position)
+            case reports.DiskScarceReport():
+                return events.DiskScarce(report.free_bytes, report.missing_bytes)
+            case reports.DiskFullReport():
+                return events.DiskFull()
+            case reports.DiskHasSpaceReport():
+                return events.DiskHasSpace()
+            case PeerSilentReport():
+                return events.PeerSilent(report.peer)
+            case QuorumLostReport():
+                return events.QuorumLost(report.detail)
+            case reports.UnsignedReport():
+                return events.SignatureWithheld(report.detail)
+            case reports.RejectedReport():
+                return self._misbehaviour(_name(membership, report.sender), report.detail)
+            case reports.AccusedReport(evidence=evidence):
+                return self._misbehaviour(_name(membership, evidence.signer), "it signed two contradicting statements")
         return None
 
-    def refusal(self, address: str, reason: str) -> PeerRefused | None:
+    def refusal(self, address: str, reason: str) -> events.PeerRefused | None:
         """Return the event for a refused connection; None if it repeats one, or its address has caused too many."""
         now, repeated = self._clock.now_ms(), (f"refused: {reason}", address)
         if repeated in self._reported_ms and now < self._reported_ms[repeated] + QUIET_MS:
@@ -79,11 +71,11 @@ class ReportEvents:
         # Members and clients on one machine share an address, and the first of them must not hide the others.
         if any(self._is_due((f"refusal {number}", address)) for number in range(REASONS_PER_ADDRESS)):
             self._reported_ms[repeated] = now
-            return PeerRefused(address, reason)
+            return events.PeerRefused(address, reason)
         return None
 
-    def _misbehaviour(self, member: str | None, reason: str) -> PeerMisbehaved | None:
-        return PeerMisbehaved(member, reason) if self._is_due(("misbehaved", member)) else None
+    def _misbehaviour(self, member: str | None, reason: str) -> events.PeerMisbehaved | None:
+        return events.PeerMisbehaved(member, reason) if self._is_due(("misbehaved", member)) else None
 
     def _is_due(self, subject: tuple[str, str | None]) -> bool:
         now, last = self._clock.now_ms(), self._reported_ms.get(subject)

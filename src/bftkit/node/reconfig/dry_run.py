@@ -16,9 +16,6 @@ from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change, change_problem
 from bftkit.replica.epochs.readiness import check_engines_build, engines_of
 from bftkit.replica.replica import Replica
-from bftkit.wire.codec import Codec
-
-CHANGES: Codec[Change] = Codec(Change)
 
 ROUNDS = 3
 """Decisions in a pause, about: the last one of the epoch, the votes for the next epoch, and its first one."""

@@ -42,4 +42,4 @@ def _fitting(links: Sequence[EpochTransition]) -> Iterator[EpochTransition]:
 def epoch_notification(changes: Changes, height: int) -> AdminResponse:
     """Return the unsolicited answer that clients get when the node has entered another epoch."""
     history = epoch_history(changes, height, changes.replica.settings.epoch - 1)
-    return AdminResponse(NOTIFICATION, True, EPOCH_HISTORIES.encode(history), history.height)
+    return AdminResponse(NOTIFICATION, EPOCH_HISTORIES.encode(history), history.height)

@@ -78,7 +78,7 @@ class Proposer:
         Returns False where the group is busy with another change: then the caller tries again later.
         """
         epoch = self.replica.settings.epoch
-        phase = self.changes.phase() if self.has_key else ""
+        phase = self.changes.phase() if self.has_key else None
         if not phase and not requested.options and requested.engine == self.replica.settings.spec.name:
             return True
         # The caller repeats a request until it is settled, but the audit log needs it only once.
@@ -86,7 +86,7 @@ class Proposer:
             self._recorded = requested
             self._audit.wished(requested, is_proposed=self.has_key)
             if phase:
-                detail = f"{requested.why}: another change comes first ({phase})"
+                detail = f"{requested.why}: another change comes first ({phase.text})"
                 self._log("cluster_change", requested.engine, detail)
         if phase:
             return False

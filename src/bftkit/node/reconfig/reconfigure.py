@@ -8,12 +8,8 @@ from collections.abc import Callable, Sequence
 import anyio
 import anyio.to_thread
 
-from bftkit.client.admin_messages import OperatorsCommand
+from bftkit.client.admin_messages import ChangePhase, ChangeStep, OperatorsCommand
 from bftkit.client.reconfigure import (
-    ENDS_WITH,
-    NOT_READY,
-    PREPARING,
-    WAITS_FOR,
     ChangePending,
     EpochRecord,
     SwapRequest,
@@ -27,7 +23,7 @@ from bftkit.client.reconfigure import (
 )
 from bftkit.clock import Clock
 from bftkit.core.engine import EngineSpec
-from bftkit.errors import ConfigurationError, EngineError, NotReady, Rejected
+from bftkit.errors import EngineError, NotReady, Rejected
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
@@ -129,7 +125,7 @@ class Changes:
         if replica.epoch_end.position is not None:
             return f"epoch {genesis.config.epoch} has just ended"
         if not replica.settings.has_vote:
-            return NO_VOTE
+            return NO_VOTE.text
         if replica.checkpoints.divergence:
             return replica.checkpoints.divergence  # no quorum could sign what the next epoch starts from
         # A cancellation is ordered even if its change has not begun: a Byzantine member that has the signed request
@@ -207,8 +203,8 @@ class Changes:
                 came_first = f"another change came first: to {pending.change.config.engine}" if pending else ""
                 raise Rejected(taken_back or came_first or "the change was cancelled, or has lapsed")
             # Behind another change, this one may still begin until it is ordered: that counts as not ready, too.
-            phase = self.phase() if has_begun else ""
-            if phase and not phase.startswith((PREPARING, NOT_READY)):
+            phase = self.phase() if has_begun else None
+            if phase is not None and phase.step not in (ChangeStep.PREPARING, ChangeStep.NOT_READY):
                 unready_since = now_ms()
             elif timeout is not None and not taken_back and now_ms() - unready_since > 1_000 * timeout:
                 taken_back = self._take_back(phase, keys)
@@ -216,16 +212,16 @@ class Changes:
             raise Rejected("another change came first")
         return self.history()[epoch]
 
-    def _take_back(self, phase: str, keys: Sequence[SigningKey]) -> str:
+    def _take_back(self, phase: ChangePhase | None, keys: Sequence[SigningKey]) -> str:
         """Have the pending change cancelled, and return why; raises ChangePending where ours has not begun."""
         replica = self.replica
         pending = replica.changes.open
-        if pending is None or not phase:
+        if pending is None or phase is None:
             raise ChangePending("the change was not ordered in time; it may still come")
         missing, members = replica.next_epoch.pending_step()
         names = ", ".join(replica.settings.membership.name(member) for member in members)
         self.order(cancel(replica.settings.genesis, pending.change.digest(), keys))
-        reason = phase if phase.startswith(NOT_READY) else f"it waits for {missing}: {names}"
+        reason = phase.text if phase.step is ChangeStep.NOT_READY else f"it waits for {missing}: {names}"
         return f"{reason}; the change is taken back"
 
     # -- epochs -----------------------------------------------------------------------------------
@@ -235,9 +231,9 @@ class Changes:
         self._has_stopped = True
         self._entered.set()
 
-    def enter(self, output: EnterEpoch) -> SigningKey:
-        """Follow the replica into an epoch, and return the key with which this node signs there; see `follow`."""
-        key = self.follow(output.settings)
+    def enter(self, output: EnterEpoch) -> None:
+        """Follow the replica into an epoch; see `follow`."""
+        self.follow(output.settings)
         if self._last_executed:
             epoch, passed = output.handoff.config.epoch, self._parts.clock.now_ms() - self._last_executed
             self._handovers[epoch] = passed
@@ -245,30 +241,18 @@ class Changes:
                 self._pauses.setdefault(epoch, passed)  # no command waits, so the pause ends here
         entered, self._entered = self._entered, anyio.Event()
         entered.set()
-        return key
 
     async def next_epoch(self) -> None:
         """Wait until this node enters another epoch, or stops."""
         await self._entered.wait()
 
-    def follow(self, settings: ReplicaSettings) -> SigningKey:
-        """Connect to the members of an epoch, and return the signing key that the epoch lists for this node.
-
-        Raises ConfigurationError where this node does not have that key.
-        """
-        parts, membership = self._parts, settings.membership
-        registered = membership.public_key(settings.own)
-        own_keys = (parts.key,) if parts.key.public_key == registered else parts.later_keys()
-        key = next((key for key in own_keys if key.public_key == registered), None)
-        if key is None:
-            raise ConfigurationError(
-                f"epoch {settings.epoch} knows {settings.name} by the key {registered.hex()}, which is not here"
-            )
+    def follow(self, settings: ReplicaSettings) -> None:
+        """Connect to the members of an epoch, with the key that it lists for this node."""
+        parts, membership, key = self._parts, settings.membership, self._parts.key_in(settings)
         parts.transport.change_members({member.name: member.public_key for member in membership.replicas})
         if parts.addresses is not None:
             parts.addresses.use_key(key)
         parts.on_epoch(settings.genesis.config, key)
-        return key
 
     def executed(self, jobs: Sequence[Execute]) -> None:
         """Note executed positions: the first one with commands ends the pause of its epoch."""
@@ -294,27 +278,26 @@ class Changes:
         measured = {epoch: [(pause_ms, handover_ms)] for epoch, pause_ms, handover_ms in self.pauses()}
         return epoch_records(self._parts.first_genesis, self.replica.transitions, measured)
 
-    def phase(self) -> str:
-        """Return how far this node is with a change; empty where none is pending.
-
-        Clients read the beginnings of these texts, see `bftkit.client.reconfigure`.
-        """
+    def phase(self) -> ChangePhase | None:
+        """Return how far this node is with a change; None where none is pending."""
         replica = self.replica
         pending = replica.changes.open
         if replica.next_epoch.genesis is not None:
-            return "certifying"
+            return ChangePhase(ChangeStep.CERTIFYING, "certifying")
         if replica.epoch_end.position is not None:
-            return "sealed"
+            return ChangePhase(ChangeStep.SEALED, "sealed")
         if pending is None:
-            return ""
+            return None
         if replica.readiness.problem:
-            return f"{NOT_READY}{replica.readiness.problem}"
+            return ChangePhase(ChangeStep.NOT_READY, f"not ready: {replica.readiness.problem}")
         if pending.ends_at:
-            return f"{ENDS_WITH}{pending.ends_at}"
+            return ChangePhase(ChangeStep.END_ORDERED, f"ends with height {pending.ends_at}")
         if not pending.change.not_before_ms:
-            return PREPARING
+            return ChangePhase(ChangeStep.PREPARING, "preparing")
         time = date_of(pending.change.not_before_ms).isoformat()
-        return f"{WAITS_FOR}{time}" if replica.readiness.enough_ready(pending) else f"{PREPARING}, for {time}"
+        if replica.readiness.enough_ready(pending):
+            return ChangePhase(ChangeStep.WAITS_FOR_TIME, f"waits for {time}")
+        return ChangePhase(ChangeStep.PREPARING, f"preparing, for {time}")
 
 
 class TimeOfDay:

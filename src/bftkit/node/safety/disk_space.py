@@ -11,7 +11,7 @@ import anyio.to_thread
 from bftkit.clock import Clock
 from bftkit.errors import StorageError
 from bftkit.node.disk import ReplicaDisk
-from bftkit.node.replica_loop import ReplicaLoop
+from bftkit.node.driver import MemberDriver
 from bftkit.replica.inputs import DiskMeasured
 from bftkit.replica.sync.log_budget import SEGMENTS
 from bftkit.storage.wal.log import SEGMENT_BYTES
@@ -25,13 +25,13 @@ def free_bytes_in(folder: Path) -> int:
 
 
 async def measure_disk(
-    free_bytes: Callable[[], int] | None, disk: ReplicaDisk, loop: ReplicaLoop, clock: Clock
+    free_bytes: Callable[[], int] | None, disk: ReplicaDisk, driver: MemberDriver, clock: Clock
 ) -> None:
     """Pass measurements to the replica and fit the log's segments to its limit, until cancelled."""
     limiter = anyio.CapacityLimiter(1)
 
     def fit_segments() -> None:
-        disk.log.segment_bytes = min(SEGMENT_BYTES, loop.replica.log_budget.limit // SEGMENTS)
+        disk.log.segment_bytes = min(SEGMENT_BYTES, driver.replica.log_budget.limit // SEGMENTS)
 
     fit_segments()
     while free_bytes is not None:
@@ -41,6 +41,6 @@ async def measure_disk(
                 lambda: (free_bytes(), disk.state.total_bytes()), abandon_on_cancel=True, limiter=limiter
             )
             measured = DiskMeasured(clock.now_ms(), free, disk.log.total_bytes, snapshots)
-            loop.handle(measured)
+            driver.handle(measured)
         fit_segments()  # before the pause, in which one long segment could fill a scarce disk
         await anyio.sleep(MEASURE_EVERY_S)

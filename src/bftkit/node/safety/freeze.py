@@ -23,13 +23,15 @@ from bftkit.node.safety.divergence_bundle import DivergenceReport, LoggedBatch, 
 from bftkit.node.safety.reexecution import find_first_difference
 from bftkit.observability.node_status import FirstDifference, Freeze, NodeStatus
 from bftkit.reconfig.epoch_chain import epoch_at
-from bftkit.replica.outputs import DivergedState, Report
 from bftkit.replica.replica import Replica
+from bftkit.replica.reports import (
+    DivergedReport,
+    DivergedState,
+    ForgotReport,
+)
 from bftkit.replica.rollback.incarnation import ProgressMark
 from bftkit.storage.atomic_write import join
 
-FROZEN_VERBS = ("status", "machine", "explain", "lineage")
-"""Admin requests that a frozen node still answers."""
 PAIRS_IN_BLOCK = 1024
 """Keys with their digests in one block of the bundle."""
 WAY_OUT = (
@@ -108,13 +110,13 @@ class Freezer:
         """Return whether the node is frozen."""
         return self.begun.is_set()
 
-    def begin(self, report: Report) -> BftkitError:
+    def begin(self, report: DivergedReport | ForgotReport) -> BftkitError:
         """Freeze the node because of a report, and return the error for its callers. The replica has halted itself."""
         failure: BftkitError
-        if isinstance(report.data, ProgressMark):
-            self.forgot, failure = report.data, DiskRolledBack(f"{report.detail}. {WAY_OUT}")
+        if isinstance(report, ForgotReport):
+            self.forgot, failure = report.mark, DiskRolledBack(f"{report.detail}. {WAY_OUT}")
         else:
-            self.states, failure = report.data, StateDiverged(report.detail)
+            self.states, failure = report.states, StateDiverged(report.detail)
         self._apply_loop.stop()
         self.begun.set()
         return failure

@@ -181,10 +181,11 @@ class BodyIndex:
         self.arrived.append(body.ref)
         # Only requested bodies count: they show that peers are answering, so that `ask_again` need not repeat every
         # request.
-        self._arrived |= digest in self._wanted
-        if digest in self._wanted and self._wanted[digest].asked > 1:
-            self._requested_again.add(digest)
-        self._stop_fetching(digest)
+        if digest in self._wanted:
+            self._arrived = True
+            if self._wanted[digest].asked > 1:
+                self._requested_again.add(digest)
+            self._stop_fetching(digest)
 
     def store_command(self, body: BatchBody) -> None:
         """Keep the reconfiguration command of a control batch for as long as its body is here."""

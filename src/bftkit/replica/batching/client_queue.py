@@ -29,18 +29,19 @@ class RequestQueue:
     ten times as much as another gets no more than the other once there is not enough room for both.
     """
 
-    __slots__ = ("_count", "_queues", "commands", "size")
+    __slots__ = ("_queues", "commands", "count", "size")
 
     def __init__(self) -> None:
         self._queues: OrderedDict[bytes, _ClientQueue] = OrderedDict()
-        self._count = 0
+        self.count: int = 0
+        """Number of requests."""
         self.size: int = 0
         """Length of all requests in bytes."""
         self.commands: int = 0
         """Commands in all requests."""
 
     def __len__(self) -> int:
-        return self._count
+        return self.count
 
     def __iter__(self) -> Iterator[Submission]:
         for queue in self._queues.values():
@@ -55,7 +56,7 @@ class RequestQueue:
         queue.size += len(request.data)
         self.size += len(request.data)
         self.commands += request.count
-        self._count += 1
+        self.count += 1
 
     def first(self) -> Submission:
         """Return the next request without removing it; the queue must not be empty."""
@@ -108,7 +109,7 @@ class RequestQueue:
         queue.size -= len(request.data)
         self.size -= len(request.data)
         self.commands -= request.count
-        self._count -= 1
+        self.count -= 1
         # This also deletes the unused credit of the client: deficit round robin gives credit only to clients with
         # waiting requests.
         if not queue.requests:
@@ -117,4 +118,4 @@ class RequestQueue:
     def clear(self) -> None:
         """Remove all requests."""
         self._queues.clear()
-        self._count = self.size = self.commands = 0
+        self.count = self.size = self.commands = 0

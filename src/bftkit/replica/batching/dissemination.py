@@ -21,7 +21,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable, SuspectLeader
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Broadcast, FetchBatches
-from bftkit.execution.requests import OVERLOADED
+from bftkit.execution.requests import OVERLOADED, Reason
 from bftkit.reconfig.commands import AnyControl, encode_control
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.mempool import Mempool
@@ -30,7 +30,10 @@ from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.inputs import PauseBatches, Submitted
 from bftkit.replica.messages import FetchBodies, OfferBodies
-from bftkit.replica.outputs import DeleteBodies, Refuse, Report
+from bftkit.replica.outputs import DeleteBodies, Refuse
+from bftkit.replica.reports import (
+    QuotaFullReport,
+)
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.log_budget import LogBudget
 from bftkit.replica.sync.serving import SyncServer
@@ -39,11 +42,7 @@ FETCH_TIMER = "replica/fetch"
 """Requests missing bodies from the next source."""
 
 
-BEYOND_QUOTA = "a batch beyond its origin's quota"
-"""Reason in the report of a rejected body whose origin has too many uncommitted batches."""
-
-
-NO_VOTE = "this replica is a learner: members take commands"
+NO_VOTE = Reason.unavailable("this replica is a learner: members take commands")
 """Reason for which a learner refuses requests."""
 
 
@@ -89,16 +88,14 @@ class Dissemination:
         retry_ms = self._context.settings.tuning.progress_ms
         for submission in event.submissions:
             if not self._context.settings.has_vote:
-                problem: str | None = NO_VOTE
+                problem: Reason | None = NO_VOTE
             elif divergence:
-                problem = divergence
+                problem = Reason.unavailable(divergence)
             else:
                 # While execution lags, further requests would only lengthen the queue of decided batches.
                 problem = OVERLOADED if self._is_overloaded() else self._mempool.admit(submission)
             if problem is not None:
-                # These are temporary, and another member may accept the request at once.
-                may_retry = problem in (OVERLOADED, NO_VOTE, divergence)
-                self._context.emit(Refuse(submission.token, problem, retry_ms if may_retry else 0))
+                self._context.emit(Refuse(submission.token, problem, retry_ms if problem.is_temporary else 0))
         self._context.emit(*(Refuse(token, OVERLOADED, retry_ms) for token in self._mempool.evicted))
         self._mempool.evicted.clear()
 
@@ -186,7 +183,7 @@ class Dissemination:
         self._bodies.cancel_fetch(ref.digest)
         if sender == ref.origin and self._mempool.note_verdict(sender, rejected=True):
             # No proof of misbehaviour: if this replica lags, it still counts batches that the others have committed.
-            self._context.emit(Report("quota full", BEYOND_QUOTA, sender))
+            self._context.emit(QuotaFullReport("a batch beyond its origin's quota", sender))
 
     def _store(self, body: BatchBody, charged: ReplicaIndex | None) -> None:
         """Append a body to the log; until it is committed, it counts against the quota of member `charged`.
@@ -227,21 +224,26 @@ class Dissemination:
 
     def use_bodies(self) -> None:
         """Inform the engine of arrived bodies, which it may now vote for or propose."""
-        # A body may have been discarded in the same step in which it arrived.
-        arrived = [ref for ref in self._bodies.arrived if self._bodies.holds(ref)]
-        self._bodies.arrived.clear()
-        # The engine needs a body that was committed in the meantime only if it requested that body.
-        asked = [ref.digest for ref in arrived if self.requested.pop(ref.digest, None) is not None]
-        self._make_available(
-            tuple(ref for ref in arrived if ref.digest in asked or not self._bodies.is_committed(ref.digest))
-        )
+        bodies, needed = self._bodies, list[BatchRef]()
+        for ref in bodies.arrived:
+            if not bodies.holds(ref):
+                continue  # it was discarded in the same step in which it arrived
+            # The engine needs a body that was committed in the meantime only if it requested that body.
+            if self.requested.pop(ref.digest, None) is not None or not bodies.is_committed(ref.digest):
+                needed.append(ref)
+        bodies.arrived.clear()
+        self._make_available(needed)
 
-    def _make_available(self, refs: tuple[BatchRef, ...]) -> None:
+    def _make_available(self, refs: Sequence[BatchRef]) -> None:
         """Tell the engine which bodies have arrived, new batches apart from committed ones."""
-        for decided in (False, True):
-            part = tuple(ref for ref in refs if self._bodies.is_committed(ref.digest) is decided)
-            if part:
-                self._host.queue(BatchesAvailable(self._context.now, part, decided=decided))
+        new: list[BatchRef] = []
+        decided: list[BatchRef] = []
+        for ref in refs:
+            (decided if self._bodies.is_committed(ref.digest) else new).append(ref)
+        if new:
+            self._host.queue(BatchesAvailable(self._context.now, tuple(new)))
+        if decided:
+            self._host.queue(BatchesAvailable(self._context.now, tuple(decided), decided=True))
 
     # -- Fetch and serve bodies ---------------------------------------------------------------------
 
@@ -357,12 +359,14 @@ class Dissemination:
 
     def on_decided(self, entry: CommitEntry) -> None:
         """Record that batches were committed; fetch missing bodies from the signers of the proof."""
+        missing: list[BatchRef] = []
         for ref in entry.refs:
             self._bodies.record_commit(ref, entry.position)
             self._mempool.committed(ref)
-        missing = tuple(ref for ref in entry.refs if not self._bodies.is_known(ref.digest))
+            if not self._bodies.is_known(ref.digest):
+                missing.append(ref)
         if missing:
-            self.fetch(missing, entry.proof.certificate.signers if entry.proof.certificate else ())
+            self.fetch(tuple(missing), entry.proof.certificate.signers if entry.proof.certificate else ())
 
     def on_decided_before(self, entry: CommitEntry) -> list[BatchRef]:
         """Record that batches were committed earlier, as a peer has proven; return those that are here."""

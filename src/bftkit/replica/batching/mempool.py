@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from bftkit.core.batch import BatchBody, BatchRef, make_batch
 from bftkit.core.ids import ReplicaIndex
-from bftkit.execution.requests import MAX_REQUESTS
+from bftkit.execution.requests import MAX_REQUESTS, OVERLOADED, Reason
 from bftkit.replica.batching.client_queue import RequestQueue
 from bftkit.replica.inputs import Submission
 from bftkit.replica.settings import ReplicaSettings
@@ -75,7 +75,7 @@ class Mempool:
             return True
         return not self._collecting.is_heaviest(client, size)
 
-    def admit(self, submission: Submission) -> str | None:
+    def admit(self, submission: Submission) -> Reason | None:
         """Add a request; return the reason if it is rejected. Retransmissions of one in progress are accepted."""
         # Retransmissions come before the limits: the request is in the mempool already, so another copy needs no room.
         repeats = self._known_keys.get(submission.key)
@@ -84,19 +84,19 @@ class Mempool:
                 self._known_keys[submission.key] = (*repeats, submission.token)
             return None
         if len(submission.data) + _ARRAY_HEADER_BYTES > self._settings.limits.max_batch_bytes:
-            return "the request is larger than a batch"
+            return Reason.invalid("the request is larger than a batch")
         size, max_bytes = len(submission.data), self._settings.tuning.collect_bytes
         for displaced in self._collecting.evict_for(submission.client, size, max_bytes):
             self.evicted += self._forget_request(displaced)
         if self._collecting.size + size > max_bytes:
-            return "overloaded"
+            return OVERLOADED
         self._known_keys[submission.key] = ()
         self._collecting.append(submission)
         return None
 
     def fits_in_flight(self, most_bytes: int) -> bool:
         """Return whether the next request fits beside the own undecided batches; True if there is none of these."""
-        if not self._keys_of_batch or not self._collecting:
+        if not self._keys_of_batch or not self._collecting.count:
             return True
         return self._bytes_in_flight + len(self._collecting.first().data) <= most_bytes
 
@@ -114,7 +114,7 @@ class Mempool:
         """
         made: list[BatchBody] = []
         tuning = self._settings.tuning
-        while self._collecting and len(made) < most and self.fits_in_flight(most_bytes):
+        while self._collecting.count and len(made) < most and self.fits_in_flight(most_bytes):
             in_flight = len(self._keys_of_batch)
             if in_flight >= tuning.max_batches_in_flight:
                 break
@@ -139,7 +139,7 @@ class Mempool:
         count = 0
         # Stop at the first request that does not fit. If shorter ones could overtake it, a long request might wait for
         # ever.
-        while self._collecting and len(self._collecting.first().data) <= room and len(chosen) < MAX_REQUESTS:
+        while self._collecting.count and len(self._collecting.first().data) <= room and len(chosen) < MAX_REQUESTS:
             if chosen and count >= share and count + self._collecting.first().count > self._quick_commands:
                 break
             submission = self._collecting.popleft()
@@ -255,7 +255,7 @@ class Mempool:
     @property
     def waiting_requests(self) -> int:
         """Return the number of requests that are not in a batch yet."""
-        return len(self._collecting)
+        return self._collecting.count
 
     @property
     def batched_requests(self) -> int:

@@ -13,7 +13,9 @@ from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_timer import arm_epoch_timer
 from bftkit.replica.epochs.readiness import Readiness
-from bftkit.replica.outputs import Report
+from bftkit.replica.reports import (
+    ChangeReport,
+)
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.serving import SyncServer
 
@@ -101,6 +103,6 @@ class EpochEnd:
         self._commits.keep_state_at_end(keeps_final_state(settings.genesis.config, change.change.config))
         # From here on this replica signs nothing in the old epoch but the transition.
         self._host.close_epoch()
-        self._context.emit(Report("change", f"epoch {settings.epoch} has ended with height {height}"))
+        self._context.emit(ChangeReport(f"epoch {settings.epoch} has ended with height {height}"))
         self._serving.send_last_commits()
         arm_epoch_timer(self._context)

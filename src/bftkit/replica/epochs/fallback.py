@@ -29,7 +29,9 @@ from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_timer import arm_epoch_timer
 from bftkit.replica.epochs.stall_detector import StallDetector
 from bftkit.replica.messages import NoProgress, TransitionVote
-from bftkit.replica.outputs import Report
+from bftkit.replica.reports import (
+    ChangeReport,
+)
 from bftkit.replica.sync.commit_log import CommitLog
 
 
@@ -116,7 +118,7 @@ class EpochFallback:
         self._stall.reset()
         epoch, engine = self._context.settings.epoch, genesis.config.engine
         reason = f"epoch {epoch} commits nothing: this replica votes to continue with {engine}"
-        self._context.emit(Report("change", reason))
+        self._context.emit(ChangeReport(reason))
         # Before the signature: the guard now refuses every vote of the engine, so this member cannot help to commit a
         # batch in an epoch that it has signed as empty.
         self._host.close_epoch()

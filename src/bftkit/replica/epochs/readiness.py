@@ -32,7 +32,11 @@ from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_timer import arm_epoch_timer
 from bftkit.replica.inputs import EngineLoaded, OrderControlCommand, TimeReached
 from bftkit.replica.messages import ReadyVote, TimeReachedVote
-from bftkit.replica.outputs import AwaitTime, LoadEngine, Report
+from bftkit.replica.outputs import AwaitTime, LoadEngine
+from bftkit.replica.reports import (
+    ChangeReport,
+    UnreadyReport,
+)
 from bftkit.replica.settings import ReplicaSettings
 
 
@@ -81,15 +85,15 @@ class Readiness:
         change = self._changes.open
         self.problem = ""
         if change is None:
-            self._context.emit(Report("change", "the reconfiguration was cancelled, or has expired"))
+            self._context.emit(ChangeReport("the reconfiguration was cancelled, or has expired"))
             return
         config = change.change.config
         # The end of the epoch is ordered for a later height, so no more votes are needed.
         if change.ends_at:
             epoch = self._context.settings.epoch
-            self._context.emit(Report("change", f"epoch {epoch} ends with height {change.ends_at}"))
+            self._context.emit(ChangeReport(f"epoch {epoch} ends with height {change.ends_at}"))
             return
-        self._context.emit(Report("change", f"preparing epoch {config.epoch} with {config.engine}"))
+        self._context.emit(ChangeReport(f"preparing epoch {config.epoch} with {config.engine}"))
         missing = [name for name in engines_of(config) if name not in self.engines]
         self._context.emit(*map(LoadEngine, missing))
         if change.change.not_before_ms:
@@ -142,7 +146,7 @@ class Readiness:
         """Report once why this replica could not run the next epoch, for `cluster status` and the log."""
         if self.problem != problem:
             self.problem = problem
-            self._context.emit(Report("unready", problem))
+            self._context.emit(UnreadyReport(problem))
 
     def on_ready_vote(self, sender: ReplicaIndex, message: ReadyVote) -> None:
         """Count a ready vote, and order the end of the epoch if it was the last one missing."""

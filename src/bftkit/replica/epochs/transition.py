@@ -44,7 +44,13 @@ from bftkit.replica.epochs.readiness import Readiness
 from bftkit.replica.epochs.skip_epochs import index_after, later_transitions, path_around_unproven_log
 from bftkit.replica.inputs import EngineLoaded
 from bftkit.replica.messages import EpochTransitions, TransitionVote, first_links
-from bftkit.replica.outputs import DivergedState, EnterEpoch, LoadEngine
+from bftkit.replica.outputs import EnterEpoch, LoadEngine
+from bftkit.replica.reports import (
+    DivergedReport,
+    DivergedState,
+    HaltedReport,
+    LeftReport,
+)
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.checkpoints import Checkpoints, report_divergence
 from bftkit.replica.sync.commit_log import CommitLog
@@ -121,7 +127,7 @@ class NextEpoch:
         if event.spec is not None:
             self._readiness.engines[event.name] = event.spec
         elif event.name == self._required_engine:
-            self._context.halt(f"the next epoch needs {event.name}: {event.problem}")
+            self._context.stop(HaltedReport(f"the next epoch needs {event.name}: {event.problem}"))
         if self._proven or self.genesis is not None or self._fallback.has_signed:
             self.try_enter()
         else:
@@ -204,11 +210,11 @@ class NextEpoch:
             return
         epoch = context.settings.epoch
         if link.fell_back and self._commits.position > context.settings.start:
-            context.halt(f"epoch {epoch} was abandoned as empty, but this replica holds a commit of it")
+            context.stop(HaltedReport(f"epoch {epoch} was abandoned as empty, but this replica holds a commit of it"))
             return
         if own is not None and not link.fell_back and link.genesis() != own:
             reason = f"the state at the end of epoch {epoch} differs from the one that a quorum certified"
-            context.halt(reason, DivergedState(own.start, link.start))
+            context.stop(DivergedReport(reason, DivergedState(own.start, link.start)))
             return
         if index_after(context.settings, link) is None:
             self._leave_or_rejoin(self._proven or (link,))
@@ -232,7 +238,7 @@ class NextEpoch:
         try:
             return self._context.settings.after(link.genesis(), spec)
         except ValueError as error:
-            self._context.halt(f"it cannot run epoch {link.config.epoch}: {error}")
+            self._context.stop(HaltedReport(f"it cannot run epoch {link.config.epoch}: {error}"))
             return None
 
     def _enter(self, settings: ReplicaSettings, link: EpochTransition) -> None:
@@ -312,7 +318,7 @@ class NextEpoch:
         is_late = self._announced_by and context.now - self._removed_since >= LEAVE_TIMEOUT_MS
         if is_late or self._announced_by.bit_count() >= context.settings.membership.quorum.weak:
             if not context.halted:
-                context.stop("left", f"it is no member of epoch {context.settings.epoch + 1}")
+                context.stop(LeftReport(f"it is no member of epoch {context.settings.epoch + 1}"))
             return
         if again:
             context.emit(Broadcast(EpochTransitions(first_links(self._proven))))

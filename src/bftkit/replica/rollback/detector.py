@@ -11,6 +11,9 @@ from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replica.epochs.transition import NextEpoch
 from bftkit.replica.messages import PeerStatus
+from bftkit.replica.reports import (
+    ForgotReport,
+)
 from bftkit.replica.rollback.incarnation import ProgressMark
 from bftkit.replica.rollback.tracker import IncarnationTracker
 from bftkit.replica.sync.checkpoints import Checkpoints
@@ -106,4 +109,4 @@ class RollbackDetector:
                 "records; its log lacks them, so its disk was restored from a backup, or another process uses its "
                 "identity"
             )
-        self._context.stop("forgot", reason, mark)
+        self._context.stop(ForgotReport(reason, mark))

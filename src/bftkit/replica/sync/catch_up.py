@@ -19,7 +19,9 @@ from bftkit.replica.decisions import Decisions
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.messages import Commits, FetchCommits, FetchState
-from bftkit.replica.outputs import Report
+from bftkit.replica.reports import (
+    CaughtUpReport,
+)
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.state_transfer import StateTransfer
@@ -137,7 +139,7 @@ class CatchUp:
             self.request_from(sender)
             arm_sync(context)
         else:
-            context.emit(Report("caught up", f"position {commits.position}"))
+            context.emit(CaughtUpReport(f"position {commits.position}"))
 
     def request_from(self, peer: ReplicaIndex) -> None:
         """Request the next commits from a peer that has just sent something useful."""

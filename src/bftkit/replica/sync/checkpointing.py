@@ -11,8 +11,14 @@ from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.inputs import SnapshotInstalled, SnapshotSaved
 from bftkit.replica.messages import CheckpointVote, FetchState
-from bftkit.replica.outputs import DivergedState, Report, SaveSnapshot, Trim
+from bftkit.replica.outputs import SaveSnapshot, Trim
 from bftkit.replica.records import RecordKind
+from bftkit.replica.reports import (
+    CaughtUpReport,
+    DivergedReport,
+    DivergedState,
+    StableReport,
+)
 from bftkit.replica.sync.checkpoints import Checkpoints, PendingSnapshots, report_divergence
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.peers import Peers
@@ -93,9 +99,7 @@ class Checkpointing:
             self._halt_at(own, certificate.checkpoint)
             return
         self._mark_stable(certificate)
-        self._context.emit(
-            Report("stable", f"position {position}, height {certificate.checkpoint.height}", certificate)
-        )
+        self._context.emit(StableReport(f"position {position}, height {certificate.checkpoint.height}", certificate))
         self._dissemination.forget_abandoned_fetches()
         self._host.queue(CheckpointStable(self._context.now, certificate))
         self._save_state(certificate)
@@ -115,7 +119,7 @@ class Checkpointing:
 
     def _halt_at(self, own: Checkpoint, certified: Checkpoint) -> None:
         reason = f"the state at position {own.position} differs from the one that a quorum certified"
-        self._context.halt(reason, DivergedState(own, certified))
+        self._context.stop(DivergedReport(reason, DivergedState(own, certified)))
 
     # -- snapshots ------------------------------------------------------------------------------------------------
 
@@ -181,7 +185,7 @@ class Checkpointing:
         self.note_snapshot(certificate, event.head)
         self._host.queue(CaughtUp(self._context.now, commits.position, event.executed, None))
         self._host.queue(CheckpointStable(self._context.now, certificate))
-        self._context.emit(Report("caught up", f"installed the snapshot at position {position}", certificate))
+        self._context.emit(CaughtUpReport(f"installed the snapshot at position {position}", certificate))
         self.trim(position)
 
     def trim(self, position: int) -> None:

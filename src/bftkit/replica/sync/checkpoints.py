@@ -13,7 +13,10 @@ from bftkit.core.outputs import ReportEquivocation
 from bftkit.core.votes import VoteTally
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.messages import CheckpointVote
-from bftkit.replica.outputs import STATES_KEPT, Report
+from bftkit.replica.outputs import STATES_KEPT
+from bftkit.replica.reports import (
+    StatesDifferReport,
+)
 from bftkit.replica.settings import ReplicaSettings
 
 _MAX_CHECKPOINTS_AHEAD = 8
@@ -146,7 +149,7 @@ def report_divergence(context: ReplicaContext, checkpoints: Checkpoints, height:
     """Report that no state can get a quorum at a height; the replica takes no commands from now on."""
     if not checkpoints.divergence:
         checkpoints.diverge(height)
-        context.emit(Report("states differ", checkpoints.divergence, height))
+        context.emit(StatesDifferReport(checkpoints.divergence, height))
 
 
 class PendingSnapshots:

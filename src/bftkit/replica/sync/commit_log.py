@@ -126,7 +126,7 @@ class CommitLog:
         self._waiting.append(_Unexecuted(entry, self.height, self.log_root))
         self.position = entry.position
         self._extend(entry.refs)
-        self.bytes_since_snapshot += sum(ref.size for ref in entry.refs)
+        self.bytes_since_snapshot += sum([ref.size for ref in entry.refs])
         self._entries.append(entry)
         self._record_index[entry.position] = record_index
         if entry.position % self.interval == 0:

@@ -6,11 +6,14 @@ which the log must hold fit.
 """
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from bftkit.core.log import LEAST_LOG_BYTES, CommitEntry
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.inputs import DiskMeasured
-from bftkit.replica.outputs import Report
+from bftkit.replica.reports import (
+    DiskScarceReport,
+)
 from bftkit.replica.sync.commit_log import CommitLog, SnapshotSchedule, logged_bytes
 
 DEFAULT_LOG_BYTES = 512 << 20
@@ -42,6 +45,17 @@ def needed_bytes(log_bytes: int, state_bytes: int) -> int:
     return STATES_ON_DISK * state_bytes + _RESERVE * log_bytes
 
 
+class _Plan(NamedTuple):
+    """What follows from the settings, the disk and the last snapshot. These rarely change; each position needs it."""
+
+    basis: tuple[object, ...]
+    burst: int
+    """Bytes by which positions may exceed their allowance together."""
+    allowance: int
+    members: int
+    schedule: SnapshotSchedule
+
+
 @dataclass(eq=False)
 class LogBudget:
     """Computes the limit of one replica's log, when snapshots are due, and how much its next batches may hold."""
@@ -57,6 +71,7 @@ class LogBudget:
         """Bytes by which the last positions have exceeded their allowance: a token bucket, refilled by positions."""
         self._saved = 0
         """Bytes of this member's part of the allowances that it has not used, up to one batch."""
+        self._kept: _Plan | None = None
 
     @property
     def limit(self) -> int:
@@ -93,13 +108,27 @@ class LogBudget:
         wanted, affordable = self._wanted(), self._affordable() or 0
         if affordable < wanted and not self._is_reported:
             self._is_reported = True
-            self._context.emit(Report("disk scarce", "", (event.free_bytes, _RESERVE * (wanted - affordable))))
+            missing_bytes = _RESERVE * (wanted - affordable)
+            self._context.emit(DiskScarceReport("the log must stay smaller", event.free_bytes, missing_bytes))
         elif affordable > 1.1 * wanted:  # a disk near the threshold is reported once
             self._is_reported = False
 
+    def _plan(self) -> _Plan:
+        settings, commits = self._context.settings, self._commits
+        basis = settings, self.disk, commits.state_bytes, commits.is_snapshot_fetched
+        if self._kept is None or self._kept.basis != basis:
+            limit = self.limit
+            self._kept = _Plan(
+                basis, limit // 16, self._allowance(limit), len(settings.membership), self._schedule(limit)
+            )
+        return self._kept
+
     def schedule(self) -> SnapshotSchedule:
         """Return when the next snapshot is due."""
-        tuning, limit = self._context.settings.tuning, self.limit
+        return self._plan().schedule
+
+    def _schedule(self, limit: int) -> SnapshotSchedule:
+        tuning = self._context.settings.tuning
         # A snapshot of a typed state costs nothing, and a short log makes a restart quick. But a replica that fetches
         # one needs time in proportion to the state, and then all of the log since.
         waits = not self._context.settings.is_typed or self._commits.is_snapshot_fetched
@@ -119,13 +148,15 @@ class LogBudget:
 
     def on_decided(self, entry: CommitEntry) -> None:
         """Count a decided position against the allowance of the group, and against this member's part of it."""
-        settings, limit = self._context.settings, self.limit
-        allowance, members, batch = self._allowance(limit), len(settings.membership), settings.limits.max_batch_bytes
-        spent = self._spent + logged_bytes(1, sum(ref.size for ref in entry.refs)) - allowance
+        settings, plan = self._context.settings, self._plan()
+        batch, size, own = settings.limits.max_batch_bytes, 0, 0
+        for ref in entry.refs:
+            size += ref.size
+            own += ref.size if ref.origin == settings.own else 0
+        spent = self._spent + logged_bytes(1, size) - plan.allowance
         # Beyond the burst lies what members have sent from their own savings. Further debt is not counted.
-        self._spent = min(max(0, spent), _burst(limit) + members * batch)
-        part = max(1, allowance // members)
-        own = sum(ref.size for ref in entry.refs if ref.origin == settings.own)
+        self._spent = min(max(0, spent), plan.burst + plan.members * batch)
+        part = max(1, plan.allowance // plan.members)
         self._saved = min(max(0, self._saved - own) + part, max(part, batch))
 
     def room_in_flight(self) -> int:
@@ -134,8 +165,5 @@ class LogBudget:
         A position orders undecided batches only, so this limits its size. A Byzantine member can spend the whole burst
         of the group, but not what this member has saved; and that grows until any request fits.
         """
-        return max((_burst(self.limit) - self._spent) // len(self._context.settings.membership), self._saved)
-
-
-def _burst(limit: int) -> int:
-    return limit // 16
+        plan = self._plan()
+        return max((plan.burst - self._spent) // plan.members, self._saved)

@@ -27,9 +27,13 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.mempool import Mempool
 from bftkit.replica.context import ReplicaContext
-from bftkit.replica.inputs import FURTHER_ALREADY, ChunksLost, SnapshotInstalled
+from bftkit.replica.inputs import ChunksLost, SnapshotInstalled
 from bftkit.replica.messages import SnapshotAvailable, SnapshotChunk
-from bftkit.replica.outputs import InstallSnapshot, Report, StoreChunk
+from bftkit.replica.outputs import InstallSnapshot, StoreChunk
+from bftkit.replica.reports import (
+    BehindReport,
+    RejectedReport,
+)
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.snapshot_download import Download
@@ -134,10 +138,10 @@ class StateTransfer:
             return
         head = message.head
         if head.size < 1 or head.chunk_bytes != self._context.settings.tuning.snapshot_chunk_bytes:
-            self._context.emit(Report("rejected", "a snapshot of impossible size", sender))
+            self._context.emit(RejectedReport("a snapshot of impossible size", sender))
             return
         if self._context.settings.is_typed != is_stream_of(message.certificate.checkpoint, head):
-            self._context.emit(Report("rejected", "a snapshot of another kind of application", sender))
+            self._context.emit(RejectedReport("a snapshot of another kind of application", sender))
             return
         self.offers[sender] = message
         # The offer is stored all the same, in case the installation fails.
@@ -232,7 +236,7 @@ class StateTransfer:
         if idle is not None:
             download.idle_ticks, download.received_at_last_tick = idle, kept
         self._context.emit(
-            Report("behind", f"fetching the snapshot at position {certificate.position} ({head.size} bytes)", source)
+            BehindReport(f"fetching the snapshot at position {certificate.position} ({head.size} bytes)")
         )
         self._request_chunks(download)
 
@@ -322,7 +326,7 @@ class StateTransfer:
         if download is None or message.head != download.head or message.position != download.certificate.position:
             return
         if not download.add_chunk(sender, message):
-            self._context.emit(Report("rejected", WRONG_CHUNK, sender))
+            self._context.emit(RejectedReport(WRONG_CHUNK, sender))
             # No other member is known to have this snapshot, so its only source may have invented it.
             if download.sources == {sender}:
                 self.abandon_download()
@@ -382,8 +386,8 @@ class StateTransfer:
                     self.offers[member] = None
             self._record_failure(download.source)
         # The log may overtake a snapshot that waits to be installed: no member is to blame for that.
-        if event.problem != FURTHER_ALREADY:
-            self._context.emit(Report("rejected", f"a snapshot: {event.problem}"))
+        if not event.is_outdated:
+            self._context.emit(RejectedReport(f"a snapshot: {event.problem}"))
         arm(self._context, SYNC_TIMER, self._context.settings.tuning.sync_grace_ms)
 
 

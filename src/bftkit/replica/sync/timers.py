@@ -19,7 +19,8 @@ def arm(context: ReplicaContext, timer: str, delay_ms: int) -> None:
 
 def arm_progress(context: ReplicaContext) -> None:
     """Set `PROGRESS_TIMER`."""
-    arm(context, PROGRESS_TIMER, context.settings.tuning.progress_ms)
+    if not context.is_armed(PROGRESS_TIMER):
+        arm(context, PROGRESS_TIMER, context.settings.tuning.progress_ms)
 
 
 def arm_sync(context: ReplicaContext) -> None:

@@ -212,7 +212,9 @@ class Log:
             StorageError: `buffer_bytes` wait already.
         """
         buffers = (payload,) if isinstance(payload, Buffer) else tuple(payload)
-        length = sum([len(part) if isinstance(part, bytes) else part.nbytes for part in buffers])
+        length = 0
+        for part in buffers:
+            length += len(part) if isinstance(part, bytes) else part.nbytes
         # Refuse a record before it gets an index: indexes have no gaps, so one that was returned cannot be taken back.
         if length > MAX_PAYLOAD_BYTES or not 0 <= kind <= 255 or not 0 <= epoch < 1 << 64:
             message = f"a record of kind {kind}, epoch {epoch} and {length} bytes cannot be stored"
@@ -404,7 +406,8 @@ class Log:
 
     def _write(self, batch: list[_Queued]) -> None:
         """Append a batch to the newest segment and sync it; then its records are durable and can be read."""
-        tail = self._segments[self._tail]
+        first = self._tail
+        tail = self._segments[first]
         encoded, locations, chain, size = self._encode(batch, tail.size)
         try:
             # The file grows with each write. Filling it with zeros in advance saved too little (decision 0004).
@@ -422,7 +425,7 @@ class Log:
         # durable.
         with self._memory:
             self._chain = chain
-            self._segments[self._tail] = Segment(tail.header, size)
+            self._segments[first] = Segment(tail.header, size)
             self._locations.update(locations)
             self._durable_index = batch[-1].index
             self._buffered -= sum([queued.length for queued in batch])
@@ -430,10 +433,11 @@ class Log:
 
     def _encode(self, batch: list[_Queued], offset: int) -> tuple[list[Buffer], dict[int, Location], bytes, int]:
         """Return the buffers to write, locations of indexed records, check of the last record and end offset."""
-        encode_header = self._codecs[self._tail].encode_header
+        segment = self._tail
+        encode_header = self._codecs[segment].encode_header
         # All records of a batch name the index that is durable before the batch. They prove earlier flushes, never
         # their own.
-        durable, chain, kinds, segment = self._durable_index, self._chain, self._kinds.indexed, self._tail
+        durable, chain, kinds = self._durable_index, self._chain, self._kinds.indexed
         result: list[Buffer] = []
         small: list[Buffer] = []
         locations: dict[int, Location] = {}

@@ -11,7 +11,9 @@ from bftkit.execution.requests import (
     OpenSession,
     ReadReply,
     ReadRequest,
+    Reason,
     Refusal,
+    RefusalCode,
     Reply,
     SessionId,
     SessionOpened,
@@ -21,7 +23,7 @@ from bftkit.execution.requests import (
 FALSE_RESULT = b"invented"
 """A result that no state machine returned."""
 
-FALSE_REASON = "this was invented"
+FALSE_REASON = Reason.invalid("this was invented")
 """The reason in a false refusal."""
 
 FALSE_HEIGHT = 1
@@ -63,7 +65,7 @@ def _about_commands(session: SessionId, first: int, count: int) -> tuple[AnyRepl
         Reply(session, first, count, FALSE_HEIGHT, (FALSE_RESULT,) * count),
         Reply(session, first, count, FALSE_HEIGHT, ()),
         Refusal(session, first, count, FALSE_REASON),
-        Refusal(session, first, count, FALSE_REASON, executed=True),
+        Refusal(session, first, count, Reason(RefusalCode.EXECUTED, FALSE_REASON.text)),
         Busy(session, first, FALSE_REASON, count=count),
         Busy(session, first, FALSE_REASON, FOR_EVER_MS, count=count),
         Busy(session, first, UNKNOWN_SESSION, count=count),

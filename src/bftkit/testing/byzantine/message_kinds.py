@@ -1,6 +1,7 @@
 """Classify messages of any engine by their type names, and describe them for people."""
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -19,7 +20,11 @@ NAMES_OF_PROPOSALS = ("PrePrepare", "Propos", "Append", "Block")
 
 def sort_of(message_type: type) -> str:
     """Return whether a type of message is a proposal, a vote or a view change."""
-    name = message_type.__name__
+    return _sort_by_name(message_type.__name__)
+
+
+@lru_cache
+def _sort_by_name(name: str) -> str:
     if name.endswith("Reply"):
         return VOTES  # a `RequestVoteReply` of Raft is the vote itself
     if any(part in name for part in NAMES_OF_VIEW_CHANGES):

@@ -22,14 +22,16 @@ Path = tuple[str | int, ...]
 """Field names and tuple indices that lead to a value inside a message."""
 
 _SIGNATURES = ("signature", "signatures")
+_EXTREMES: dict[type, tuple[Any, ...]] = {int: (-1, 2**31, 2**53 - 1, 2**63 - 1), bytes: (b"",), str: ("",)}
+"""Values that the type of a field may refuse, so that only a test which encodes its messages can use them."""
 _SWAPS = 3
 """How many other values of a message are tried in place of one."""
 
 
-def leaves(message: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+def leaves(message: Any, path: Path = (), *, every: bool = False) -> Iterator[tuple[Path, Any]]:
     """Yield the path and value of each field in a message, and of its nested parts and tuples as a whole.
 
-    Of a long tuple, only the first, second and last element are visited.
+    Of a long tuple, only the first, second and last element are visited, unless `every` is set.
     """
     if isinstance(message, msgspec.Struct):
         if path:
@@ -38,11 +40,12 @@ def leaves(message: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
             value = getattr(message, name)
             if name in _SIGNATURES and not value:
                 continue  # added when the message is sent
-            yield from leaves(value, (*path, name))
+            yield from leaves(value, (*path, name), every=every)
     elif isinstance(message, tuple):
         yield path, message
-        for index in sorted({0, 1, len(message) - 1} & set(range(len(message)))):
-            yield from leaves(message[index], (*path, index))
+        for index, element in enumerate(message):
+            if every or index in (0, 1, len(message) - 1):
+                yield from leaves(element, (*path, index), every=every)
     elif isinstance(message, bool | int | bytes | memoryview | str):
         yield path, message
 
@@ -79,7 +82,7 @@ def without_a_signer(value: Any) -> Any:
 
 
 def _changes(value: Any) -> list[Any]:
-    """Return the changed values to try for a number, bytes or a tuple."""
+    """Return the changed values to try for a number, bytes, a text or a tuple."""
     match value:
         case bool():
             return [not value]
@@ -89,6 +92,8 @@ def _changes(value: Any) -> list[Any]:
             data = bytes(value)
             flipped = [bytes([data[0] ^ 1]) + data[1:], data[:-1], bytes(len(data))] if data else []
             return [*flipped, data + b"\0"]
+        case str():
+            return [value + "x"]
         case tuple() if value:
             return [(), value[1:], value[:-1], (*value, value[-1]), value[::-1]]
     return []
@@ -125,6 +130,22 @@ def mutations(message: Any, earlier: Any = None) -> list[Callable[[], Any]]:
         candidates += _others(value, [other for _, other in places])
         found += [(path, candidate) for candidate in _different(value, candidates)]
     return [lambda path=path, value=value: with_value(message, path, value) for path, value in found]  # type: ignore[misc]
+
+
+def alterations(message: Any) -> Iterator[Any]:
+    """Yield the message with each value at any depth changed a little, or to an extreme. Some do not decode."""
+    for path, value in leaves(message, every=True):
+        for other in _different(value, [*_changes(value), *_EXTREMES.get(type(value), ())]):
+            if not isinstance(other, int) or other < 2**63:
+                yield with_value(message, path, other)
+
+
+def exchanges(value: msgspec.Struct, donor: msgspec.Struct) -> Iterator[Any]:
+    """Yield the message with one field taken from another message of the same type."""
+    for name in value.__struct_fields__:
+        other = getattr(donor, name)
+        if other != getattr(value, name):
+            yield msgspec.structs.replace(value, **{name: other})
 
 
 def _others(value: Any, values: list[Any]) -> list[Any]:

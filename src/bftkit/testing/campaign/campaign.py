@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Executor, Future, ProcessPoolExecutor, wait
 from contextlib import ExitStack
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -19,7 +20,7 @@ import msgspec
 from bftkit.core.engine import EngineSpec
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import BftkitError, ConfigurationError, EngineError
-from bftkit.node.ingress.signature_workers import cores
+from bftkit.node.cores import cores
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS
 from bftkit.testing.byzantine.members import BYZANTINE_HIT, TWINS
 from bftkit.testing.campaign.process_pool import worker_pool
@@ -159,7 +160,8 @@ def run_campaign(  # noqa: PLR0913  # what to run, on what, and from where: each
             if executor is None or isinstance(executor, ProcessPoolExecutor):
                 _expect_portable(plan)
             if executor is None:
-                executor = stack.enter_context(worker_pool(workers, partial(_warm_up, plan)))
+                # Each worker imports the engine before it freezes its garbage collector.
+                executor = stack.enter_context(worker_pool(workers, partial(spec_of, plan.meant)))
             _Dispatcher(state, executor, workers, portion, resume, len(part), progress).run(todo)
     return CampaignResult(plan, (part.start, part.stop), state.figures, time.monotonic() - began)
 
@@ -280,33 +282,18 @@ def _run_one(plan: Plan, seed: int) -> Figures:
     )
 
 
-def _warm_up(plan: Plan) -> None:
-    """Import the engine before the worker freezes its garbage collector."""
-    spec_of(plan.meant)
-
-
-class _Dispatcher:
+class _Dispatcher(msgspec.Struct):
     """Submits ranges of seeds to an executor, and collects the results."""
 
-    def __init__(
-        self,
-        state: CampaignState,
-        executor: Executor,
-        workers: int,
-        portion: int | None,
-        file: Path | None,
-        planned: int,
-        progress: Callable[[CampaignProgress], None],
-    ) -> None:
-        self._state = state
-        self._executor = executor
-        self._workers = workers
-        self._portion = portion
-        self._file = file
-        self._planned = planned
-        self._progress = progress
-        self._written = time.monotonic()
-        self._pending: dict[Future[Figures], range] = {}
+    _state: CampaignState
+    _executor: Executor
+    _workers: int
+    _portion: int | None
+    _file: Path | None
+    _planned: int
+    _progress: Callable[[CampaignProgress], None]
+    _written: float = 0.0
+    _pending: dict[Future[Figures], range] = msgspec.field(default_factory=dict)
 
     def run(self, todo: Sequence[range]) -> None:
         """Run all seeds. The file holds everything that was done, even if this raises."""
@@ -318,6 +305,10 @@ class _Dispatcher:
                 if not self._pending:
                     break
                 self._collect()
+        except BrokenExecutor as error:
+            running = sorted(self._pending.values(), key=lambda each: each.start)
+            seeds = ", ".join(f"{each.start}:{each.stop}" for each in running)
+            raise CampaignError(f"a worker died; it was running one of the seeds {seeds}") from error
         finally:
             for future in self._pending:
                 future.cancel()
@@ -343,33 +334,19 @@ class _Dispatcher:
         return max(1, min(MOST_SEEDS, fair, int(PORTION_S * figures.schedules / figures.cpu_s)))
 
     def _deal(self, portions: Iterator[range]) -> None:
-        try:
-            while len(self._pending) < self._workers * PORTIONS_FOR_EACH_JOB:
-                seeds = next(portions, None)
-                if seeds is None:
-                    return
-                self._pending[self._executor.submit(run_portion, self._state.plan, seeds)] = seeds
-        except BrokenExecutor as error:
-            raise self._died() from error
+        for seeds in islice(portions, self._workers * PORTIONS_FOR_EACH_JOB - len(self._pending)):
+            self._pending[self._executor.submit(run_portion, self._state.plan, seeds)] = seeds
 
     def _collect(self) -> None:
         finished, _ = wait(self._pending, return_when=FIRST_COMPLETED)
         # `wait` returns a set, so restore the order of the seeds.
         for future in sorted(finished, key=lambda each: self._pending[each].start):
-            try:
-                figures = future.result()
-            except BrokenExecutor as error:
-                raise self._died() from error
+            figures = future.result()
             self._state.add(self._pending.pop(future), figures)
         if time.monotonic() - self._written >= WRITE_EVERY_S:
             self._write()
         figures = self._state.figures
         self._progress(CampaignProgress(figures.schedules, self._planned, figures.violated, events_per_s(figures)))
-
-    def _died(self) -> CampaignError:
-        portions = sorted(self._pending.values(), key=lambda each: each.start)
-        seeds = ", ".join(f"{each.start}:{each.stop}" for each in portions)
-        return CampaignError(f"a worker died; it was running one of the seeds {seeds}")
 
     def _write(self) -> None:
         if self._file is not None:

@@ -1,6 +1,6 @@
 """A readable journal of all events of one simulated run, kept on request only."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -62,31 +62,22 @@ class Journal:
             text = what.hex()[:12] if isinstance(what, bytes) else str(what)
             self.entries.append(JournalEntry(at_us, name, who, what=text, text=str(number)))
 
-    def message(self, at_us: int, sender: int, receiver: int, sent_us: int, message: Any) -> None:
+    def message(
+        self, at_us: int, sender: int, receiver: int, sent_us: int, message: Any, kind: str = "message"
+    ) -> None:
         """Add a message that has arrived."""
-        message = self._opened(message)
+        message = self.peek(message) if type(message) is bytes else message
         self.entries.append(
-            JournalEntry(at_us, "message", sender, receiver, sent_us, type(message).__name__, _words(message))
+            JournalEntry(at_us, kind, sender, receiver, sent_us, type(message).__name__, _words(message))
         )
 
     def lost(self, at_us: int, sender: int, receiver: int, message: Any) -> None:
         """Add a message that was lost."""
-        message = self._opened(message)
-        self.entries.append(
-            JournalEntry(at_us, "lost", sender, receiver, at_us, type(message).__name__, _words(message))
-        )
-
-    def _opened(self, message: Any) -> Any:
-        return self.peek(message) if type(message) is bytes else message
-
-    def lines(self) -> Iterator[bytes]:
-        """Yield each event as a line of JSON."""
-        for entry in self.entries:
-            yield msgspec.json.encode(entry)
+        self.message(at_us, sender, receiver, at_us, message, "lost")
 
     def write(self, path: str | Path) -> None:
         """Write all events to a file, as lines of JSON."""
-        Path(path).write_bytes(b"".join(line + b"\n" for line in self.lines()))
+        Path(path).write_bytes(msgspec.json.Encoder().encode_lines(self.entries))
 
 
 def _words(message: Any) -> str:

@@ -92,32 +92,16 @@ class Figures(msgspec.Struct):
 
     def add(self, other: "Figures") -> None:
         """Add the sums over other schedules."""
-        for field in _SUMS:
-            setattr(self, field, getattr(self, field) + getattr(other, field))
+        for field, more in msgspec.structs.asdict(other).items():
+            own = getattr(self, field)
+            if isinstance(own, int | float):
+                setattr(self, field, own + more)
+            elif isinstance(own, dict):
+                own.update({name: own.get(name, 0) + count for name, count in more.items()})
         # XOR does not depend on the order in which tasks finish.
         self.trace_hash = f"{int(self.trace_hash, 16) ^ int(other.trace_hash, 16):032x}"
-        _add_counts(self.counters, other.counters)
-        _add_counts(self.faults_hit, other.faults_hit)
         if other.findings:
             self.findings = sorted([*self.findings, *other.findings])[:MOST_FINDINGS]
-
-
-_SUMS = (
-    "schedules",
-    "violated",
-    "events",
-    "commits",
-    "swaps",
-    "commands",
-    "acknowledged",
-    "virtual_ms",
-    "cpu_s",
-)
-
-
-def _add_counts(counts: dict[str, int], more: dict[str, int]) -> None:
-    for name, count in more.items():
-        counts[name] = counts.get(name, 0) + count
 
 
 class CampaignState(msgspec.Struct):

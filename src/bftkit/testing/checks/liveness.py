@@ -5,6 +5,7 @@ that repeats a request, a batch that is being executed, or a write that is under
 """
 
 from bftkit.replica.batching.dissemination import FETCH_TIMER
+from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
 from bftkit.testing.checks.engine_invariants import EngineInvariants, KnowsItsTimers
@@ -19,13 +20,13 @@ class PendingWorkCheck:
 
     def problem(self, node: WatchedMember) -> str | None:
         """Return the pending work of a member that nothing will continue, or None."""
-        if node.replica.halted or node.epoch_context.settings is not node.replica.settings:
+        if node.replica.halted or node.member.context.settings is not node.replica.settings:
             return None  # a new epoch sets its timers once its first record is durable
         waits = self._replica_side(node)
         return f"{waits} pending, and no timer or operation that continues them" if waits else self._engine_side(node)
 
     def _replica_side(self, node: WatchedMember) -> str:
-        replica, timers = node.replica, node.timers.running
+        replica, timers = node.replica, node.member.context.timers
         commits, mempool, transfer = replica.commits, replica.mempool, replica.state_transfer
         installing = transfer.installing is not None
         if FETCH_TIMER not in timers and replica.bodies.is_fetching:
@@ -33,7 +34,7 @@ class PendingWorkCheck:
         if commits.lacks_state and not installing:
             return "" if SYNC_TIMER in timers else "states that are missing"
         if commits.executed < commits.position or installing:
-            executes = node.application.busy or node.awaits_disk
+            executes = node.application.busy or node.member.disk.is_syncing
             if not executes and (installing or not replica.bodies.is_fetching):
                 return "decided positions" if not installing else "states to be taken over"
         # With few own batches in flight and little to execute, the replica must turn waiting requests into a batch at
@@ -57,7 +58,7 @@ class PendingWorkCheck:
     def _engine_side(self, node: WatchedMember) -> str | None:
         if node.replica.guard.epoch_closed:
             is_over = node.replica.epoch_end.position is not None or node.replica.fallback.genesis() is not None
-            waits = is_over and EPOCH_TIMER not in node.timers.running
+            waits = is_over and EPOCH_TIMER not in node.member.context.timers
             return "the end of its epoch, and no timer that repeats it" if waits else None
         if node.replica.host.is_pending:
             names, connected = node.replica.settings.membership, node.replica.peers.connected
@@ -65,16 +66,17 @@ class PendingWorkCheck:
                 connected[peer] and node.replica.incarnations.lacks_mark_from(names.name(peer))
                 for peer in range(len(names))
             )
-            return "an engine that has not begun" if asks and PROGRESS_TIMER not in node.timers.running else None
+            return "an engine that has not begun" if asks and PROGRESS_TIMER not in node.member.context.timers else None
         if node.replica.stall.voting_paused:
-            return None if EPOCH_TIMER in node.timers.running else "an engine whose voting is paused"
+            return None if EPOCH_TIMER in node.member.context.timers else "an engine whose voting is paused"
         if not node.replica.settings.has_vote:
             return None  # voting members send a learner what it lacks
-        running = node.timers.of_engine
+        timers = (timer for timer in node.member.context.timers if isinstance(timer, str))
+        running = {name.removeprefix(ENGINE_TIMER) for name in timers if name.startswith(ENGINE_TIMER)}
         if self._forgotten is not None:
             problem = self._forgotten(node.replica.engine, running)
             if problem is not None:
                 return f"{problem} pending, and no timer for them"
-        if len(node.replica.mempool) and not (running or node.awaits_disk or node.application.busy):
+        if len(node.replica.mempool) and not (running or node.member.disk.is_syncing or node.application.busy):
             return "batches pending, and no timer or operation that continues them"
         return None

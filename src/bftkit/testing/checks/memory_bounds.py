@@ -37,7 +37,6 @@ RECORDS_OF_A_POSITION = 16
 
 OFFERED_BODIES = 64
 CHECKPOINTS_COUNTED = 8
-STATES_AT_ONCE = 3
 SNAPSHOT_FILES = 3
 READERS_AT_ONCE = 2_048
 CHUNKS_IN_MEMORY = 16
@@ -89,7 +88,7 @@ class Bounds:
     def _engine_side(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         replica = node.replica
         votes = VIEWS_AT_ONCE * VOTES_OF_A_POSITION * self._span + VOTES_OF_A_VIEW * (replica.engine.view + 1)
-        yield "outputs held back", node.gate.depth, OUTPUTS_OF_A_POSITION * self._members * self._span
+        yield "outputs held back", node.member.disk.gate.depth, OUTPUTS_OF_A_POSITION * self._members * self._span
         yield "signed slots", len(replica.guard), votes
         stable, commits = replica.checkpoints.stable.position, replica.commits
         yield "own checkpoint votes", replica.checkpoints.own_count, 1 + (commits.position - stable) // commits.interval
@@ -135,7 +134,7 @@ class Bounds:
     def _requests(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         mempool, download = node.replica.mempool, node.replica.state_transfer.download
         yield "requests in flight", mempool.known_requests, mempool.waiting_requests + mempool.batched_requests
-        yield "readers", node.frontend.readers, READERS_AT_ONCE
+        yield "readers", len(node.member.reads), READERS_AT_ONCE
         if download is not None:
             yield "chunks of a state in memory", download.waiting, CHUNKS_IN_MEMORY
 

@@ -3,7 +3,16 @@
 from collections.abc import Mapping
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.replica.outputs import Report
+from bftkit.replica.reports import (
+    AccusedReport,
+    DivergedReport,
+    ForgotReport,
+    HaltedReport,
+    RejectedReport,
+    Report,
+    StatesDifferReport,
+    UnsignedReport,
+)
 
 
 def bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | None:
@@ -11,12 +20,11 @@ def bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | No
 
     It must report neither a fault of its own nor one of another honest member.
     """
-    if report.event in ("unsigned", "diverged", "states differ", "forgot"):
-        return f"reports {report.event!r}: {report.detail}"
-    if report.event == "accused" and report.data.signer not in suspects:
-        return f"accuses n{report.data.signer}, who is honest: {report.detail}"
-    if report.event == "rejected":
-        unknown = report.data is None and bool(suspects)
-        if report.data not in suspects and not unknown:
-            return f"rejects what n{report.data} sent: {report.detail}"
+    match report:
+        case UnsignedReport() | HaltedReport() | DivergedReport() | StatesDifferReport() | ForgotReport():
+            return f"reports {report.label!r}: {report.detail}"
+        case AccusedReport(evidence=evidence) if evidence.signer not in suspects:
+            return f"accuses n{evidence.signer}, who is honest: {report.detail}"
+        case RejectedReport(sender=sender) if sender not in suspects and not (sender is None and suspects):
+            return f"rejects what n{sender} sent: {report.detail}"
     return None

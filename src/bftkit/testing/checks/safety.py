@@ -13,12 +13,26 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.log import extend_log_root
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.errors import BftkitError
-from bftkit.execution.requests import AnyReply, ReadReply, Refusal, Reply, Result, SessionId, SessionOpened
+from bftkit.execution.requests import (
+    AnyReply,
+    ReadReply,
+    Reason,
+    Refusal,
+    RefusalCode,
+    Reply,
+    Result,
+    SessionId,
+    SessionOpened,
+)
 from bftkit.execution.state_machine import StateMachine
-from bftkit.node.frontend.request_handler import UNCHECKABLE
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.outputs import Execute, Report
+from bftkit.replica.outputs import Execute
 from bftkit.replica.replica import Replica
+from bftkit.replica.reports import (
+    CaughtUpReport,
+    EpochReport,
+    Report,
+    StableReport,
+)
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.engine_invariants import EngineInvariants
 from bftkit.testing.checks.epochs import EpochWatch
@@ -70,7 +84,7 @@ class Checkers:
         """Each command of a client, with its session and sequence number."""
         self._executed: dict[tuple[SessionId, int], bytes] = {}
         """For each session and sequence number, the command that was executed under it."""
-        self._verdicts: dict[tuple[bytes, ...], str] = {}
+        self._verdicts: dict[tuple[bytes, ...], Reason | None] = {}
         """The result of `check` for the commands of each request; empty if they were accepted."""
         self._refused: set[bytes] = set()
         """Commands that were refused for good, by a reply to their client."""
@@ -113,10 +127,10 @@ class Checkers:
         """
         self._submitted[command] = None if session is None else (session, sequence)
 
-    def checked(self, member: ReplicaIndex, commands: tuple[bytes, ...], problem: str) -> None:
+    def checked(self, member: ReplicaIndex, commands: tuple[bytes, ...], problem: Reason | None) -> None:
         """Check that all members validate the same commands with the same result."""
-        if problem.startswith(UNCHECKABLE):
-            raise Violation(f"n{member} cannot check {commands!r}: {problem}")
+        if problem is not None and problem.code is RefusalCode.UNCHECKABLE:
+            raise Violation(f"n{member} cannot check {commands!r}: {problem.text}")
         first = self._verdicts.setdefault(commands, problem)
         if first != problem:
             raise Violation(f"n{member} says {problem!r} to {commands!r} where another said {first!r}")
@@ -399,10 +413,10 @@ class Checkers:
 
     def reported(self, member: ReplicaIndex, report: Report) -> None:
         """Check a report of an honest member, and the certificates in it."""
-        if type(report.data) is CheckpointCertificate:
-            self._prove_checkpoint(member, report.data)
-        if type(report.data) is EpochTransition and self._verify is not None:
-            self._raise_if(member, self._watch.hands_over(report.data, self._verify))
+        if isinstance(report, StableReport | CaughtUpReport) and report.certificate is not None:
+            self._prove_checkpoint(member, report.certificate)
+        if isinstance(report, EpochReport) and self._verify is not None:
+            self._raise_if(member, self._watch.hands_over(report.transition, self._verify))
         self._raise_if(member, bad_report(report, self.suspects))
 
     # -- what is on disk --------------------------------------------------------------------------
@@ -473,7 +487,9 @@ class Checkers:
         if before is None:
             self._begins(node)
         self._steps = steps = self._steps + 1
-        if steps % WAKE_AGAIN == 0 or node.is_idle:
+        if steps % WAKE_AGAIN == 0 or not (
+            len(node.member.context.timers) or node.application.busy or node.member.disk.is_syncing
+        ):
             forgotten = self._watch.forgotten(node)
             if forgotten is not None:
                 raise Violation(f"n{member} has {forgotten}")

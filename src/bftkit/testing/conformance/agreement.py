@@ -7,47 +7,69 @@ from bftkit.core.inputs import EngineInput
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import Commit, EngineOutput
 from bftkit.core.quorum import FaultModel
+from bftkit.testing.byzantine.mutation import alterations
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.conformance.alterations import alterations
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful, repeated, rough
 from bftkit.testing.engines.group import EngineGroup, Instance
 
 
+@promise("ordered", "order", rough)
 def ordered(trial: Trial) -> None:
-    """Run the scenario. The group compares all decisions, and requires that everything is decided in the end."""
+    """All members decide the same batches at the same positions, without a gap, under any loss and partition.
+
+    Run the scenario. The group compares all decisions, and requires that everything is decided in the end.
+    """
     trial.play()
 
 
-def once(trial: Trial) -> None:
+def _expect_once(trial: Trial) -> None:
     """Run the scenario, and check that no batch is decided twice."""
     for instance in trial.play().instances:
         refs = [ref for entry in instance.log for ref in entry.refs]
         expect(len(refs) == len(set(refs)), f"{instance.name} has decided a batch twice")
 
 
+@promise("calm", "order", calm)
+def once_when_calm(trial: Trial) -> None:
+    """Without faults, each batch is decided exactly once."""
+    _expect_once(trial)
+
+
+@promise("repetition", "order", repeated)
+def once_when_repeated(trial: Trial) -> None:
+    """If messages arrive twice and out of order, each batch is still decided exactly once."""
+    _expect_once(trial)
+
+
+@promise("admitted", "order", rough)
 def admitted(trial: Trial) -> None:
-    """Run the scenario, and check at each decision that a quorum of members reports `has_voted`."""
+    """A member that may have contributed to a decision reports `has_voted`, also after a restart.
 
-    def watch(group: EngineGroup) -> None:
-        def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
-            if not any(isinstance(output, Commit) for output in outputs):
-                return
-            running = [one for one in group.instances if one.alive]
-            without_vote = [one.name for one in running if not one.engine.status().has_voted]
-            voters = trial.members - len(without_vote)
-            expect(
-                voters >= trial.quorum.quorum,
-                f"{instance.name} has decided, but {', '.join(without_vote)} report that they have not voted",
-            )
+    Run the scenario, and check at each decision that a quorum of members reports `has_voted`.
+    """
 
-        group.on_step = check
+    def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
+        if not any(isinstance(output, Commit) for output in outputs):
+            return
+        assert trial.group is not None
+        running = [one for one in trial.group.instances if one.alive]
+        without_vote = [one.name for one in running if not one.engine.status().has_voted]
+        voters = trial.members - len(without_vote)
+        expect(
+            voters >= trial.quorum.quorum,
+            f"{instance.name} has decided, but {', '.join(without_vote)} report that they have not voted",
+        )
 
-    trial.play(watch)
+    trial.play(check)
 
 
+@promise("proofs", "proofs", eventful)
 def proofs(trial: Trial) -> None:
-    """Check that every member accepts the proof of each decision, and rejects it after any change."""
+    """Every member accepts the proof of a decision, and no member accepts it for anything else.
+
+    Check that every member accepts the proof of each decision, and rejects it after any change.
+    """
     group = trial.play()
     log = max((one.log for one in group.instances), key=len)
     for entry in log:
@@ -84,40 +106,4 @@ def _forgeries(entry: CommitEntry, log: list[CommitEntry]) -> Iterator[CommitEnt
             yield CommitEntry(entry.position, entry.refs, CommitProof(fewer, entry.proof.links))
 
 
-PROPERTIES = (
-    Property(
-        "ordered",
-        "order",
-        "All members decide the same batches at the same positions, without a gap, under any loss and partition.",
-        ordered,
-        rough,
-    ),
-    Property(
-        "calm",
-        "order",
-        "Without faults, each batch is decided exactly once.",
-        once,
-        calm,
-    ),
-    Property(
-        "repetition",
-        "order",
-        "If messages arrive twice and out of order, each batch is still decided exactly once.",
-        once,
-        repeated,
-    ),
-    Property(
-        "admitted",
-        "order",
-        "A member that may have contributed to a decision reports `has_voted`, also after a restart.",
-        admitted,
-        rough,
-    ),
-    Property(
-        "proofs",
-        "proofs",
-        "Every member accepts the proof of a decision, and no member accepts it for anything else.",
-        proofs,
-        eventful,
-    ),
-)
+PROPERTIES = (ordered, once_when_calm, once_when_repeated, admitted, proofs)

@@ -8,9 +8,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.quorum import FaultModel
-from bftkit.core.statement import SignedMessage
-from bftkit.testing.conformance.alterations import unsigned
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful
 from bftkit.testing.conformance.recordings import Recording, Sandbox
 
@@ -53,8 +51,12 @@ def _reach(roots: list[Any], seen: set[int]) -> list[Any]:
     return found
 
 
+@promise("bounded", "bounds", eventful, once=True)
 def flooded(trial: Trial) -> None:
-    """Send messages of faulty members about ever more distant views and positions: the state must stay bounded."""
+    """Messages of faulty members about distant views and positions take bounded memory.
+
+    Send messages of faulty members about ever more distant views and positions: the state must stay bounded.
+    """
     recording = Recording(trial)
     for number, inputs in recording.inputs.items():
         box = recording.sandbox(number, len(inputs) * 2 // 3)
@@ -82,11 +84,8 @@ def _flood(
     for step in range(_FLOOD):
         sender = random.choice(faulty)
         message = _far_away(random.choice(templates), 1 + flood * _FLOOD + step, random.randrange(1, 4))
-        if isinstance(message, SignedMessage):
-            message = group.sign(sender, unsigned(message))
-        valid = trial.spec.check(box.context, sender, message) is None
-        if valid and group.signing.claims_problem(sender, message) is None:
-            box.receive(sender, message)
+        if (accepted := group.accepted(box.context, sender, message)) is not None:
+            box.receive(sender, accepted)
 
 
 def _far_away(message: Any, distance: int, which: int) -> Any:
@@ -100,8 +99,12 @@ def _far_away(message: Any, distance: int, which: int) -> Any:
     return msgspec.structs.replace(message, **{name: getattr(message, name) + distance for name in chosen})
 
 
+@promise("window", "bounds", lambda trial: calm(trial, 24, interval=4), once=True)
 def window(trial: Trial) -> None:
-    """Check that an engine holds no more after many checkpoints than after a few."""
+    """State and records below a stable checkpoint are deleted: a long run holds no more than a short one.
+
+    Check that an engine holds no more after many checkpoints than after a few.
+    """
     group = trial.play()
     sizes = [state_size(one.engine, one.context) for one in group.instances]
     records = [len(one.records) for one in group.instances]
@@ -119,8 +122,12 @@ def window(trial: Trial) -> None:
         expect(kept <= limit, f"{instance.name} has {kept} records: stable checkpoints do not trim them")
 
 
+@promise("quiet", "bounds", calm)
 def quiet(trial: Trial) -> None:
-    """Count the messages of a minute after all work is done."""
+    """Without work, members send no messages, except for heartbeats if the protocol needs them.
+
+    Count the messages of a minute after all work is done.
+    """
     group = trial.play()
     group.run(_QUIET_MS)
     sent_before = group.sent
@@ -132,28 +139,4 @@ def quiet(trial: Trial) -> None:
     expect(count <= limit, f"{count} messages were sent in a minute without any work")
 
 
-PROPERTIES = (
-    Property(
-        "bounded",
-        "bounds",
-        "Messages of faulty members about distant views and positions take bounded memory.",
-        flooded,
-        eventful,
-        once=True,
-    ),
-    Property(
-        "window",
-        "bounds",
-        "State and records below a stable checkpoint are deleted: a long run holds no more than a short one.",
-        window,
-        lambda trial: calm(trial, 24, interval=4),
-        once=True,
-    ),
-    Property(
-        "quiet",
-        "bounds",
-        "Without work, members send no messages, except for heartbeats if the protocol needs them.",
-        quiet,
-        calm,
-    ),
-)
+PROPERTIES = (flooded, window, quiet)

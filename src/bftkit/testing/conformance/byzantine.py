@@ -5,20 +5,12 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from bftkit.core.statement import SignedMessage
-from bftkit.testing.conformance.alterations import alterations
+from bftkit.testing.byzantine.mutation import alterations
 from bftkit.testing.engines.group import EngineGroup, Rewrite
 from bftkit.testing.engines.scenario import Lie
 
 _REMEMBERED = 64
 """Own messages that a member may repeat."""
-
-
-def signed_again(group: EngineGroup, member: int, message: Any) -> Any:
-    """Return a changed message with a valid signature of its sender."""
-    if isinstance(message, SignedMessage):
-        return group.sign(group.instances[member].identity, message)
-    return message
 
 
 def altered(group: EngineGroup, member: int, message: Any, random: Random) -> Any:
@@ -28,7 +20,7 @@ def altered(group: EngineGroup, member: int, message: Any, random: Random) -> An
     for _ in range(8):
         variant = random.choice(variants) if variants else message
         if group.decodes(variant) and group.spec.check(context, context.own, variant) is None:
-            return signed_again(group, member, variant)
+            return group.sign(context.own, variant)
     return message
 
 

@@ -16,7 +16,7 @@ from bftkit.plugins import installed_engines
 from bftkit.testing.campaign.shrink import minimal, rule_of
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.byzantine import LIES
-from bftkit.testing.engines.group import EngineGroup
+from bftkit.testing.engines.group import EngineGroup, OnStep
 from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.engines.scenario import BEGIN_OF_TRACE, Scenario, ScenarioError
 
@@ -24,7 +24,7 @@ BOUND_MS = 60_000
 """Default time within which a healed group must decide everything."""
 
 _LONGEST_PROBLEM = 2_000
-_LONG_BYTES = re.compile(r"""b(['"])((?:\\x..|[^'"\\]){4})(?:\\.|[^'"\\]){12,}\1""")
+_LONG_BYTES = re.compile(r"""b(['"])((?:\\x..|\\[^x]|(?!\1)[^\\]){4})(?:\\.|(?!\1)[^\\]){12,}\1""")
 
 _TRACE_LINES = 60
 """The last lines of a trace, which a failure shows."""
@@ -68,6 +68,13 @@ class Property(msgspec.Struct, frozen=True):
         return None
 
 
+def promise(
+    name: str, group: str, plan: Callable[[Trial], list[str]] = lambda trial: [], **conditions: Any
+) -> Callable[[Callable[[Trial], None]], Property]:
+    """Make a `Property` of its test. The first line of the test's docstring is the promise, as reports show it."""
+    return lambda test: Property(name, group, (test.__doc__ or name).partition("\n")[0], test, plan, **conditions)
+
+
 class Settings(msgspec.Struct, frozen=True):
     """Settings that all cases share."""
 
@@ -108,12 +115,14 @@ class Trial:
         trial.lines, trial.traced = tuple(lines), traced
         return trial
 
-    def play(self, watch: Callable[[EngineGroup], None] = lambda group: None, *, begin_ms: int = 0) -> EngineGroup:
-        """Run the scenario, and return its group. `watch` may set hooks before the group starts."""
+    def play(self, on_step: OnStep | None = None, *, begin_ms: int = 0) -> EngineGroup:
+        """Run the scenario, and return its group, which checks decisions and signatures, and that all is decided.
+
+        `on_step` is called after each step of an engine; `group` is set by then.
+        """
 
         def prepare(group: EngineGroup) -> None:
-            self.group = group
-            watch(group)
+            self.group, group.on_step = group, on_step
 
         settings = GroupSettings(thorough=True, invariants=True, traced=self.traced, begin_ms=begin_ms)
         scenario = Scenario(self.spec, LIES, settings=settings, prepare=prepare)

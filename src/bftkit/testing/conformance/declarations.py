@@ -10,7 +10,7 @@ from bftkit.core.engine import EngineContext, SigningRule, widest_window
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.engines.instance import membership_of
 
@@ -20,8 +20,12 @@ _NONSENSE = (-1, 2**62)
 """Numbers that are invalid for every option."""
 
 
+@promise("declared", "declarations", once=True)
 def declared(trial: Trial) -> None:
-    """Check the attributes of the specification that do not depend on messages."""
+    """A specification has a name, a version, a fault model, and a window within the bounds of the contract.
+
+    Check the attributes of the specification that do not depend on messages.
+    """
     spec = trial.spec
     expect(_NAME.fullmatch(spec.name), f"the name {spec.name!r} may contain only lower-case letters, digits, - and _")
     expect(spec.version, "the version is empty")
@@ -41,8 +45,12 @@ def declared(trial: Trial) -> None:
     )
 
 
+@promise("signing-rules", "declarations", eventful, once=True)
 def signing_rules(trial: Trial) -> None:
-    """Check the signing rules, and run a scenario in which the group requires a rule for each signed statement."""
+    """Each kind of statement that the engine signs has a signing rule, and no other kind has one.
+
+    Check the signing rules, and run a scenario in which the group requires a rule for each signed statement.
+    """
     for kind, rule in trial.spec.signing.items():
         expect(0 < len(kind) <= _LONGEST_KIND, f"{kind!r} is not a valid kind of statement")
         expect(kind != CHECKPOINT_KIND, "checkpoints are signed by the replica, not by an engine")
@@ -51,65 +59,33 @@ def signing_rules(trial: Trial) -> None:
     trial.play()
 
 
+@promise("options", "declarations", once=True)
 def options(trial: Trial) -> None:
-    """Check that options have defaults that survive encoding, and reject unknown names and invalid numbers."""
+    """Options have defaults, decode to themselves, and reject unknown names and invalid numbers.
+
+    Check that options have defaults that survive encoding, and reject unknown names and invalid numbers.
+    """
     kind = trial.spec.options_type
     defaults = kind()
     expect(
         msgspec.msgpack.decode(canonical(defaults), type=kind) == defaults, "the defaults do not decode to themselves"
     )
     expect(_is_refused(kind, {"no_such_option": 1}), "an option that does not exist is not refused")
-    for name in kind.__struct_fields__:
+    for field in msgspec.structs.fields(kind):
+        name = field.name
         expect(_is_refused(kind, {name: {"of": "no type"}}), f"{name} may be a mapping")
-        value = getattr(defaults, name)
-        if isinstance(value, bool) or not _may_be_a_number(kind, name):
+        if isinstance(getattr(defaults, name), bool) or _is_refused(field.type, 1):
             continue
         for number in _NONSENSE:
             expect(_is_refused(kind, {name: number}), f"{name} may be {number}")
 
 
-def _may_be_a_number(kind: type[msgspec.Struct], name: str) -> bool:
-    field = next(one for one in msgspec.structs.fields(kind) if one.name == name)
-    return not _is_type_error(field.type)
-
-
-def _is_type_error(kind: Any) -> bool:
+def _is_refused(kind: Any, value: Any) -> bool:
     try:
-        msgspec.convert(1, kind)
+        msgspec.convert(value, kind)
     except msgspec.ValidationError:
         return True
     return False
 
 
-def _is_refused(kind: type[msgspec.Struct], values: dict[str, Any]) -> bool:
-    try:
-        msgspec.convert(values, kind)
-    except msgspec.ValidationError:
-        return True
-    return False
-
-
-PROPERTIES = (
-    Property(
-        "declared",
-        "declarations",
-        "A specification has a name, a version, a fault model, and a window within the bounds of the contract.",
-        declared,
-        once=True,
-    ),
-    Property(
-        "signing-rules",
-        "declarations",
-        "Each kind of statement that the engine signs has a signing rule, and no other kind has one.",
-        signing_rules,
-        eventful,
-        once=True,
-    ),
-    Property(
-        "options",
-        "declarations",
-        "Options have defaults, decode to themselves, and reject unknown names and invalid numbers.",
-        options,
-        once=True,
-    ),
-)
+PROPERTIES = (declared, signing_rules, options)

@@ -9,15 +9,14 @@ import sys
 from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
 
 from bftkit.core.engine import EngineSpec
 from bftkit.core.inputs import EngineInput
 from bftkit.core.outputs import EngineOutput
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful, rough
-from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.group import Instance
 
 _LATER_MS = 86_400_000_000
 """Offset of the clock in one of two runs that must be the same."""
@@ -35,15 +34,16 @@ def journal(trial: Trial, *, begin_ms: int = 0) -> list[tuple[int, list[EngineOu
     def note(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
         steps.append((instance.number, outputs))
 
-    def watch(group: EngineGroup) -> None:
-        group.on_step = note
-
-    trial.play(watch, begin_ms=begin_ms)
+    trial.play(note, begin_ms=begin_ms)
     return steps
 
 
+@promise("repeatable", "determinism", rough)
 def repeatable(trial: Trial) -> None:
-    """Run the same scenario again after another group has run, and again with another start of the clock."""
+    """The same inputs give the same outputs: in a second run, after another group, and at any start of the clock.
+
+    Run the same scenario again after another group has run, and again with another start of the clock.
+    """
     first = journal(trial)
     trial.again(rough(trial)).play()
     for second, when in ((journal(trial), "a second time"), (journal(trial, begin_ms=_LATER_MS), "at a later time")):
@@ -52,8 +52,12 @@ def repeatable(trial: Trial) -> None:
         expect(len(first) == len(second), f"there are {len(first)} steps, and {when} {len(second)}")
 
 
+@promise("hash-seeds", "determinism", eventful, once=True, most_runs=1)
 def hash_seeds(trial: Trial) -> None:
-    """Run the same scenario in processes with different hash seeds, and under the given interpreters."""
+    """A run depends neither on the order of sets, which differs between processes, nor on the version of Python.
+
+    Run the same scenario in processes with different hash seeds, and under the given interpreters.
+    """
     try:
         work = pickle.dumps((trial.spec, trial.property.name, trial.members, trial.seed, tuple(trial.lines)))
     except (pickle.PicklingError, AttributeError) as error:
@@ -88,30 +92,8 @@ def main() -> None:
     trial = Trial(next(one for one in PROPERTIES if one.name == name), spec, members, seed).again(lines)
     digest = sha256()
     for item in journal(trial):
-        digest.update(_text(item).encode())
+        digest.update(repr(item).encode())  # it differs if anything does, even the order of a set
     sys.stdout.write(digest.hexdigest() + "\n")
 
 
-def _text(item: Any) -> str:
-    """Return a text that differs if anything differs, even the order of a set."""
-    return repr(item)
-
-
-PROPERTIES = (
-    Property(
-        "repeatable",
-        "determinism",
-        "The same inputs give the same outputs: in a second run, after another group, and at any start of the clock.",
-        repeatable,
-        rough,
-    ),
-    Property(
-        "hash-seeds",
-        "determinism",
-        "A run depends neither on the order of sets, which differs between processes, nor on the version of Python.",
-        hash_seeds,
-        eventful,
-        once=True,
-        most_runs=1,
-    ),
-)
+PROPERTIES = (repeatable, hash_seeds)

@@ -10,25 +10,40 @@ from bftkit.core.inputs import Received
 from bftkit.core.outputs import ReportEquivocation
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import SignedMessage
-from bftkit.testing.conformance.alterations import alterations
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.byzantine.mutation import alterations
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful, with_byzantine, with_twins
 from bftkit.testing.conformance.recordings import Recording, SentMessage
 
 _BYZANTINE = (FaultModel.BYZANTINE,)
 _DOUBLE_STATEMENTS = 60
+_of_faulty_members = partial(promise, models=_BYZANTINE, needs_faults=True)
 
 
-def endured(trial: Trial) -> None:
-    """Run the scenario.
-
-    The group compares the decisions of honest members, and requires that their batches are decided.
-    """
+@_of_faulty_members("silent-members", "faults", partial(with_byzantine, behaviours=["silent", "partial"]))
+def silent_members(trial: Trial) -> None:
+    """Byzantine members that send nothing, or only to some members, neither divide nor stop the others."""
     trial.play()
 
 
+@_of_faulty_members("liars", "faults", partial(with_byzantine, behaviours=["two-faced", "altering", "stale"]))
+def changed_messages(trial: Trial) -> None:
+    """Byzantine members that change, swap and repeat their signed messages neither divide nor stop the others."""
+    trial.play()
+
+
+@_of_faulty_members("twins", "faults", with_twins)
+def twins(trial: Trial) -> None:
+    """Byzantine members with two instances under one key neither divide nor stop the others."""
+    trial.play()
+
+
+@promise("accusations", "faults", eventful, models=_BYZANTINE, once=True)
 def accused(trial: Trial) -> None:
-    """Give engines two statements for one slot: at least one pair must be reported, and each report must be valid."""
+    """Equivocation is reported, with both signed statements as evidence.
+
+    Give engines two statements for one slot: at least one pair must be reported, and each report must be valid.
+    """
     recording = Recording(trial)
     group, found, tried = recording.group, 0, 0
     # Not every pair must be reported: an engine may have discarded the first statement already.
@@ -66,51 +81,10 @@ def _other_statement(trial: Trial, recording: Recording, number: int, sent: Sent
     context = group.instances[number].context
     variants = list(alterations(sent.message))
     for other in trial.random.sample(variants, len(variants)):
-        if not group.decodes(other) or trial.spec.check(context, sent.sender, other) is not None:
-            continue
-        statement = other.statement()
-        if statement.slot == first.slot and statement.content != first.content:
-            signed = group.sign(sent.sender, other)
-            if group.signing.claims_problem(sent.sender, signed) is None:
-                return signed
+        signed = group.accepted(context, sent.sender, other)
+        if signed is not None and signed.statement().slot == first.slot and signed.statement().content != first.content:
+            return signed
     return None
 
 
-PROPERTIES = (
-    Property(
-        "silent-members",
-        "faults",
-        "Byzantine members that send nothing, or only to some members, neither divide nor stop the others.",
-        endured,
-        partial(with_byzantine, behaviours=["silent", "partial"]),
-        models=_BYZANTINE,
-        needs_faults=True,
-    ),
-    Property(
-        "liars",
-        "faults",
-        "Byzantine members that change, swap and repeat their signed messages neither divide nor stop the others.",
-        endured,
-        partial(with_byzantine, behaviours=["two-faced", "altering", "stale"]),
-        models=_BYZANTINE,
-        needs_faults=True,
-    ),
-    Property(
-        "twins",
-        "faults",
-        "Byzantine members with two instances under one key neither divide nor stop the others.",
-        endured,
-        with_twins,
-        models=_BYZANTINE,
-        needs_faults=True,
-    ),
-    Property(
-        "accusations",
-        "faults",
-        "Equivocation is reported, with both signed statements as evidence.",
-        accused,
-        eventful,
-        models=_BYZANTINE,
-        once=True,
-    ),
-)
+PROPERTIES = (silent_members, changed_messages, twins, accused)

@@ -14,10 +14,10 @@ from bftkit.core.inputs import (
 )
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, ReadIndexReady, Send
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful, rough
 from bftkit.testing.conformance.recordings import Recording, Sandbox
-from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.group import Instance
 
 _SANDBOXES = 16
 _INPUTS = 60
@@ -98,8 +98,12 @@ class _Replica:
         )
 
 
+@promise("any-input", "inputs", eventful)
 def any_input(trial: Trial) -> None:
-    """Give engines in many states inputs that a replica may produce, in any order."""
+    """Checkpoints, catch-up, batch bodies, reads, leadership transfers and late timers are accepted in any order.
+
+    Give engines in many states inputs that a replica may produce, in any order.
+    """
     recording = Recording(trial)
     started = [number for number, inputs in recording.inputs.items() if inputs]
     for _ in range(_SANDBOXES):
@@ -113,8 +117,12 @@ def any_input(trial: Trial) -> None:
             replica.next_input()
 
 
+@promise("sealed", "inputs", calm)
 def sealed(trial: Trial) -> None:
-    """End the epoch on all members, submit batches, and check that nothing is proposed or decided."""
+    """After the end of an epoch, nothing is proposed or decided.
+
+    End the epoch on all members, submit batches, and check that nothing is proposed or decided.
+    """
     group = trial.play()
     end = {one.number: len(one.log) for one in group.instances}
     for instance in group.instances:
@@ -134,18 +142,32 @@ def _nothing_new(instance: Instance, event: EngineInput, outputs: list[EngineOut
             expect(not named, f"{instance.name} proposes after the end of the epoch: {output.message}")
 
 
+def _with_reads(trial: Trial) -> list[str]:
+    lines: list[str] = []
+    for line in rough(trial, crashes=False):
+        lines.append(line)
+        if line.startswith(("submit", "run")):
+            lines.append(f"read {len(lines) % trial.members}")
+        if line.startswith("run") and trial.seed % 2 == 0:
+            # During a leadership transfer, two members may believe that they are the leader.
+            lines += [f"transfer leader to {len(lines) % trial.members}", "run 5", "read leader"]
+    return lines
+
+
+@promise("reads", "inputs", _with_reads)
 def reads(trial: Trial) -> None:
-    """Request reads during a run. A read must not be answered with a position older than those decided before it."""
+    """A read is answered at most once, with a position no older than those decided before it was requested.
+
+    Request reads during a run. A read must not be answered with a position older than those decided before it.
+    """
     asked: dict[int, tuple[int, int]] = {}
 
-    def watch(group: EngineGroup) -> None:
-        def note(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
-            if isinstance(event, ReadIndexRequest) and instance.alive:
-                asked[event.token] = (instance.number, max(map(len, (one.log for one in group.instances))))
+    def note(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
+        if isinstance(event, ReadIndexRequest) and instance.alive:
+            assert trial.group is not None
+            asked[event.token] = (instance.number, max(map(len, (one.log for one in trial.group.instances))))
 
-        group.on_step = note
-
-    group = trial.play(watch)
+    group = trial.play(note)
     answered: dict[int, None] = {}
     for instance, answer in group.reads:
         expect(answer.token not in answered, f"{instance.name} answers read {answer.token} twice")
@@ -160,38 +182,4 @@ def reads(trial: Trial) -> None:
         )
 
 
-def _with_reads(trial: Trial) -> list[str]:
-    lines: list[str] = []
-    for line in rough(trial, crashes=False):
-        lines.append(line)
-        if line.startswith(("submit", "run")):
-            lines.append(f"read {len(lines) % trial.members}")
-        if line.startswith("run") and trial.seed % 2 == 0:
-            # During a leadership transfer, two members may believe that they are the leader.
-            lines += [f"transfer leader to {len(lines) % trial.members}", "run 5", "read leader"]
-    return lines
-
-
-PROPERTIES = (
-    Property(
-        "any-input",
-        "inputs",
-        "Checkpoints, catch-up, batch bodies, reads, leadership transfers and late timers are accepted in any order.",
-        any_input,
-        eventful,
-    ),
-    Property(
-        "sealed",
-        "inputs",
-        "After the end of an epoch, nothing is proposed or decided.",
-        sealed,
-        calm,
-    ),
-    Property(
-        "reads",
-        "inputs",
-        "A read is answered at most once, with a position no older than those decided before it was requested.",
-        reads,
-        _with_reads,
-    ),
-)
+PROPERTIES = (any_input, sealed, reads)

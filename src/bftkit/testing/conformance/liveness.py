@@ -2,20 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import BatchesAvailable, EngineInput
 from bftkit.core.outputs import EngineOutput
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import long_cut, rough, under_loss, with_followers_gone, with_gone
-from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.group import Instance
 
 _STUCK_MS = 20_000
 
 
-def alive(trial: Trial) -> None:
-    """Run the scenario, in which everything must be decided within the bound."""
+@promise("under-loss", "liveness", under_loss)
+def despite_loss(trial: Trial) -> None:
+    """Batches are decided while a fifth of all messages is lost."""
+    trial.play()
+
+
+@promise("without-leader", "liveness", with_gone, needs_faults=True, needs_new_leader=True)
+def without_leader(trial: Trial) -> None:
+    """If as many members as may fail crash for good, leaders among them, the others still decide batches."""
+    trial.play()
+
+
+@promise("without-followers", "liveness", with_followers_gone, needs_faults=True, seeds=1)
+def without_followers(trial: Trial) -> None:
+    """If as many members as may fail crash for good, but not the first leader, the others still decide batches."""
+    trial.play()
+
+
+@promise("heals", "liveness", long_cut)
+def heals(trial: Trial) -> None:
+    """After a partition, batches are decided within a bound that does not depend on the length of the partition."""
     trial.play()
 
 
@@ -42,48 +59,32 @@ class _KnownBatches:
         return not full and life == instance.life and any(digest not in instance.decided for digest in known)
 
 
+@promise("armed", "liveness", rough)
 def armed(trial: Trial) -> None:
-    """Check after each step that an engine with pending work has a timer, in case no further message arrives."""
+    """A timer is armed whenever work is pending.
+
+    Check after each step that an engine with pending work has a timer, in case no further message arrives.
+    """
     known = _KnownBatches()
 
-    def watch(group: EngineGroup) -> None:
-        def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
-            if not instance.alive:
-                return  # it has crashed in this step, and receives its batches again after the restart
-            known.note(instance, event)
-            if known.is_pending(instance):
-                expect(group.has_plans(instance), f"{instance.name} has pending work, but no timer is armed")
-
-        group.on_step = check
-
-    trial.play(watch)
-
-
-def explains(trial: Trial) -> None:
-    """Check the status of engines after each step, and again when the network is down."""
-    known = _KnownBatches()
-
-    def watch(group: EngineGroup) -> None:
-        group.on_step = _check_status(trial, known)
-
-    group = trial.play(watch)
-    group.deliverable = lambda sender, receiver, what: False
-    if trial.members > 1:
-        group.submit("stuck")
-        group.run(_STUCK_MS)
-    for instance in group.instances:
+    def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
+        if not instance.alive:
+            return  # it has crashed in this step, and receives its batches again after the restart
+        known.note(instance, event)
         if known.is_pending(instance):
-            status = instance.engine.status()
-            expect(status.waiting_for, f"{instance.name} has pending work, but `waiting_for` is empty: {status}")
-            # Without any message, an engine must be waiting for other members, unless there are none.
-            others = [one for one in status.waiting_on if one != instance.identity]
-            expect(
-                others or trial.members == 1,
-                f"{instance.name} has pending work, but `waiting_on` names no other member: {status}",
-            )
+            assert trial.group is not None
+            expect(trial.group.has_plans(instance), f"{instance.name} has pending work, but no timer is armed")
+
+    trial.play(check)
 
 
-def _check_status(trial: Trial, known: _KnownBatches) -> Callable[[Instance, EngineInput, list[EngineOutput]], None]:
+@promise("explains", "liveness", rough)
+def explains(trial: Trial) -> None:
+    """`status` reports view, leader and position, and what a blocked engine is waiting for, and from which members.
+
+    Check the status of engines after each step, and again when the network is down.
+    """
+    known = _KnownBatches()
     views: dict[tuple[int, int], int] = {}
 
     def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
@@ -103,54 +104,21 @@ def _check_status(trial: Trial, known: _KnownBatches) -> Callable[[Instance, Eng
         expect(status.mode, f"{name}: mode is empty")
         expect(status.position == len(instance.log), f"{name}: its last decided position is {len(instance.log)}")
 
-    return check
+    group = trial.play(check)
+    group.deliverable = lambda sender, receiver, what: False
+    if trial.members > 1:
+        group.submit("stuck")
+        group.run(_STUCK_MS)
+    for instance in group.instances:
+        if known.is_pending(instance):
+            status = instance.engine.status()
+            expect(status.waiting_for, f"{instance.name} has pending work, but `waiting_for` is empty: {status}")
+            # Without any message, an engine must be waiting for other members, unless there are none.
+            others = [one for one in status.waiting_on if one != instance.identity]
+            expect(
+                others or trial.members == 1,
+                f"{instance.name} has pending work, but `waiting_on` names no other member: {status}",
+            )
 
 
-PROPERTIES = (
-    Property(
-        "armed",
-        "liveness",
-        "A timer is armed whenever work is pending.",
-        armed,
-        rough,
-    ),
-    Property(
-        "under-loss",
-        "liveness",
-        "Batches are decided while a fifth of all messages is lost.",
-        alive,
-        under_loss,
-    ),
-    Property(
-        "without-leader",
-        "liveness",
-        "If as many members as may fail crash for good, leaders among them, the others still decide batches.",
-        alive,
-        with_gone,
-        needs_faults=True,
-        needs_new_leader=True,
-    ),
-    Property(
-        "without-followers",
-        "liveness",
-        "If as many members as may fail crash for good, but not the first leader, the others still decide batches.",
-        alive,
-        with_followers_gone,
-        needs_faults=True,
-        seeds=1,
-    ),
-    Property(
-        "heals",
-        "liveness",
-        "After a partition, batches are decided within a bound that does not depend on the length of the partition.",
-        alive,
-        long_cut,
-    ),
-    Property(
-        "explains",
-        "liveness",
-        "`status` reports view, leader and position, and what a blocked engine is waiting for, and from which members.",
-        explains,
-        rough,
-    ),
-)
+PROPERTIES = (armed, despite_loss, without_leader, without_followers, heals, explains)

@@ -1,6 +1,5 @@
 """Promises about messages: encoding, signatures, batch references, and the functions that replicas call for them."""
 
-from collections.abc import Callable
 from typing import Any
 
 from bftkit.core.batch import BatchRef
@@ -9,9 +8,9 @@ from bftkit.core.inputs import EngineInput, Received
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import SignedMessage
+from bftkit.testing.byzantine.mutation import alterations, leaves
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.conformance.alterations import alterations, leaves
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import Recording, SentMessage
 from bftkit.testing.engines.group import EngineGroup, Instance
@@ -22,8 +21,12 @@ _MOMENTS = 4
 """Random states in which each engine receives messages that it calls redundant."""
 
 
+@promise("codec", "messages", eventful, once=True)
 def codec(trial: Trial) -> None:
-    """Check that each message and record decodes to itself, and that lane keys are short."""
+    """Each message and record decodes to itself; no type holds a float or an untyped field; lane keys are short.
+
+    Check that each message and record decodes to itself, and that lane keys are short.
+    """
     messages, records = Codec[Any](trial.spec.messages), Codec[Any](trial.spec.records)
     recording = Recording(trial)
     for _, message in recording.messages:
@@ -34,18 +37,18 @@ def codec(trial: Trial) -> None:
         expect(records.decode(records.encode(record)) == record, f"it does not decode to itself: {record}")
 
 
-def _refuses(trial: Trial, group: EngineGroup, sent: SentMessage) -> bool:
+def _refuses(group: EngineGroup, sent: SentMessage) -> bool:
     """Return whether a message is rejected before it reaches an engine."""
     context = group.instances[(sent.sender + 1) % len(group.instances)].context
-    if not group.decodes(sent.message):
-        return True
-    if trial.spec.check(context, sent.sender, sent.message) is not None:
-        return True
-    return group.signing.claims_problem(sent.sender, sent.message) is not None
+    return group.accepted(context, *sent, sign=False) is None
 
 
+@promise("claims", "messages", eventful, once=True)
 def claims(trial: Trial) -> None:
-    """Flip a bit in each signature inside each message, and check that verifying the claims detects it."""
+    """`claims` lists every signature inside a message, so a flipped bit in any of them is detected.
+
+    Flip a bit in each signature inside each message, and check that verifying the claims detects it.
+    """
     recording = Recording(trial)
     group = recording.group
     for sent in recording.messages:
@@ -54,27 +57,31 @@ def claims(trial: Trial) -> None:
             own = [claim for claim in trial.spec.claims(sender, message) if claim.signer == sender]
             expect(message.statement() in [claim.statement for claim in own], f"{message} is not claimed by its sender")
         for broken in _with_flipped_signatures(message):
-            if not _refuses(trial, group, SentMessage(sender, broken)):
+            if not _refuses(group, SentMessage(sender, broken)):
                 raise Violation(f"no claim covers the invalid signature in {broken}")
 
 
 def _with_flipped_signatures(message: Any) -> list[Any]:
-    signatures = [one for one in leaves(message) if isinstance(one, bytes) and len(one) == SIGNATURE_BYTES]
-    flipped = {one: bytes((one[0] ^ 1,)) + one[1:] for one in signatures}
-    return [
-        one
-        for one in alterations(message)
-        if any(isinstance(leaf, bytes) and leaf in flipped.values() for leaf in leaves(one))
-    ]
+    signatures = [one for one in _values(message) if isinstance(one, bytes) and len(one) == SIGNATURE_BYTES]
+    flipped = {bytes((one[0] ^ 1,)) + one[1:] for one in signatures}
+    return [one for one in alterations(message) if any(value in flipped for value in _values(one))]
 
 
+def _values(message: Any) -> list[Any]:
+    return [value for _, value in leaves(message, every=True)]
+
+
+@promise("sealed-fields", "messages", eventful, once=True)
 def sealed_fields(trial: Trial) -> None:
-    """Change each value of each signed message, and check that `check` or a signature detects it."""
+    """Signatures cover every field of a signed message, so none can be changed in transit.
+
+    Change each value of each signed message, and check that `check` or a signature detects it.
+    """
     recording = Recording(trial)
     for sent in _one_of_each_shape(recording):
         if isinstance(sent.message, SignedMessage):
             for other in alterations(sent.message):
-                if not _refuses(trial, recording.group, SentMessage(sent.sender, other)):
+                if not _refuses(recording.group, SentMessage(sent.sender, other)):
                     raise Violation(f"{sent.message} can be changed to {other}, and its signature stays valid")
 
 
@@ -82,29 +89,29 @@ def _one_of_each_shape(recording: Recording) -> list[SentMessage]:
     """Return the first message of each type and size; the others have the same fields."""
     chosen: dict[tuple[type, int], SentMessage] = {}
     for sent in recording.messages:
-        shape = (type(sent.message), sum(1 for _ in leaves(sent.message)))
+        shape = (type(sent.message), len(_values(sent.message)))
         chosen.setdefault(shape, sent)
     return list(chosen.values())
 
 
+@promise("references", "messages", eventful, once=True)
 def references(trial: Trial) -> None:
-    """Compare the result of `references` with the batches that a message contains."""
+    """`references` lists exactly the batches that a message names.
+
+    Compare the result of `references` with the batches that a message contains.
+    """
     for _, message in Recording(trial).messages:
-        named = {one for one in leaves(message) if isinstance(one, BatchRef)}
+        named = {one for one in _values(message) if isinstance(one, BatchRef)}
         listed = set(trial.spec.references(message))
         expect(named == listed, f"{message} names {len(named)} batches, but `references` lists {len(listed)}")
 
 
+@promise("early", "messages", eventful, once=True)
 def early(trial: Trial) -> None:
-    """Check each message that may be sent before earlier records are durable."""
+    """Only unsigned messages of a leader may be sent before earlier records are durable, and no Byzantine proposal.
 
-    def watch(group: EngineGroup) -> None:
-        group.on_step = _demand_nothing_early(trial)
-
-    trial.play(watch)
-
-
-def _demand_nothing_early(trial: Trial) -> Callable[[Instance, EngineInput, list[EngineOutput]], None]:
+    Check each message that may be sent before earlier records are durable.
+    """
     byzantine = trial.spec.fault_model is FaultModel.BYZANTINE
 
     def look(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
@@ -120,13 +127,15 @@ def _demand_nothing_early(trial: Trial) -> Callable[[Instance, EngineInput, list
                     not bad, f"{instance.name} may not send this message before earlier records are durable: {message}"
                 )
 
-    return look
+    trial.play(look)
 
 
+@promise("surplus", "messages", eventful)
 def redundant(trial: Trial) -> None:
-    """Compare an engine that receives messages it calls redundant with one that does not.
+    """A message for which `is_redundant` returns True leads to no output, decision or record.
 
-    Decisions and records must be the same; only messages that help others may differ.
+    Compare an engine that receives messages it calls redundant with one that does not. Decisions and records must be
+    the same; only messages that help others may differ.
     """
     recording = Recording(trial)
     for number, inputs in recording.inputs.items():
@@ -148,52 +157,4 @@ def _lasting(outputs: list[EngineOutput]) -> list[EngineOutput]:
     return [output for output in outputs if isinstance(output, Commit | Persist)]
 
 
-PROPERTIES = (
-    Property(
-        "codec",
-        "messages",
-        "Each message and record decodes to itself; no type holds a float or an untyped field; lane keys are short.",
-        codec,
-        eventful,
-        once=True,
-    ),
-    Property(
-        "claims",
-        "messages",
-        "`claims` lists every signature inside a message, so a flipped bit in any of them is detected.",
-        claims,
-        eventful,
-        once=True,
-    ),
-    Property(
-        "sealed-fields",
-        "messages",
-        "Signatures cover every field of a signed message, so none can be changed in transit.",
-        sealed_fields,
-        eventful,
-        once=True,
-    ),
-    Property(
-        "references",
-        "messages",
-        "`references` lists exactly the batches that a message names.",
-        references,
-        eventful,
-        once=True,
-    ),
-    Property(
-        "early",
-        "messages",
-        "Only unsigned messages of a leader may be sent before earlier records are durable, and no Byzantine proposal.",
-        early,
-        eventful,
-        once=True,
-    ),
-    Property(
-        "surplus",
-        "messages",
-        "A message for which `is_redundant` returns True leads to no output, decision or record.",
-        redundant,
-        eventful,
-    ),
-)
+PROPERTIES = (codec, claims, sealed_fields, references, early, redundant)

@@ -1,5 +1,6 @@
 """Random scenarios: client work under the faults that every engine must tolerate."""
 
+import itertools
 from collections.abc import Iterator
 from random import Random
 
@@ -21,11 +22,8 @@ def _submits(random: Random, members: int, names: Iterator[str], count: int) -> 
 
 
 def names() -> Iterator[str]:
-    """Yield the names of batches: b0, b1, ..."""
-    number = 0
-    while True:
-        yield f"b{number}"
-        number += 1
+    """Return the names of batches: b0, b1, ..."""
+    return (f"b{number}" for number in itertools.count())
 
 
 def calm(trial: Trial, batches: int = 12, interval: int = 3) -> list[str]:

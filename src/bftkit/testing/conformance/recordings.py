@@ -10,8 +10,6 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-import msgspec
-
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineContext
@@ -19,7 +17,6 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send, SetTimer
-from bftkit.core.statement import SignedMessage
 from bftkit.testing.conformance.case import Trial
 from bftkit.testing.engines.group import START, EngineGroup, Instance
 
@@ -46,30 +43,26 @@ class Recording:
         self.refs: dict[bytes, BatchRef] = {}
         self.stables: dict[int, CheckpointCertificate] = {}
         self.timers: dict[str, None] = {}
-        self.group: EngineGroup = trial.play(self._watch)
+        self.group: EngineGroup = trial.play(self._note)
+        self.inputs = {one.number: self.inputs.get(one.number, []) for one in self.group.instances}
 
-    def _watch(self, group: EngineGroup) -> None:
-        self.inputs = {instance.number: [] for instance in group.instances}
-
-        def note(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
-            # A sandbox starts without records, so the inputs after a crash would not fit its engine.
-            if instance.life == 0:
-                self.inputs[instance.number].append(event)
-            match event:
-                case Received(_, sender, message):
-                    self.messages[SentMessage(sender, message)] = None
-                case BatchesAvailable(_, refs) | CaughtUp(_, _, refs, _):
-                    self.refs.update((ref.digest, ref) for ref in refs)
-                case CheckpointStable(_, checkpoint):
-                    self.stables[checkpoint.position] = checkpoint
-            for output in outputs:
-                match output:
-                    case Persist(record):
-                        self.records.append(record)
-                    case SetTimer(timer):
-                        self.timers[timer] = None
-
-        group.on_step = note
+    def _note(self, instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
+        # A sandbox starts without records, so the inputs after a crash would not fit its engine.
+        if instance.life == 0:
+            self.inputs.setdefault(instance.number, []).append(event)
+        match event:
+            case Received(_, sender, message):
+                self.messages[SentMessage(sender, message)] = None
+            case BatchesAvailable(_, refs) | CaughtUp(_, _, refs, _):
+                self.refs.update((ref.digest, ref) for ref in refs)
+            case CheckpointStable(_, checkpoint):
+                self.stables[checkpoint.position] = checkpoint
+        for output in outputs:
+            match output:
+                case Persist(record):
+                    self.records.append(record)
+                case SetTimer(timer):
+                    self.timers[timer] = None
 
     @property
     def entries(self) -> list[CommitEntry]:
@@ -130,9 +123,6 @@ class Sandbox:
         own = self.context.own
         for output in outputs:
             if isinstance(output, Broadcast) or (isinstance(output, Send) and output.to == own):
-                message = output.message
-                if isinstance(message, SignedMessage):
-                    message = self._group.sign(own, msgspec.structs.replace(message, signature=b""))
-                self.own_messages.append(message)
+                self.own_messages.append(self._group.sign(own, output.message))
             elif isinstance(output, Commit):
                 self.position = max(self.position, output.position)

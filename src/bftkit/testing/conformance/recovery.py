@@ -1,19 +1,27 @@
 """Promises about recovery: the persisted records are enough to restart without contradicting an earlier statement."""
 
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import all_crash, crashes_at_outputs, rough
 
 
+@promise("restarts", "records", crashes_at_outputs, seeds=8)
 def restarts(trial: Trial) -> None:
-    """Run the scenario.
-
-    The group remembers all signed statements, and requires that everything is decided in the end.
-    """
+    """A member that crashes between any two outputs restarts, contradicts no signed statement, and continues."""
     trial.play()
 
 
+@promise("everybody-restarts", "records", all_crash, seeds=8)
+def all_restart(trial: Trial) -> None:
+    """If all members crash at once, they keep all decisions after the restart, and continue."""
+    trial.play()
+
+
+@promise("rebuilt", "records", rough)
 def rebuilt(trial: Trial) -> None:
-    """Build each engine twice from its records, and check that both are equal and have not gone back in views."""
+    """The records since a stable checkpoint are enough to rebuild the same engine, in no earlier view.
+
+    Build each engine twice from its records, and check that both are equal and have not gone back in views.
+    """
     raises = max((rule.raises_floor or 0 for rule in trial.spec.signing.values()), default=0)
     group = trial.play()
     # The minimum view of the signing guard is ahead of the last signed view by at most `raises`.
@@ -27,28 +35,4 @@ def rebuilt(trial: Trial) -> None:
         expect(view >= signed, f"{instance.name} is in view {view} after a restart, but has signed in view {signed}")
 
 
-PROPERTIES = (
-    Property(
-        "restarts",
-        "records",
-        "A member that crashes between any two outputs restarts, contradicts no signed statement, and continues.",
-        restarts,
-        crashes_at_outputs,
-        seeds=8,
-    ),
-    Property(
-        "everybody-restarts",
-        "records",
-        "If all members crash at once, they keep all decisions after the restart, and continue.",
-        restarts,
-        all_crash,
-        seeds=8,
-    ),
-    Property(
-        "rebuilt",
-        "records",
-        "The records since a stable checkpoint are enough to rebuild the same engine, in no earlier view.",
-        rebuilt,
-        rough,
-    ),
-)
+PROPERTIES = (restarts, all_restart, rebuilt)

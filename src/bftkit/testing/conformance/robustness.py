@@ -6,9 +6,8 @@ from typing import Any
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import TimerFired
 from bftkit.core.outputs import EngineOutput
-from bftkit.core.statement import SignedMessage
-from bftkit.testing.conformance.alterations import alterations, exchanges
-from bftkit.testing.conformance.case import Property, Trial, expect
+from bftkit.testing.byzantine.mutation import alterations, exchanges
+from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import Recording, Sandbox, SentMessage
 
@@ -19,8 +18,12 @@ _INPUTS = 40
 """Inputs for each engine."""
 
 
+@promise("total-functions", "totality", eventful, once=True)
 def functions(trial: Trial) -> None:
-    """Call the functions of the specification with changed messages and decisions; none may raise."""
+    """`check`, `claims`, `references`, `lane_key` and `commit_problem` never raise, for any message of a peer.
+
+    Call the functions of the specification with changed messages and decisions; none may raise.
+    """
     recording = Recording(trial)
     spec, group, members = trial.spec, recording.group, trial.members
     contexts = [instance.context for instance in group.instances]
@@ -46,8 +49,12 @@ def _some(trial: Trial, variants: list[Any], count: int) -> list[Any]:
     return variants if len(variants) <= count else trial.random.sample(variants, count)
 
 
+@promise("total-steps", "totality", eventful)
 def steps(trial: Trial) -> None:
-    """Give engines in many states old and changed messages of faulty members, and timers at unexpected times."""
+    """No message that passes `check`, with valid signatures, makes `is_redundant` or `step` raise, in any state.
+
+    Give engines in many states old and changed messages of faulty members, and timers at unexpected times.
+    """
     recording = Recording(trial)
     honest = [one.number for one in recording.group.instances if len(recording.inputs[one.number]) > 1]
     messages = list(recording.messages)
@@ -86,17 +93,16 @@ def faulty_variant(trial: Trial, recording: Recording, box: Sandbox, sent: SentM
         for donor in donors[:1]:
             variants += exchanges(message, donor.message)
         message = random.choice(variants) if variants else message
-        if not group.decodes(message):
-            return None
-    if trial.spec.check(box.context, sender, message) is not None:
-        return None
-    if isinstance(message, SignedMessage):
-        message = group.sign(sender, message)
-    return None if group.signing.claims_problem(sender, message) is not None else SentMessage(sender, message)
+    accepted = group.accepted(box.context, sender, message)
+    return None if accepted is None else SentMessage(sender, accepted)
 
 
+@promise("any-order", "totality", eventful, once=True)
 def chained(trial: Trial) -> None:
-    """Give a fresh engine all messages of a run in random order, then in the reverse order."""
+    """No order of messages makes `step` raise.
+
+    Give a fresh engine all messages of a run in random order, then in the reverse order.
+    """
     recording = Recording(trial)
     messages = list(recording.messages)
     for number in recording.inputs:
@@ -111,28 +117,4 @@ def chained(trial: Trial) -> None:
                         _expect_valid(box, box.receive(sender, message))
 
 
-PROPERTIES = (
-    Property(
-        "total-functions",
-        "totality",
-        "`check`, `claims`, `references`, `lane_key` and `commit_problem` never raise, for any message of a peer.",
-        functions,
-        eventful,
-        once=True,
-    ),
-    Property(
-        "total-steps",
-        "totality",
-        "No message that passes `check`, with valid signatures, makes `is_redundant` or `step` raise, in any state.",
-        steps,
-        eventful,
-    ),
-    Property(
-        "any-order",
-        "totality",
-        "No order of messages makes `step` raise.",
-        chained,
-        eventful,
-        once=True,
-    ),
-)
+PROPERTIES = (functions, steps, chained)

@@ -50,7 +50,7 @@ from bftkit.testing.engines.hosting import GroupHosting
 from bftkit.testing.engines.instance import NEVER, START, GroupSettings, Instance, Rewrite, genesis_of, membership_of
 from bftkit.testing.engines.signing import GroupSigning
 
-__all__ = ["START", "Deliverable", "EngineGroup", "GroupSettings", "Instance", "Rewrite"]
+__all__ = ["START", "Deliverable", "EngineGroup", "GroupSettings", "Instance", "OnStep", "Rewrite"]
 
 Deliverable = Callable[[int, int, Any], bool]
 """Called with the sending instance, the receiving instance, and what is sent; returns whether it may arrive.
@@ -60,6 +60,7 @@ What is sent is a message of the engine; a `FetchBatches` or `ForwardBatches` fo
 """
 
 Handler = Callable[[Instance, Any], None]
+OnStep = Callable[[Instance, EngineInput, list[EngineOutput]], None]
 
 _ANY_LIFE = -1
 """In place of an incarnation: an event that survives a crash of its instance, such as a message in the network."""
@@ -111,7 +112,7 @@ class EngineGroup:
         """The shortest and the longest delay of anything sent."""
         self.deliverable: Deliverable | None = None
         """Decides at the time of sending what may pass between two instances; None lets everything pass."""
-        self.on_step: Callable[[Instance, EngineInput, list[EngineOutput]], None] | None = None
+        self.on_step: OnStep | None = None
         """Called after each step, once its outputs have been performed, or those before a crash."""
         self.on_commit: Callable[[Instance, CommitEntry], None] | None = None
         """Called for each position that an engine decides, just before it is appended to the log."""
@@ -468,8 +469,15 @@ class EngineGroup:
         return bool(_reencoded(self._messages, message) == message)
 
     def sign(self, identity: ReplicaIndex, message: Any) -> Any:
-        """Return a message with a member's signature."""
-        return self.signing.sign(identity, message)
+        """Return a message with a member's signature, if its type has one."""
+        return self.signing.sign(identity, message) if isinstance(message, SignedMessage) else message
+
+    def accepted(self, context: EngineContext, sender: ReplicaIndex, message: Any, *, sign: bool = True) -> Any:
+        """Return a message as an engine gets it, or None if a replica refuses it. With `sign`, the sender signs it."""
+        if not self.decodes(message) or self.spec.check(context, sender, message) is not None:
+            return None
+        message = self.sign(sender, message) if sign else message
+        return message if self.signing.claims_problem(sender, message) is None else None
 
     # --- Words ---
 

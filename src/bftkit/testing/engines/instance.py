@@ -32,30 +32,6 @@ The replacement needs a valid signature, from `EngineGroup.sign`.
 class Instance:
     """One engine, its context, and what its replica would hold for it on disk."""
 
-    __slots__ = (
-        "alive",
-        "asked",
-        "bodies",
-        "context",
-        "crash_after",
-        "decided",
-        "engine",
-        "guard",
-        "height",
-        "honest",
-        "identity",
-        "life",
-        "log",
-        "log_root",
-        "name",
-        "number",
-        "records",
-        "rewrite",
-        "spec",
-        "stable",
-        "timers",
-    )
-
     def __init__(
         self, spec: EngineSpec, number: int, identity: ReplicaIndex, context: EngineContext, *, honest: bool
     ) -> None:

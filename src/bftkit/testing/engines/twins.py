@@ -8,6 +8,7 @@ this module runs many, in this process or in others.
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from functools import lru_cache
+from operator import add
 from typing import Any
 
 import msgspec
@@ -105,13 +106,7 @@ class TwinsResult(msgspec.Struct, frozen=True):
 
     def __add__(self, other: "TwinsResult") -> "TwinsResult":
         """Return the sums over both."""
-        return TwinsResult(
-            self.scenarios + other.scenarios,
-            self.violations + other.violations,
-            self.events + other.events,
-            self.commits + other.commits,
-            self.views + other.views,
-        )
+        return TwinsResult(*map(add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
 
 
 Progress = Callable[[TwinsResult, int], None]

@@ -11,14 +11,13 @@ from typing import Any
 import msgspec
 
 from bftkit.core.engine import EngineSpec
-from bftkit.core.ids import ReplicaIndex
 from bftkit.reconfig.change import Change, config_after
 from bftkit.replica.messages import ReadyVote
 from bftkit.testing.byzantine.members import TWINS
 from bftkit.testing.byzantine.message_kinds import sort_of
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import scripted_options, short_timeouts
-from bftkit.testing.engines.twins_run import TwinsCase, named_view
+from bftkit.testing.engines.twins_run import ScenarioLeaders, TwinsCase, named_view
 from bftkit.testing.engines.twins_scenarios import VIEW_CHANGES, TwinsScenario
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.reconfigurations import with_distinct_timeouts
@@ -51,20 +50,6 @@ LOOKING_AHEAD = 2
 EXPIRES = 100_000
 
 
-class _Leaders(msgspec.Struct):
-    """The leaders of the scenario's views; honest members in turn in all other views."""
-
-    listed: tuple[ReplicaIndex, ...]
-    others: tuple[ReplicaIndex, ...]
-    first: int | None = None
-    """The engine's number for the first view of the scenario, once it is known."""
-
-    def leader(self, view: int) -> ReplicaIndex:
-        """Return the leader of a view, by the engine's number."""
-        place = -1 if self.first is None else view - self.first
-        return self.listed[place] if 0 <= place < len(self.listed) else self.others[view % len(self.others)]
-
-
 class DividedWorld(World):
     """A simulated cluster in which a scenario decides which messages are delivered."""
 
@@ -74,8 +59,7 @@ class DividedWorld(World):
         super().__init__(0, LOAD, engine=spec, replicas=scenario.members, options=options, byzantine=twins)
         self.scenario: TwinsScenario = scenario
         self.whole: bool = False
-        honest = tuple(range(scenario.twins, scenario.members)) or tuple(range(scenario.members))
-        self.leaders: _Leaders = _Leaders(tuple(view.leader for view in scenario.views), honest)
+        self.leaders: ScenarioLeaders = ScenarioLeaders(scenario)
         for node in self.nodes:
             node.first.context = msgspec.structs.replace(node.first.context, leaders=self.leaders)
         self.ready: list[tuple[int, int, Any]] = []
@@ -125,11 +109,8 @@ class DividedWorld(World):
             return True
         rule, kind = self.scenario.views[place], sort_of(type(message))
         ended = now - self.entered_at[place] >= SLICE_US
-        if ended and kind == VIEW_CHANGES:
-            return True
-        if (ended and sender.index == rule.leader) or (kind == rule.lost and rule.at in (None, receiver)):
-            return False
-        return rule.blocks[sender.instance] == rule.blocks[receiver]
+        is_silenced = ended and sender.index == rule.leader and kind != VIEW_CHANGES
+        return not is_silenced and rule.delivers(sender.instance, receiver, kind, has_ended=ended)
 
     def _enter(self, place: int) -> None:
         if place not in self.entered_at:

@@ -24,7 +24,7 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import scripted_options
 from bftkit.testing.engines.group import START, EngineGroup
 from bftkit.testing.engines.instance import GroupSettings
-from bftkit.testing.engines.twins_scenarios import VIEW_CHANGES, TwinsScenario, instance_name
+from bftkit.testing.engines.twins_scenarios import TwinsScenario, instance_name
 
 _LEARNT = (CommitEntry, CheckpointCertificate)
 """What is delivered only after the network has healed."""
@@ -86,19 +86,19 @@ def run_twins_case(
     return TwinsCase(problem, reached, group.steps, len(group.hosting.decided), tuple(group.trace))
 
 
-class _Leaders(msgspec.Struct):
-    """The leaders of a scenario's views, followed by some members in turn."""
+class ScenarioLeaders:
+    """The leaders of a scenario's views; honest members in turn in all other views."""
 
-    listed: tuple[ReplicaIndex, ...]
-    later: tuple[ReplicaIndex, ...]
-    first: int = 0
-    """The engine's number for the first view of the scenario."""
+    def __init__(self, scenario: TwinsScenario) -> None:
+        self._views = scenario.views
+        self._others = range(scenario.twins, scenario.members) or range(scenario.members)
+        self.first: int | None = None
+        """The engine's number for the first view of the scenario, once it is known."""
 
     def leader(self, view: int) -> ReplicaIndex:
         """Return the leader of a view, by the engine's number."""
-        place = max(0, view - self.first)
-        beyond = place - len(self.listed)
-        return self.listed[place] if beyond < 0 else self.later[beyond % len(self.later)]
+        place = -1 if self.first is None else view - self.first
+        return self._views[place].leader if 0 <= place < len(self._views) else self._others[view % len(self._others)]
 
 
 _VIEWS = ("view", "term", "round")
@@ -120,9 +120,7 @@ class _Play:
         self._views = scenario.views
         self._identity = scenario.identity
         self._timing = timing
-        listed = tuple(view.leader for view in scenario.views)
-        honest = tuple(range(scenario.twins, scenario.members)) or tuple(range(scenario.members))
-        leaders = _Leaders(listed, honest)
+        leaders = ScenarioLeaders(scenario)
         options = scripted_options(spec) if options is None else options
         settings = GroupSettings(options=options, leaders=leaders, invariants=True, traced=traced)
         self.group = EngineGroup(spec, scenario.members, timing.seed, identity=self._identity, settings=settings)
@@ -141,7 +139,6 @@ class _Play:
         """For each instance, the highest view that it has named."""
         self._ended = [False] * len(scenario.views)
         self._whole = False
-        self._kinds: dict[type, str] = {}
         self._batches: list[bytes] = []
         """Digests of all batches that were submitted."""
 
@@ -184,16 +181,8 @@ class _Play:
         if view >= len(self._views):
             return True
         rule, ended = self._views[view], self._ended[view]
-        if ended and self._identity[sender] == rule.leader:
-            return False
-        kind = self._kinds.get(type(what))
-        if kind is None:
-            kind = self._kinds[type(what)] = sort_of(type(what))
-        if kind == VIEW_CHANGES and ended:
-            return True
-        if kind == rule.lost and rule.at in (None, receiver):
-            return False
-        return rule.blocks[sender] == rule.blocks[receiver]
+        is_silenced = ended and self._identity[sender] == rule.leader
+        return not is_silenced and rule.delivers(sender, receiver, sort_of(type(what)), has_ended=ended)
 
     def _view_of(self, what: Any) -> int | None:
         """Return the view of the scenario that a message names, or None."""

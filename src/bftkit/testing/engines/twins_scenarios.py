@@ -39,6 +39,11 @@ class View(msgspec.Struct, frozen=True):
     restart: int | None = None
     """An instance that crashes and restarts in the middle of the view; a twin restarts without its state."""
 
+    def delivers(self, sender: int, receiver: int, kind: str, *, has_ended: bool) -> bool:
+        """Return whether a message passes between two instances. After the end, view changes reach every instance."""
+        is_lost = kind == self.lost and self.at in (None, receiver)
+        return (has_ended and kind == VIEW_CHANGES) or (not is_lost and self.blocks[sender] == self.blocks[receiver])
+
 
 class TwinsScenario(msgspec.Struct, frozen=True):
     """The views of one scenario. Raises ValueError if they are inconsistent."""

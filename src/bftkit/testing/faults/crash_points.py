@@ -1,14 +1,10 @@
 """Planned crashes of one simulated member: between two outputs, at a failpoint, or during recovery."""
 
 from collections import Counter as Tally
-from typing import TYPE_CHECKING
 
+from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import SimulatedCrash
-
-if TYPE_CHECKING:
-    from bftkit.testing.faults.disk import SimulatedDisk
-    from bftkit.testing.faults.plan import Fault
-
+from bftkit.testing.faults.plan import Fault
 
 FAILPOINT_HIT = "failpoint: "
 """Prefix under which crashes at a failpoint are counted."""
@@ -39,7 +35,7 @@ class CrashPlan:
         """Return whether any failpoint is armed."""
         return bool(self._armed)
 
-    def happens(self, kind: str, fault: "Fault | None") -> None:
+    def happens(self, kind: str, fault: Fault | None) -> None:
         """Count a fault that stops the member now.
 
         `fault` decides the downtime; without it, the crash counts as unplanned.
@@ -47,20 +43,20 @@ class CrashPlan:
         self._hits[kind] += 1
         self.fault = fault
 
-    def during_recovery(self, operations: list[int], fault: "Fault") -> None:
+    def during_recovery(self, operations: list[int], fault: Fault) -> None:
         """Crash in each of the next starts, from the last number to the first, after so many disk operations."""
         self.in_recovery, self._recovery_fault = operations, fault
 
-    def starting(self, disk: "SimulatedDisk") -> None:
+    def starting(self, disk: SimulatedDisk) -> None:
         """Let the disk crash the member if that is planned for this start."""
         if self.in_recovery:
             disk.crash_after(self.in_recovery.pop(), lambda: self.happens("crashes_in_recovery", self._recovery_fault))
 
-    def after_outputs(self, count: int, fault: "Fault") -> None:
+    def after_outputs(self, count: int, fault: Fault) -> None:
         """Crash after `count` more outputs, unless this incarnation ends before."""
         self._outputs_left, self._at_output, self.counts_outputs = count, fault, True
 
-    def arm(self, failpoint: str, hits: int, fault: "Fault | None") -> None:
+    def arm(self, failpoint: str, hits: int, fault: Fault | None) -> None:
         """Crash when a failpoint is passed for the `hits`-th time, in this incarnation or a later one."""
         self._armed[failpoint] = (hits, fault)
 

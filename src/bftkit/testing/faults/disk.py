@@ -16,7 +16,7 @@ from bftkit.errors import StorageError, StorageFull, StorageLocked
 from bftkit.state.database import Database
 from bftkit.storage.interface import Buffer
 from bftkit.testing.faults.database import DatabaseOnDisk, SimulatedDatabase
-from bftkit.testing.faults.disk_faults import DiskFaults, FlippedBit, Mishap, Pending, Place, misdirect
+from bftkit.testing.faults.disk_faults import DiskFaults, FlippedBit, Misdirection, Mishap, Pending, Place, misdirect
 from bftkit.testing.faults.disk_files import (
     CrashMode,
     DirectoryTree,
@@ -89,7 +89,10 @@ class SimulatedDisk:
         if not (self.watched and data):
             return data
         self._faults.report_flipped_bits(file, offset, length)
-        return self._astray(path, offset, data)
+        if (astray := self._misdirect("read", path, offset, len(data))) is None:
+            return data
+        other = self._tree.files[astray.path].content[astray.offset : astray.offset + astray.length]
+        return data[: astray.begin - offset] + bytes(other) + data[astray.begin - offset + astray.length :]
 
     def size(self, path: str) -> int:
         """Return the file's length in bytes."""
@@ -401,9 +404,10 @@ class SimulatedDisk:
             self.failed = True
             short.happens()
             raise StorageError(f"cannot write {path!r}: injected I/O error after a part of it", path)
-        pending = self._faults.take("write", path, Mishap.MISDIRECTED)
-        if pending is not None:
-            self._write_astray(path, content, start, pending)
+        if (astray := self._misdirect("write", path, start, len(content) - start)) is not None:
+            intended = slice(astray.begin, astray.begin + astray.length)
+            data, content[intended] = content[intended], bytes(astray.length)
+            self._tree.files[astray.path].content[astray.offset : astray.offset + astray.length] = data
 
     def syncing(self, path: str) -> None:
         """Raise the injected error of a sync, if one is pending."""
@@ -431,31 +435,18 @@ class SimulatedDisk:
         self._faults.add(Pending(operation, mishap, path, random, place, then), count)
         self.watched = True
 
-    def _astray(self, path: str, offset: int, data: bytes) -> bytes:
-        pending = self._faults.take("read", path, Mishap.MISDIRECTED)
+    def _misdirect(self, operation: str, path: str, begin: int, length: int) -> Misdirection | None:
+        """Return where an operation goes instead, if such a fault is pending and there is a place for it."""
+        pending = self._faults.take(operation, path, Mishap.MISDIRECTED)
         if pending is None:
-            return data
-        chosen = misdirect(self._tree.files, path, offset, len(data), pending)
+            return None
+        chosen = misdirect(self._tree.files, path, begin, length, pending)
         if chosen is None:
             self._faults.put_back(pending)
-            return data
-        self.misdirected += 1
-        pending.happens()
-        begin, end = chosen.begin - offset, chosen.begin - offset + chosen.length
-        other = self._tree.files[chosen.path].content
-        return data[:begin] + bytes(other[chosen.offset : chosen.offset + chosen.length]) + data[end:]
-
-    def _write_astray(self, path: str, content: bytearray, start: int, pending: Pending) -> None:
-        chosen = misdirect(self._tree.files, path, start, len(content) - start, pending)
-        if chosen is None:
-            self._faults.put_back(pending)
-            return
-        self.misdirected += 1
-        pending.happens()
-        begin, end = chosen.begin, chosen.begin + chosen.length
-        data = bytes(content[begin:end])
-        content[begin:end] = bytes(chosen.length)
-        self._tree.files[chosen.path].content[chosen.offset : chosen.offset + chosen.length] = data
+        else:
+            self.misdirected += 1
+            pending.happens()
+        return chosen
 
     def _require_room(self, path: str) -> None:
         """Refuse to create a name on a full disk: its directory entry would need a block."""

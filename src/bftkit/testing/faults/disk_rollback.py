@@ -8,7 +8,7 @@ again, whichever peers it meets (decision 0057).
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -28,10 +28,8 @@ from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.plan import Fault
 from bftkit.testing.sim.members import SimulatedMembers
 from bftkit.testing.sim.network import Network
+from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
 
 LONGEST_DOWN_US = 400_000
 """How long a member is down at most while its disk is replaced."""
@@ -104,7 +102,7 @@ class DiskRollbacks:
                 self._network.cut(*link)
                 self._context.events.after(lasts_us, self._network.heal, *link)
 
-    def _wipe(self, node: "SimulatedNode", fault: Fault, unaware: Sequence[int]) -> None:
+    def _wipe(self, node: SimulatedNode, fault: Fault, unaware: Sequence[int]) -> None:
         """Replace the disk of a member that may have voted by an empty one."""
         context = self._context
         if node.stopped or node.left or node.log_unreliable or not self._is_witnessed(node) or not self._excuse(node):
@@ -120,12 +118,12 @@ class DiskRollbacks:
         known = [other.index for other in self._members.nodes if other is not node and other.index not in unaware]
         self._separate(node.index, known, fault.lasts_us + WITH_UNAWARE_US)
 
-    def _is_witnessed(self, node: "SimulatedNode") -> bool:
+    def _is_witnessed(self, node: SimulatedNode) -> bool:
         """Return whether the disk of a member says that it may vote."""
         log = self._read_log(node, self._durable(node.disk))
         return log is not None and log[0] is not None and log[0].is_witnessed
 
-    def _excuse(self, node: "SimulatedNode") -> bool:
+    def _excuse(self, node: SimulatedNode) -> bool:
         """Return whether the group can go on without a member; a crash-tolerant group spares one, which is noted."""
         if self._tolerated:
             return True
@@ -146,7 +144,7 @@ class DiskRollbacks:
         lasts = not self._context.drawn.swaps and self._members.nodes[0].first.membership.quorum.faults > 0
         return list(range(len(self._members.instances))) if lasts else []
 
-    def _copy(self, node: "SimulatedNode", fault: Fault) -> None:
+    def _copy(self, node: SimulatedNode, fault: Fault) -> None:
         """Copy the durable content of a member's disk, and schedule the rollback."""
         image = self._durable(node.disk)
         if image.exists(LOG_DIRECTORY):
@@ -160,7 +158,7 @@ class DiskRollbacks:
         copy.crash(CrashMode.NOTHING)
         return copy
 
-    def _roll_back(self, node: "SimulatedNode", image: SimulatedDisk, fault: Fault) -> None:
+    def _roll_back(self, node: SimulatedNode, image: SimulatedDisk, fault: Fault) -> None:
         """Replace a member's disk by the older copy."""
         before, after = self._read_log(node, image), self._read_log(node, self._durable(node.disk))
         if node.stopped or node.left or before is None or after is None or before[1] == after[1]:
@@ -175,7 +173,7 @@ class DiskRollbacks:
         node.replace_disk(image, partial(_expect_no_votes, node.index) if must_be_detected else None)
         self._context.checkers.suspects.setdefault(node.index, "its disk was set back")
 
-    def _must_be_detected(self, node: "SimulatedNode", next_index: int) -> bool:
+    def _must_be_detected(self, node: SimulatedNode, next_index: int) -> bool:
         """Return whether every quorum that this member could vote in contains a peer with a newer mark of its log."""
         if self._context.drawn.swaps:
             return False  # with other members, other numbers would count
@@ -190,12 +188,12 @@ class DiskRollbacks:
         # Before it votes, the member hears from a quorum, itself included. Any such quorum then contains a witness.
         return witnesses + quorum.quorum > quorum.members
 
-    def _mark_of(self, node: "SimulatedNode", other: "SimulatedNode") -> ProgressMark | None:
+    def _mark_of(self, node: SimulatedNode, other: SimulatedNode) -> ProgressMark | None:
         """Return the mark of a member that another member has on disk, or None."""
         log = self._read_log(other, self._durable(other.disk))
         return None if log is None or log[0] is None else dict(log[0].peer_marks).get(node.first.name)
 
-    def _read_log(self, node: "SimulatedNode", disk: SimulatedDisk) -> tuple[IncarnationsRecord | None, int] | None:
+    def _read_log(self, node: SimulatedNode, disk: SimulatedDisk) -> tuple[IncarnationsRecord | None, int] | None:
         """Return the latest record about incarnations in a log, and the log's end; None if it cannot be read."""
         identity = identity_of(node.first.genesis, node.first.name)
         copy = disk.copy(self._context.choices.random("read", self._context.events.now_us))

@@ -5,23 +5,20 @@ suspects leaders is told instead that the target's proposals cost too much, as a
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import SuspectLeader, TransferLeadership
+from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
-
 RETRY_US = 10_000
-"""Pause before the same leader is asked again, as its target may have lagged. See `bftkit.node.leadership_transfer`."""
+"""Pause before the same leader is asked again, as its target may have lagged. See `bftkit.member.handover`."""
 
 MOST_REQUESTS = 40
 """Requests to one leader, after which it keeps the leadership."""
 
 
-def plan_leadership_transfers(context: RunContext, nodes: "Sequence[SimulatedNode]") -> None:
+def plan_leadership_transfers(context: RunContext, nodes: Sequence[SimulatedNode]) -> None:
     """Schedule the transfers of a run."""
     for number in range(context.profile.hand_overs):
         if context.choices.lead.chance("hand over", number, 1.0):
@@ -30,7 +27,7 @@ def plan_leadership_transfers(context: RunContext, nodes: "Sequence[SimulatedNod
             context.events.after(at_us, context.unless_healed, _begin, context, nodes, random.randrange(len(nodes)))
 
 
-def _begin(context: RunContext, nodes: "Sequence[SimulatedNode]", target: ReplicaIndex) -> None:
+def _begin(context: RunContext, nodes: Sequence[SimulatedNode], target: ReplicaIndex) -> None:
     """Request a transfer from every member that considers itself the leader. At most one of them is the current one."""
     for node in nodes:
         if _leads(node):
@@ -40,25 +37,25 @@ def _begin(context: RunContext, nodes: "Sequence[SimulatedNode]", target: Replic
             node.later(0, _suspect, node, target)
 
 
-def _suspect(node: "SimulatedNode", target: ReplicaIndex) -> None:
+def _suspect(node: SimulatedNode, target: ReplicaIndex) -> None:
     settings = node.replica.settings
     if settings.spec.suspects_leaders and target < len(settings.membership) and target != settings.own:
         node.turn(SuspectLeader(node.clock.now_ms(), target))
 
 
-def _leads(node: "SimulatedNode") -> bool:
+def _leads(node: SimulatedNode) -> bool:
     """Return whether a member considers itself the leader, on an engine that supports transfers."""
     if not node.alive or not node.replica.settings.has_vote or not node.replica.settings.spec.transfers_lead:
         return False
     return node.replica.engine.status().leader == node.replica.settings.own
 
 
-def _request_transfer(context: RunContext, node: "SimulatedNode", target: ReplicaIndex, words: int) -> None:
+def _request_transfer(context: RunContext, node: SimulatedNode, target: ReplicaIndex, words: int) -> None:
     """Request a transfer, repeatedly while the member still leads."""
     if words and _leads(node):
         node.later(0, _step, node, target)
         context.events.after(RETRY_US, context.unless_healed, _request_transfer, context, node, target, words - 1)
 
 
-def _step(node: "SimulatedNode", target: ReplicaIndex) -> None:
+def _step(node: SimulatedNode, target: ReplicaIndex) -> None:
     node.turn(TransferLeadership(node.clock.now_ms(), target))

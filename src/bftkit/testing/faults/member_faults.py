@@ -9,6 +9,7 @@ from bftkit.testing.faults.damage_map import FaultAtlas, is_irreplaceable
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.plan import LONGEST_STALL_US, Fault, failpoint_of
 from bftkit.testing.sim.members import SimulatedMembers
+from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
 FARTHEST_OUTPUT = 12
@@ -45,8 +46,8 @@ class MemberFaults:
         self._atlas = atlas
 
     def handlers(self) -> dict[str, Callable[[Fault], None]]:
-        """Return the function that injects each kind of fault."""
-        return {
+        """Return the function that injects each kind of fault. A handler gets the fault's first member."""
+        handlers: dict[str, Callable[[SimulatedNode, Fault], None]] = {
             "crashes": self._crash,
             "crashes_at_output": self._crash_at_output,
             "crashes_in_disk": self._crash_in_disk,
@@ -63,43 +64,39 @@ class MemberFaults:
             "pauses": self._pause,
             "clock_leaps": self._advance_clock,
         }
+        return dict.fromkeys(handlers, lambda fault: handlers[fault.kind](self._members.nodes[fault.members[0]], fault))
 
     # -- members --------------------------------------------------------------------------------------
 
-    def _crash(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _crash(self, node: SimulatedNode, fault: Fault) -> None:
         if node.alive:
             self._context.hits["crashes"] += 1
             self._members.crashed(node, fault)
 
-    def _cut_power(self, fault: Fault) -> None:
+    def _cut_power(self, _: SimulatedNode, fault: Fault) -> None:
         alive = [node for node in self._members.nodes if node.alive]
         if alive:
             self._context.hits["power_cuts"] += 1
         for node in alive:
             self._members.crashed(node, fault)
 
-    def _crash_at_output(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _crash_at_output(self, node: SimulatedNode, fault: Fault) -> None:
         if node.alive:
             node.crash_plan.after_outputs(fault.number % FARTHEST_OUTPUT, fault)
 
-    def _crash_in_disk(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _crash_in_disk(self, node: SimulatedNode, fault: Fault) -> None:
         if node.alive:
             then = partial(node.crash_plan.happens, "crashes_in_disk", fault)
             node.disk.crash_after(fault.number % FARTHEST_OPERATION, then)
 
-    def _crash_in_recovery(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _crash_in_recovery(self, node: SimulatedNode, fault: Fault) -> None:
         # All details follow from the number of the fault, so that a recorded fault repeats them.
         operations = [1 + fault.number // 7**turn % 40 for turn in range(1 + fault.number % 4)]
         node.crash_plan.during_recovery(operations, fault)
         if node.alive:
             self._members.crashed(node, fault)
 
-    def _crash_again(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _crash_again(self, node: SimulatedNode, fault: Fault) -> None:
         end_us = self._context.events.now_us + fault.lasts_us + LOOP_US
         brief = msgspec.structs.replace(fault, lasts_us=20_000)
 
@@ -113,7 +110,7 @@ class MemberFaults:
 
         crash()
 
-    def _crash_at_failpoint(self, fault: Fault) -> None:
+    def _crash_at_failpoint(self, _: SimulatedNode, fault: Fault) -> None:
         """Arm a failpoint on one member, and on all if it is rarely passed. Some faults also crash the member now."""
         name, hits, on_all = failpoint_of(fault)
         for member in fault.members if on_all else fault.members[:1]:
@@ -122,56 +119,46 @@ class MemberFaults:
                 self._members.crashed(node, fault)
             node.arm(name, hits, fault)
 
-    def _pause(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _pause(self, node: SimulatedNode, fault: Fault) -> None:
         if not node.alive:
             return
         self._context.hits["pauses"] += 1
         node.pause(fault.lasts_us)
 
-    def _advance_clock(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _advance_clock(self, node: SimulatedNode, fault: Fault) -> None:
         # Lease reads are linearizable only if clocks do not jump (Raft dissertation §6.4.1).
-        if node.alive and not getattr(node.epoch_context.settings.context.options, "lease_reads", False):
+        if node.alive and not getattr(node.member.context.settings.context.options, "lease_reads", False):
             self._context.hits["clock_leaps"] += 1
-            node.timers.advance_clock(1 + fault.number % LONGEST_LEAP_MS)
+            node.advance_clock(1 + fault.number % LONGEST_LEAP_MS)
 
     # -- disks ----------------------------------------------------------------------------------------
 
-    def _fail_sync(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _fail_sync(self, node: SimulatedNode, fault: Fault) -> None:
         if node.alive:
             node.disk.fail("sync", then=partial(node.crash_plan.happens, "sync_errors", fault))
 
-    def _fail_io(self, fault: Fault) -> None:
+    def _fail_io(self, node: SimulatedNode, fault: Fault) -> None:
         """Let a disk operation fail: a coming one, or one of recovery after a crash now."""
-        node = self._members.nodes[fault.members[0]]
         if node.alive and fault.number & 1 << 10:
             self._members.crashed(node, fault)
         operation = FAILING[fault.number % len(FAILING)]
         node.disk.fail(operation, then=partial(node.crash_plan.happens, "io_errors", fault))
 
-    def _shorten_write(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
+    def _shorten_write(self, node: SimulatedNode, fault: Fault) -> None:
         random = self._context.choices.random("short", fault.number)
         node.disk.short_write(random=random, then=partial(node.crash_plan.happens, "short_writes", fault))
 
-    def _fill_disk(self, fault: Fault) -> None:
-        node = self._members.nodes[fault.members[0]]
-
-        def count() -> None:
-            self._context.hits["full_disks"] += 1
-
-        node.disk.fill(fault.number % FREE_BYTES, then=count)
+    def _fill_disk(self, node: SimulatedNode, fault: Fault) -> None:
+        node.disk.fill(fault.number % FREE_BYTES, then=partial(self._context.hits.update, ["full_disks"]))
         self._context.events.after(fault.lasts_us, node.disk.make_room)
 
-    def _stall_disk(self, fault: Fault) -> None:
-        disk = self._members.nodes[fault.members[0]].disk
+    def _stall_disk(self, node: SimulatedNode, fault: Fault) -> None:
+        disk = node.disk
         for operation in STALLED[fault.number % len(STALLED)]:
             disk.slow(operation, 1 + fault.number // 4 % LONGEST_STALL_US)
             self._context.events.after(fault.lasts_us, disk.slow, operation, 0)
 
-    def _rot(self, fault: Fault) -> None:
+    def _rot(self, _: SimulatedNode, fault: Fault) -> None:
         """Damage a file where the atlas allows it, and crash its member, so that it reads the damaged file."""
         random = self._context.choices.random("rot", fault.number)
         nodes = self._members.nodes[: len(self._members.instances)]

@@ -6,16 +6,13 @@ planned: `Network` and `SimulatedTimers` draw them one by one.
 
 import re
 from random import Random
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from bftkit.failpoints.registry import registered
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.faults.profile import PLANNED, Profile
-
-if TYPE_CHECKING:
-    from bftkit.testing.faults.random_choices import Stream
+from bftkit.testing.faults.random_choices import Stream
 
 NOT_SIMULATED = (
     "node.before_first_start",
@@ -102,7 +99,7 @@ def draw_faults(profile: Profile, members: int, random: Random) -> tuple[Fault, 
     return tuple(msgspec.structs.replace(fault, at_us=0) if profile.aimed else fault for fault in faults)
 
 
-def chosen_faults(faults: tuple[Fault, ...], stream: "Stream") -> tuple[Fault, ...]:
+def chosen_faults(faults: tuple[Fault, ...], stream: Stream) -> tuple[Fault, ...]:
     """Return the faults that will strike: all of them, except those that a shrunk run leaves out."""
     return tuple(fault for number, fault in enumerate(faults) if stream.chance("fault", number, 1.0))
 

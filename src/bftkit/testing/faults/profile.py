@@ -126,6 +126,12 @@ class Profile(msgspec.Struct, frozen=True):
     """Share of requests for which a client sends other commands under the same sequences to some members."""
     encoded: bool = False
     """Whether messages between members are encoded as frames instead of passed by reference."""
+    lanes: int = 0
+    """Worker processes of each member; they are used only if messages are `encoded`."""
+    turn_us: int = 0
+    """How long a turn keeps a member busy. What arrives meanwhile is handled together."""
+    checks_health: bool = False
+    """Whether members judge their health, and so delay their votes while they lag, or hand over the lead."""
     real_signatures: bool = False
     """Whether signatures are Ed25519 instead of tags, which cost nothing and cannot be forged either."""
     checkpoint_interval: int = 8
@@ -272,6 +278,9 @@ def draw_profile(name: str, random: Random) -> Profile:
         segment_bytes=random.choice((4_096, 16_384, 131_072)),
         reads=random.choice((0.0, 0.1, 0.3)),
         **_draw_bounds(random, _SMALL if classes else 0.0),
+        lanes=random.choice((0, 2)),
+        turn_us=random.choice((0, 300, 1_000)),
+        checks_health=random.random() < 0.5,
     )
 
 

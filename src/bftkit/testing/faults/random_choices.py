@@ -44,8 +44,8 @@ class Stream:
         return options[self.below(what, where, len(options))]
 
 
-class RecordingStream(Stream):
-    """A stream that records its decisions. It draws the same ones as a plain `Stream`."""
+class _NamingStream(Stream):
+    """A stream that gives each decision its `Name`."""
 
     __slots__ = ("_asked", "_decisions")
 
@@ -54,12 +54,20 @@ class RecordingStream(Stream):
         self._decisions = decisions
         self._asked: dict[tuple[str, int], int] = {}
 
-    def _note(self, what: str, where: int, answer: int) -> None:
+    def _next_name(self, what: str, where: int) -> Name:
         count = self._asked.get((what, where), 0)
         self._asked[what, where] = count + 1
+        return self.name, what, where, count
+
+
+class RecordingStream(_NamingStream):
+    """A stream that records its decisions. It draws the same ones as a plain `Stream`."""
+
+    def _note(self, what: str, where: int, answer: int) -> None:
+        name = self._next_name(what, where)
         # Replaying treats a missing decision as 0, so zeros need not be stored.
         if answer:
-            self._decisions[self.name, what, where, count] = int(answer)
+            self._decisions[name] = int(answer)
 
     def chance(self, what: str, where: int, rate: float) -> bool:
         """Return whether an event of this probability happens, and record the decision."""
@@ -74,20 +82,11 @@ class RecordingStream(Stream):
         return answer
 
 
-class ScriptedStream(Stream):
+class ScriptedStream(_NamingStream):
     """A stream that replays recorded decisions, and returns the default for all others."""
 
-    __slots__ = ("_asked", "_decisions")
-
-    def __init__(self, name: str, random: Random, decisions: Mapping[Name, int]) -> None:
-        super().__init__(name, random)
-        self._decisions = decisions
-        self._asked: dict[tuple[str, int], int] = {}
-
     def _answer(self, what: str, where: int) -> int:
-        count = self._asked.get((what, where), 0)
-        self._asked[what, where] = count + 1
-        return self._decisions.get((self.name, what, where, count), 0)
+        return self._decisions.get(self._next_name(what, where), 0)
 
     def chance(self, what: str, where: int, rate: float) -> bool:
         """Return the recorded decision.
@@ -108,21 +107,6 @@ class Choices:
     `order` adversarial event order, `backup` disk rollbacks, and `lead` leadership transfers.
     """
 
-    __slots__ = (
-        "backup",
-        "byzantine",
-        "client",
-        "clock",
-        "crash",
-        "disk",
-        "lead",
-        "links",
-        "network",
-        "order",
-        "recorded",
-        "seed",
-    )
-
     def __init__(self, seed: int, *, record: bool = False, decisions: Mapping[Name, int] | None = None) -> None:
         self.seed: int = seed
         self.recorded: Decisions | None = {} if record else None
@@ -141,7 +125,7 @@ class Choices:
     def _stream(self, name: str, decisions: Mapping[Name, int] | None) -> Stream:
         random = self.random(name)
         if decisions is not None:
-            return ScriptedStream(name, random, decisions)
+            return ScriptedStream(name, random, dict(decisions))
         if self.recorded is not None:
             return RecordingStream(name, random, self.recorded)
         return Stream(name, random)

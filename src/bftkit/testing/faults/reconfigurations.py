@@ -1,7 +1,7 @@
 """Simulated operators: they request reconfigurations at random moments, to another engine, other options or members."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -24,12 +24,10 @@ from bftkit.replica.inputs import OrderControlCommand
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.engine_specs import engine_finder, library_specs, usual_options
 from bftkit.testing.sim.cluster_settings import OPERATOR
+from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import Signatures, SimulatedKey
 from bftkit.testing.sim.wall_clock import BEGINNING_MS
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.node import SimulatedNode
 
 EXPIRES_AFTER = 40
 """Heights after which an unfinished change expires."""
@@ -69,7 +67,7 @@ class SimulatedOperators:
     def __init__(
         self,
         context: RunContext,
-        nodes: "Sequence[SimulatedNode]",
+        nodes: Sequence[SimulatedNode],
         signatures: Signatures,
         settings: ReplicaSettings,
         engine: str | EngineSpec,
@@ -141,7 +139,7 @@ class SimulatedOperators:
             node = self._random.choice(running)
             node.later(0, self._submit, node, self._prepare(genesis, change))
 
-    def _newest(self) -> "SimulatedNode | None":
+    def _newest(self) -> SimulatedNode | None:
         running = [node for node in self._nodes if node.alive and node.honest]
         return max(running, key=lambda node: (node.replica.settings.epoch, node.replica.commits.height), default=None)
 
@@ -160,7 +158,7 @@ class SimulatedOperators:
         if not self._context.healed:
             self._context.events.after(PATIENCE_US, self._submit_repeatedly, command)
 
-    def _submit(self, node: "SimulatedNode", command: AnyControl) -> None:
+    def _submit(self, node: SimulatedNode, command: AnyControl) -> None:
         if node.replica.settings.epoch == command.epoch:
             node.turn(OrderControlCommand(node.clock.now_ms(), command))
 

@@ -5,22 +5,15 @@ from typing import Any
 
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.ids import ReplicaIndex
-from bftkit.execution.executor import Answer
 from bftkit.execution.requests import Refusal, Result
+from bftkit.member.effects import Applied
 from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_TAKEN, ApplyLoop
 from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
-from bftkit.testing.byzantine.client_replies import false_replies
-from bftkit.testing.checks.safety import Checkers
-from bftkit.testing.sim.client_links import ClientLinks
-from bftkit.testing.sim.frontend import SimulatedFrontend
-from bftkit.testing.sim.member_context import MemberContext
+from bftkit.testing.sim.member_context import SimulatedMemberContext
+from bftkit.testing.sim.run_context import RunContext
 
 FINE = 1_024
 """In how many steps a duration is drawn."""
-
-FALSE_REPLIES = 0.5
-"""Share of replies that a Byzantine member falsifies."""
-
 
 ANSWERED_AT_ONCE = 4
 """Commands executed before their replies are sent. Small, so that runs also execute a position in several parts."""
@@ -29,12 +22,8 @@ ANSWERED_AT_ONCE = 4
 class SimulatedApplyLoop:
     """Runs jobs in order, several at a time, and reports the results to the member and to the checkers."""
 
-    def __init__(
-        self, member: MemberContext, links: ClientLinks, stage: ApplyLoop, frontend: SimulatedFrontend
-    ) -> None:
+    def __init__(self, member: SimulatedMemberContext, stage: ApplyLoop) -> None:
         self._member = member
-        self._links = links
-        self._frontend = frontend
         self._stage = stage
         stage.answered_at_once = ANSWERED_AT_ONCE
         self._jobs: deque[Any] = deque()
@@ -79,23 +68,11 @@ class SimulatedApplyLoop:
             if member.honest:
                 context.checkers.answered(member.index, answer.reply)
             if isinstance(answer.reply, Refusal):
-                context.counters[f"refused: {answer.reply.reason}"] += 1
-            self._links.answer(member.index, self._reply_to_send(answer))
+                context.counters[f"refused: {answer.reply.reason.text}"] += 1
         for event in outcome.events:
             self._check(event)
-        member.turn(*outcome.events)
-        # Reads may have waited for these positions.
-        self._frontend.serve()
+        member.turn(Applied(outcome.batches, outcome.events))
         self._work_if_idle()
-
-    def _reply_to_send(self, answer: Answer) -> Answer:
-        """Return the reply, or a false one from a Byzantine member."""
-        member, byzantine = self._member, self._member.context.choices.byzantine
-        replies = false_replies(answer.reply) if member.behaviour is not None else ()
-        if not replies or not byzantine.chance("lies to clients", member.index, FALSE_REPLIES):
-            return answer
-        member.context.hits["invented answers"] += 1
-        return Answer(answer.public_key, byzantine.among("lie", member.index, replies))
 
     def _retry(self) -> None:
         self._working = False
@@ -116,12 +93,14 @@ class SimulatedApplyLoop:
 
 
 class MemberObserver:
-    """Reports to the checkers what the executor of one member does."""
+    """Reports to the checkers and the watchers what the executor of one member does."""
 
-    def __init__(self, checkers: Checkers, member: ReplicaIndex) -> None:
-        self._checkers = checkers
+    def __init__(self, context: RunContext, member: ReplicaIndex) -> None:
+        self._context = context
         self._member = member
 
     def executed(self, batch: CommittedBatch, results: list[Result]) -> None:
         """Check the results of a batch."""
-        self._checkers.applied(self._member, batch, results)
+        self._context.checkers.applied(self._member, batch, results)
+        for watcher in self._context.watchers.executions:
+            watcher(self._member, batch, results)

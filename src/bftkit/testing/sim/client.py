@@ -25,6 +25,7 @@ from bftkit.execution.requests import (
     AnyReply,
     Busy,
     ReadReply,
+    Reason,
     Refusal,
     Reply,
     SessionOpened,
@@ -32,7 +33,7 @@ from bftkit.execution.requests import (
     client_domain,
     envelope_statement,
 )
-from bftkit.execution.sessions import NONCE_BYTES
+from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.reader import SimulatedReader
@@ -105,7 +106,9 @@ class SimulatedClient:
         self._number = len(links.clients)
         self._left = envelopes
         self._members = len(settings.membership)
-        self._nonce = self.public_key[:NONCE_BYTES]
+        self.tag: bytes = self._number.to_bytes(TAG_BYTES)
+        """The end of all its nonces."""
+        self._nonce = self.public_key[: NONCE_BYTES - TAG_BYTES] + self.tag
         self._losses = 0
         """Consecutive sessions that were lost before they served a request."""
         self._session: ClientSession | None = None
@@ -137,6 +140,11 @@ class SimulatedClient:
         return self._context.events.now_us // 1_000
 
     @property
+    def one_suffices(self) -> bool:
+        """Return whether this client accepts a single reply."""
+        return self._quorum.weak == 1
+
+    @property
     def done(self) -> bool:
         """Return whether every request was answered, or this client has left."""
         session = self._session
@@ -148,6 +156,7 @@ class SimulatedClient:
             self._reconnect(member)
         self._left = min(self._left, MOST_AFTER_FAULTS)
         if leaves:
+            self._context.counters["clients left"] += 1
             self._has_left = True
             self._session, self._left = None, 0
 
@@ -213,11 +222,12 @@ class SimulatedClient:
         for send in sends:
             for member in send.replicas:
                 if member not in self._broken:
-                    self._links.request(member, self._version(send.data), self)
+                    self._links.request(member, self._number, self._version(send.data))
             chance = self._context.profile.repeat
             if len(send.replicas) == 1 and self._choices.chance("repeat", self._number, chance):
                 self._copied.update(first for first, _ in self._versions)
-                self._links.request(self._below("contact", self._members), self._version(send.data))
+                contact = self._below("contact", self._members)
+                self._links.request(contact, self._number, self._version(send.data), is_copy=True)
 
     def _version(self, data: bytes) -> bytes:
         """Return the request that a member receives; members may receive different ones from a two-faced client.
@@ -331,13 +341,13 @@ class SimulatedClient:
                     self._left += 1
                     self._refused(run, run.outcome.reason)
                 case RunRefused() if isinstance(reply, Busy):
-                    self._refused(run, run.outcome.reason)
+                    self._refused(run, reply.reason)
                 case _ if isinstance(reply, Reply | Refusal):
                     self._answered(run, reply)
                 case _:
                     self._left += 1  # its session is lost, and its outcome stays unknown
 
-    def _refused(self, run: CommandRun, reason: str) -> None:
+    def _refused(self, run: CommandRun, reason: Reason) -> None:
         """Check the session's claim that no member accepted a run, unless members received copies unknown to it."""
         if run.first not in self._copied:
             refusal = Refusal(run.session.id, run.first, len(run.commands), reason)
@@ -368,5 +378,5 @@ class SimulatedClient:
         self._others.clear()
         self._copied.clear()
         self._sent_us.clear()
-        self._nonce = sha256(self._nonce).digest()[:NONCE_BYTES]
+        self._nonce = sha256(self._nonce).digest()[: NONCE_BYTES - TAG_BYTES] + self.tag
         self.start(reopening_pause_ms(POLICY, self._losses, self._below("reopen", FINE) / FINE))

@@ -1,13 +1,11 @@
 """The links between simulated clients and members: requests and replies may be lost, and each takes its time."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.core.ids import ReplicaIndex
-from bftkit.execution.executor import Answer
-from bftkit.execution.requests import AnyReply, decode_request
-from bftkit.node.frontend.request_handler import request_id
+from bftkit.execution.requests import AnyReply
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.sim.network import FINE
 from bftkit.testing.sim.run_context import RunContext
@@ -17,12 +15,14 @@ if TYPE_CHECKING:
     from bftkit.testing.sim.node import SimulatedNode
 
 
-class ReplyReceiver(Protocol):
-    """The sender of a request: a client, or one of its readers."""
+class Line:
+    """A connection of a client to each member."""
 
-    def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
-        """Handle a member's reply."""
-        ...
+    def __init__(self, client: "SimulatedClient", *, is_for_copies: bool) -> None:
+        self.client = client
+        self.public_key: bytes = client.public_key
+        self.is_for_copies = is_for_copies
+        """Whether it carries requests that the client's session does not know of; nothing is read from it."""
 
 
 class ClientLinks:
@@ -33,15 +33,19 @@ class ClientLinks:
         self._nodes = nodes
         self._instances = instances
         self.clients: list[SimulatedClient] = []
-        self._by_key: dict[bytes, SimulatedClient] = {}
-        self._tokens = 0
-        self._senders: dict[int, tuple[ReplyReceiver, bytes]] = {}
-        """For each request token, the sender and the request."""
+        self.lines: list[Line] = []
+        """Two for each client; the second one is for copies."""
 
     def add(self, client: "SimulatedClient") -> None:
-        """Let a client receive replies."""
+        """Connect a client to all members."""
         self.clients.append(client)
-        self._by_key[client.public_key] = client
+        self.lines += (Line(client, is_for_copies=False), Line(client, is_for_copies=True))
+        self._listen()
+
+    def _listen(self) -> None:
+        for node in self._nodes:
+            for line in self.lines if node.alive else ():
+                node.frontend.listen(line)
 
     def is_up(self, member: ReplicaIndex) -> bool:
         """Return whether clients can connect to a member."""
@@ -56,40 +60,27 @@ class ClientLinks:
         """Pass the quorum of a later epoch to all clients."""
         for client in self.clients:
             client.enter_epoch(settings)
+        self._listen()
 
-    def request(self, member: ReplicaIndex, data: bytes, listener: ReplyReceiver | None = None) -> None:
-        """Send a client's request to a member, or lose it. `listener` receives the refusal if there is one."""
-        self._tokens += 1
-        if listener is not None:
-            self._senders[self._tokens] = listener, data
+    def request(self, member: ReplicaIndex, client: int, data: bytes, *, is_copy: bool = False) -> None:
+        """Send a request of the client with this number to a member, or lose it."""
         for instance in self._instances[member]:
-            self._carry("requests", member, self._nodes[instance].submit, self._tokens, data)
+            self._carry("requests", member, self._nodes[instance].submit, self.lines[2 * client + is_copy], data)
 
-    def answer(self, member: ReplicaIndex, answer: Answer) -> None:
-        """Send a member's reply to the client that it is for, or lose it."""
-        client = self._by_key.get(answer.public_key)
-        if client is not None:
-            self._carry("answers", member, client.receive, member, answer.reply)
+    def answer(self, member: ReplicaIndex, client: "SimulatedClient", reply: AnyReply) -> None:
+        """Send a member's reply to a client, or lose it."""
+        for watcher in self._context.watchers.replies:
+            watcher(member, client.public_key, reply)
+        self._carry("answers", member, client.receive, member, reply)
 
-    def read(self, member: ReplicaIndex, public_key: bytes, data: bytes) -> None:
+    def read(self, member: ReplicaIndex, client: int, number: int, query: bytes) -> None:
         """Send a client's query to the single member that it reads from, or lose it."""
         for instance in self._instances[member]:
-            self._carry("requests", member, self._nodes[instance].read, public_key, data)
+            self._carry("requests", member, self._nodes[instance].read, self.clients[client], number, query)
 
-    def answer_read(self, member: ReplicaIndex, public_key: bytes, answer: AdminResponse) -> None:
+    def answer_read(self, member: ReplicaIndex, client: "SimulatedClient", answer: AdminResponse) -> None:
         """Send that member's answer back to the client, or lose it."""
-        client = self._by_key.get(public_key)
-        if client is not None:
-            self._carry("answers", member, client.reader.answered, answer)
-
-    def refuse(self, member: ReplicaIndex, token: int, reason: str, retry_after_ms: int = 0) -> None:
-        """Send a member's refusal back to the sender of the request, or lose it."""
-        self._context.counters[f"refused: {reason}"] += 1
-        known = self._senders.get(token)
-        if known is not None:
-            listener, data = known
-            busy = request_id(decode_request(data)).busy(reason, retry_after_ms)
-            self._carry("answers", member, listener.receive, member, busy)
+        self._carry("answers", member, client.reader.answered, answer)
 
     def _carry(self, kind: str, member: ReplicaIndex, function: Callable[..., None], *arguments: Any) -> None:
         stream, profile = self._context.choices.links, self._context.profile

@@ -10,7 +10,6 @@ from bftkit.testing.faults.crash_points import CrashPlan
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.plan import LONGEST_STALL_US, Fault
 from bftkit.testing.sim.clock import VirtualClock
-from bftkit.testing.sim.epoch_context import EpochContext
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.wall_clock import WallClock
 
@@ -21,13 +20,11 @@ Rewrite = Callable[[list[Any]], list[Any]]
 """Changes the outputs of a replica."""
 
 
-class MemberContext(ABC):
+class SimulatedMemberContext(ABC):
     """One instance of a member, over all its incarnations. `SimulatedNode` adds the replica and its disk."""
 
     clock: VirtualClock
     """The monotonic clock of this incarnation."""
-    epoch_context: EpochContext
-    """The epoch whose messages this node sends and accepts. The replica may have advanced to the next one already."""
 
     def __init__(self, context: RunContext, member: ReplicaIndex, instance: int) -> None:
         self.context = context
@@ -105,7 +102,7 @@ class MemberContext(ABC):
 
     @abstractmethod
     def turn(self, *events: Any) -> None:
-        """Pass inputs to the replica and perform its outputs."""
+        """Pass results or inputs of the replica to the member, and perform the effects of its turn."""
 
     @abstractmethod
     def run_event(self, function: Callable[..., None], arguments: tuple[Any, ...]) -> None:

@@ -1,18 +1,21 @@
 """The members of a simulated group: how they start, crash, stop for good, leave and return."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import StorageError
-from bftkit.replica.batching.dissemination import BEYOND_QUOTA
-from bftkit.replica.outputs import Report
+from bftkit.replica.reports import (
+    ForgotReport,
+    LeftReport,
+    Report,
+)
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.damage_map import Spare, is_irreplaceable
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.sim.client_links import ClientLinks
-from bftkit.testing.sim.codec import OpenedMessages
+from bftkit.testing.sim.codec import SharedVerdicts
 from bftkit.testing.sim.network import Network
 from bftkit.testing.sim.run_context import RunContext
 
@@ -52,10 +55,7 @@ class SimulatedMembers:
         """Sends a message from one instance to another."""
         self.nodes = nodes
         self.instances = instances
-        self.opened: OpenedMessages = {}
-        """Messages that one member has verified already; see `SharedOpening`."""
-        self.hash_bodies: bool = False
-        """Whether batch bodies are checked against their digest. Needed only if some member is Byzantine."""
+        self.verdicts: SharedVerdicts = SharedVerdicts()
 
     def distrust(self, member: ReplicaIndex, why: str, behaviour: "Behaviour | None" = None) -> None:
         """Exempt a member from all checks from now on, whether or not the engine tolerates another faulty member.
@@ -65,13 +65,15 @@ class SimulatedMembers:
         for instance in self.instances[member]:
             self.nodes[instance].turn_faulty(behaviour)
         self._context.checkers.suspects[member] = why
-        self.hash_bodies = True
+        self.verdicts.hashes_bodies = True
 
-    def post(self, sender: int, receivers: tuple[ReplicaIndex, ...], message: Any) -> None:
-        """Send a message from one instance to every instance of some members."""
+    def post(self, sender: "SimulatedNode", receivers: Iterable[ReplicaIndex], message: Any, carried: Any) -> None:
+        """Send a message from one instance to every instance of some members; `carried` is what travels for it."""
         for receiver in receivers:
+            for watcher in self._context.watchers.messages:
+                watcher(sender.index, receiver, message)
             for instance in self.instances[receiver]:
-                self._send(sender, instance, message)
+                self._send(sender.instance, instance, carried)
 
     def frame_corrupted(self, node: "SimulatedNode", sender: ReplicaIndex) -> None:
         """Break the connection over which a corrupted frame arrived."""
@@ -151,13 +153,11 @@ class SimulatedMembers:
     def reported(self, node: "SimulatedNode", report: Report) -> None:
         """Record an event that a member's replica reports."""
         context = self._context
-        context.counters[report.event] += 1
-        if report.detail == BEYOND_QUOTA:
-            context.counters[f"refused: {BEYOND_QUOTA}"] += 1
-        context.trace("r", node.instance, 0, report.event)
-        if report.event == "left":
+        context.counters[report.label] += 1
+        context.trace("r", node.instance, 0, report.label)
+        if isinstance(report, LeftReport):
             context.events.after(0, self.remove, node)
-        elif report.event == "forgot":
+        elif isinstance(report, ForgotReport):
             context.events.after(0, self.stopped, node, report.detail)
         if node.honest and not node.disk_damaged:
             context.checkers.reported(node.index, report)

@@ -3,7 +3,7 @@
 from typing import Any
 
 from bftkit.core.statement import VerifySignature
-from bftkit.replica.message_cost import data_length, processing_us
+from bftkit.replica.message_cost import SIGNATURE_US, data_length, processing_us
 from bftkit.testing.sim.network import EpochMessage
 
 TURN_US = 500
@@ -14,17 +14,19 @@ runs slower, and their schedules no more interesting."""
 class SimulatedProcessor:
     """Verifies signatures for one incarnation of a member, and adds up the work of each event."""
 
-    __slots__ = ("_bytes", "_free_at_us", "_known", "_unknown", "_verify", "busy_until_us")
+    __slots__ = ("_bytes", "_charged", "_free_at_us", "_known", "_verify", "average_us", "busy_until_us", "misses")
 
     def __init__(self, verify: VerifySignature) -> None:
         self._verify = verify
         self._known: set[bytes] = set()
         """Valid signatures that this member has verified. A real node finds them in its cache."""
-        self._unknown = 0
-        """Signatures verified in the current event that were not known."""
+        self._charged = 0
+        """The `misses` of earlier events."""
         self._bytes = 0
         """Bytes received in the current event."""
         self._free_at_us = 0
+        self.misses: int = 0
+        self.average_us: float = SIGNATURE_US
         self.busy_until_us: int = 0
         """Until when the next events have to wait, in virtual time; 0 if they need not."""
 
@@ -32,11 +34,15 @@ class SimulatedProcessor:
         """Return whether a signature is valid."""
         valid = self._verify(public_key, statement, signature)
         if not valid:
-            self._unknown += 1  # a real node does not cache it either
+            self.misses += 1  # a real node does not cache it either
         elif signature not in self._known:
             self._known.add(signature)
-            self._unknown += 1
+            self.misses += 1
         return valid
+
+    def add(self, public_key: bytes, statement: bytes, signature: bytes) -> None:
+        """Note a signature that this member has made, or that a lane has verified."""
+        self._known.add(signature)
 
     def receive(self, message: Any) -> None:
         """Add the bytes of a message to the work of the current event. Small messages passed by reference have none."""
@@ -46,7 +52,7 @@ class SimulatedProcessor:
 
     def end_event(self, now_us: int) -> None:
         """Add up the work of an event that has been handled."""
-        free_at_us = max(now_us, self._free_at_us) + processing_us(0, self._unknown, data=self._bytes)
+        free_at_us = max(now_us, self._free_at_us) + processing_us(0, self.misses - self._charged, data=self._bytes)
         self._free_at_us = free_at_us
-        self._bytes = self._unknown = 0
+        self._bytes, self._charged = 0, self.misses
         self.busy_until_us = free_at_us if free_at_us - now_us > TURN_US else 0

@@ -1,13 +1,24 @@
 """Reads of a simulated client: ordered through the log, or from a single member if the engine supports read indices."""
 
-from typing import Any, cast
+from typing import cast
 
-from bftkit.client.admin_messages import AdminRequest, AdminResponse
+from bftkit.client.admin_messages import (
+    AdminResponse,
+)
 from bftkit.client.ordered_reads import OrderedRead, OrderedReads
 from bftkit.client.session import Transmit
 from bftkit.core.ids import ReplicaIndex, canonical
-from bftkit.execution.requests import AnyReply, Busy, CommandFailure, ReadReply, Result, client_domain, decode_result
-from bftkit.execution.sessions import NONCE_BYTES
+from bftkit.execution.requests import (
+    AnyReply,
+    Busy,
+    CommandFailure,
+    ReadReply,
+    Reason,
+    Result,
+    client_domain,
+    decode_result,
+)
+from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.read_index import single_reply_suffices
 from bftkit.testing.checks.safety import Violation
@@ -25,9 +36,6 @@ TICK_US = 100_000
 
 MOST_OPEN = 2
 """Reads that a client has in flight at once."""
-
-_NUMBER_BITS = 64
-"""A nonce holds the client's number, then the read's in this many bits, so that checkers can tell all reads apart."""
 
 
 class _OpenRead:
@@ -59,7 +67,6 @@ class SimulatedReader:
         self._links = links
         self._requests = requests
         self._number = number
-        self._public_key = key.public_key
         self._alone = single_reply_suffices(settings.spec) and not context.drawn.swaps
         self._members = len(settings.membership)
         domain, quorum = client_domain(settings.genesis), settings.membership.quorum
@@ -96,7 +103,7 @@ class SimulatedReader:
     # -- through the log --------------------------------------------------------------------------
 
     def _start(self, number: int, read: _OpenRead) -> None:
-        nonce = (self._number << _NUMBER_BITS | number).to_bytes(NONCE_BYTES, "big")
+        nonce = number.to_bytes(NONCE_BYTES - TAG_BYTES) + self._number.to_bytes(TAG_BYTES)
         read.ordered, sends = self._ordered.start(nonce, read.request, lambda: self._concluded(number), self._now_ms)
         self._send(sends)
         if not self._ticking:
@@ -106,7 +113,7 @@ class SimulatedReader:
     def _send(self, sends: list[Transmit]) -> None:
         for send in sends:
             for member in send.replicas:
-                self._links.request(member, send.data, self)
+                self._links.request(member, self._number, send.data)
 
     def _tick(self) -> None:
         self._send(self._ordered.on_tick(self._now_ms))
@@ -136,23 +143,23 @@ class SimulatedReader:
             return
         client = self._context.choices.client
         contact = client.below("reader's contact", self._number, self._members)
-        self._links.read(contact, self._public_key, canonical(AdminRequest(number, "read", read.request)))
+        self._links.read(contact, self._number, number, read.request)
         delay_ms = RETRY_MS + client.below("reader's retry", self._number, RETRY_MS)
         self._context.events.due("reader", self._number, delay_ms * 1_000, self._ask, number, read)
 
     def answered(self, answer: AdminResponse) -> None:
         """Handle the answer of a single member. One that cannot answer now leaves the read open for the next retry."""
-        if answer.id in self._open and not answer.retry:
-            problem = "" if answer.ok else answer.body.decode()
+        if answer.id in self._open and answer.is_final:
+            problem = answer.refusal
             self._finish(answer.id, b"" if problem else decode_result(answer.body), answer.height, problem)
 
     # -- both -------------------------------------------------------------------------------------
 
-    def _finish(self, number: int, answer: Result, height: int, problem: Any) -> None:
+    def _finish(self, number: int, answer: Result, height: int, problem: Reason | None) -> None:
         if isinstance(answer, CommandFailure):
             raise Violation(f"a read was not answered: the state machine has raised {answer.exception}")
         if problem:
-            raise Violation(f"a read was not answered: {problem}")
+            raise Violation(f"a read was not answered: {problem.text}")
         read = self._open.pop(number)
         self._context.counters["reads"] += 1
         self._context.trace("q", self._number, number, height)

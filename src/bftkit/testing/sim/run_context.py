@@ -12,6 +12,7 @@ from bftkit.testing.faults.profile import CALM, Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.faults.scheduler import AdversarialHeap
 from bftkit.testing.sim.clock import EventHeap
+from bftkit.testing.sim.watchers import Watchers
 
 
 class RunContext:
@@ -34,6 +35,7 @@ class RunContext:
         if profile.adversarial:
             self.events = AdversarialHeap(choices.order, profile.duration_ms * 1_000, self.hits)
         self.journal = journal
+        self.watchers: Watchers = Watchers()
         self._hash = blake2b(digest_size=16)
         self._unhashed: list[tuple[Any, ...]] = []
 

@@ -26,7 +26,7 @@ BYZANTINE_SKEW_MS = 3_600_000
 
 
 class CallLater(Protocol):
-    """Calls a function after a delay, unless the member crashes before; see `MemberContext.later`."""
+    """Calls a function after a delay, unless the member crashes before; see `SimulatedMemberContext.later`."""
 
     def __call__(self, delay_us: int, function: Callable[..., None], *arguments: object, kind: str = ...) -> None:
         """Call a function after a delay."""

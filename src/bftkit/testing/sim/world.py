@@ -47,12 +47,13 @@ from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.clock import EventHeap
 from bftkit.testing.sim.cluster_settings import every_settings
-from bftkit.testing.sim.codec import FrameCodec
+from bftkit.testing.sim.codec import SimulatedCodec
 from bftkit.testing.sim.members import SimulatedMembers
 from bftkit.testing.sim.network import Network
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import RealSignatures, SignatureRegistry, Signatures, SimulatedKey
+from bftkit.testing.sim.watchers import Watchers
 from bftkit.testing.sim.workload import RequestSource, Workload
 
 
@@ -115,11 +116,13 @@ class World:
         """How many Byzantine members the engine tolerates."""
         self.checkers: Checkers = self._make_checkers(workload, seed)
         if journal is not None:
-            journal.peek = FrameCodec(self.settings, self.signatures.verify).peek
+            journal.peek = SimulatedCodec(self.settings).peek
         context = RunContext(choices, profile, self.checkers, journal)
         self.context: RunContext = context
         self.choices: Choices = choices
         self.events: EventHeap = context.events
+        self.watchers: Watchers = context.watchers
+        """Hooks for watching messages, replies and executions."""
         self.hits: Counter[str] = context.hits
         self.counters: Counter[str] = context.counters
         byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices)
@@ -131,9 +134,8 @@ class World:
         self.network: Network = Network(context, len(owners), self._deliver, self._channel_changed, altering)
         self.links: ClientLinks = ClientLinks(context, self.nodes, self.instances)
         self.clients: list[SimulatedClient] = self.links.clients
-        self.members: SimulatedMembers = SimulatedMembers(
-            context, self.network, self.links, self.nodes, self.instances, self.send
-        )
+        shared = (context, self.network, self.links, self.nodes, self.instances)
+        self.members: SimulatedMembers = SimulatedMembers(*shared, self.send)
         parts = (context, self.members, self.links, self.signatures, workload, engine_finder(engine))
         self.nodes += [SimulatedNode(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():

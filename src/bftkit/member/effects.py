@@ -1,0 +1,206 @@
+"""What a member asks its driver to do, and the results that the driver passes to `MemberMachine.done`.
+
+The driver performs the effects of a turn in order, and then writes to each peer once. Some effects are outputs of the
+replica, which have waited for the log as long as they must: `Append`, `DeleteBodies`, `Execute`, `SaveSnapshot`,
+`StoreChunk`, `InstallSnapshot`, `LoadEngine`, `AwaitTime`, `EnterEpoch` and the reports.
+"""
+
+from collections.abc import Hashable
+from typing import Any, Protocol
+
+import msgspec
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.merkle import MerkleRoot
+from bftkit.core.statement import SignedBytes
+from bftkit.execution.executor import Answer
+from bftkit.execution.requests import Reason
+from bftkit.member.codec import Encoded
+from bftkit.replica import outputs
+from bftkit.replica.inputs import ChunksLost
+from bftkit.replica.messages import SnapshotChunk
+
+
+class Connection(Hashable, Protocol):
+    """The driver's handle for one connection of a client."""
+
+    @property
+    def public_key(self) -> bytes:
+        """Return the key that the client has proved to hold."""
+        ...
+
+
+# -- peers ----------------------------------------------------------------------------------------
+
+
+class TransmitFrame(msgspec.Struct, frozen=True, gc=False):
+    """Queue a signed message for these peers."""
+
+    peers: tuple[str, ...]
+    encoded: Encoded
+    message: Any
+
+
+class TransmitBody(msgspec.Struct, frozen=True, gc=False):
+    """Read a batch body from the log, and queue it for a peer; do nothing if it is deleted."""
+
+    peer: str
+    body: outputs.SendBody
+
+
+class PausePeer(msgspec.Struct, frozen=True, gc=False):
+    """Stop reading from a peer, or go on. A new connection is read in any case."""
+
+    peer: str
+    is_paused: bool
+
+
+# -- clients --------------------------------------------------------------------------------------
+
+
+class Respond(msgspec.Struct, frozen=True):
+    """Write whole frames to a client, in one write."""
+
+    connection: Connection
+    frames: list[bytes]
+
+
+class PauseClient(msgspec.Struct, frozen=True):
+    """Stop reading from a client, or go on."""
+
+    connection: Connection
+    is_paused: bool
+
+
+class Disconnect(msgspec.Struct, frozen=True):
+    """Close the connection of a client that does not speak the protocol."""
+
+    connection: Connection
+    reason: str
+
+
+class RunQueries(msgspec.Struct, frozen=True):
+    """Query the present state for these readers: it is recent enough. Results: `Queried`."""
+
+    readers: list[Any]
+
+
+class RefuseRead(msgspec.Struct, frozen=True):
+    """Tell a reader that it gets no answer here."""
+
+    reader: Any
+    reason: Reason
+
+
+class Announce(msgspec.Struct, frozen=True, gc=False):
+    """Tell all clients, also later ones, whether they should send commands here."""
+
+    problem: str
+    """Why they should not; empty if they should."""
+
+
+class AnnounceLead(msgspec.Struct, frozen=True, gc=False):
+    """Tell all clients, also later ones, whether this member leads a crash-tolerant group: it saves them a hop."""
+
+    leads: bool
+
+
+# -- work that ends in a result -------------------------------------------------------------------
+
+
+class Sync(msgspec.Struct, frozen=True, gc=False):
+    """Make the log durable, then delete the records below an index. `Synced` follows, and no other `Sync` before it."""
+
+    trim_below: int
+
+
+class Synced(msgspec.Struct, frozen=True, gc=False):
+    """The log is durable up to an index; None if the disk was full, so that nothing has changed."""
+
+    index: int | None
+
+
+class ReadChunk(msgspec.Struct, frozen=True, gc=False):
+    """Read a chunk of a snapshot for a peer. `ChunkRead` follows."""
+
+    epoch: int
+    request: outputs.SendSnapshotChunk
+    snapshot: tuple[CheckpointCertificate, MerkleRoot] | None
+
+
+class ChunkRead(msgspec.Struct, frozen=True, gc=False):
+    """A chunk for a peer; None if the snapshot is deleted or damaged."""
+
+    job: ReadChunk
+    chunk: SnapshotChunk | None
+
+
+class ChunkStored(msgspec.Struct, frozen=True, gc=False):
+    """The result of the replica's `StoreChunk`."""
+
+    lost: ChunksLost | None
+
+
+class PeerFrame(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A frame whose signatures a lane verifies."""
+
+    sender: int
+    type: int
+    payload: bytes
+
+
+class Verify(msgspec.Struct, frozen=True, array_like=True):
+    """Have the worker of a lane verify signatures. `Verified` follows, and no other job for that lane before it."""
+
+    lane: int
+    frames: list[PeerFrame]
+    """Messages of the epoch that the driver has entered last."""
+    claims: list[SignedBytes]
+    """Signatures of clients: only the state knows whose they must be."""
+
+
+class Verified(msgspec.Struct, frozen=True):
+    """The signatures that the worker of a lane has found valid; none if it has failed."""
+
+    lane: int
+    valid: list[SignedBytes]
+
+
+class Queried(msgspec.Struct, frozen=True, gc=False):
+    """So many readers of `RunQueries` have their answers."""
+
+    count: int
+
+
+class BatchAnswers(msgspec.Struct, frozen=True):
+    """The replies to the requests of one batch."""
+
+    answers: list[Answer]
+    trusted_origin: int | None = None
+    """The member that has made the batch, if it was made and ordered in one crash-tolerant epoch."""
+    epoch: int = 0
+    """That epoch; in another one, the index may be another member's."""
+
+
+class Applied(msgspec.Struct, frozen=True):
+    """The result of the replica's `Execute`, `SaveSnapshot` and `InstallSnapshot`, or of a part of them."""
+
+    batches: list[BatchAnswers]
+    events: list[Any]
+    """Inputs for the replica."""
+
+
+class Sampled(msgspec.Struct, frozen=True, gc=False):
+    """The driver has looked for work that does not end; it does so every `bftkit.member.health.CHECK_MS`."""
+
+    stall: str = ""
+    """What is stalled, in words; empty if nothing is."""
+    disk_hangs: bool = False
+
+
+class HandedOver(msgspec.Struct, frozen=True, gc=False):
+    """A transfer of leadership has ended, with or without success."""
+
+
+Result = Synced | ChunkRead | ChunkStored | Verified | Queried | Applied | Sampled
+"""Everything that `Member.done` takes, besides inputs of the replica."""

@@ -1,0 +1,1 @@
+"""What each of the other members may cost this one."""

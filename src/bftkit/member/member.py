@@ -1,0 +1,311 @@
+"""The member: a replica with every decision around it, as one state machine.
+
+A driver passes in what has happened, which only queues it, and then calls `turn` once for all of that:
+
+    member.ingress.receive(peer, frames)
+    member.requests.receive(connection, requests)
+    member.read(reader, client)
+    member.done(result)
+    for effect in member.turn(now): ...
+    member.deadline()  # when to call `turn` again, if nothing else happens
+
+So everything that was readable together becomes one batch, one sync and one write to each peer, without any timer.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from bftkit.core.batch import BatchRef
+from bftkit.core.inputs import Received, TimerFired
+from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
+from bftkit.execution.executor import Executor
+from bftkit.member import effects
+from bftkit.member.context import Counters, Environment, MemberContext
+from bftkit.member.disk import FULL_DISK_RETRY_MS, MOST_CHUNKS, Disk
+from bftkit.member.egress import Egress
+from bftkit.member.handover import Handover
+from bftkit.member.health import Health
+from bftkit.member.ingress import Ingress
+from bftkit.member.lanes import FEWEST, Lanes
+from bftkit.member.limits.rate_limiter import RateLimiter
+from bftkit.member.reads import Readers
+from bftkit.member.requests import Requests
+from bftkit.replica import outputs
+from bftkit.replica.engine_io import ENGINE_TIMER
+from bftkit.replica.inputs import LinkDown, LinkUp, ReplicaInput
+from bftkit.replica.replica import Replica
+
+
+class StepObserver(Protocol):
+    """Sees what passes between a member and its replica; for the checks and the faults of the simulator."""
+
+    def stepped(self, event: ReplicaInput | None, produced: list[Any]) -> list[Any]:
+        """Return the outputs of a step, or others in their place; `event` is None for the start."""
+        ...
+
+    def performing(self, released: list[Any]) -> None:
+        """See outputs that the durability gate has released."""
+        ...
+
+
+class MemberMachine:
+    """One run of one member. After an exception from any method it must not be used: effects were lost."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        executor: Executor,
+        world: Environment,
+        now: int,
+        durable_index: int,
+        *,
+        lanes: int = 0,
+        fewest_for_lanes: int = FEWEST,
+        observer: StepObserver | None = None,
+    ) -> None:
+        """Take a recovered replica, whose log is durable up to its end, `durable_index`.
+
+        `lanes` is the number of worker processes. The member only reads the executor's sessions; the driver executes.
+        """
+        self.replica = replica
+        self._world = world
+        self._observer = observer
+        self._done: deque[Any] = deque()
+        context = MemberContext(replica.settings, world.codec_in(replica.settings), now)
+        self.context: MemberContext = context
+        self.counters: Counters = context.counters
+        self.disk: Disk = Disk(context, durable_index)
+        self.lanes: Lanes | None = Lanes(context, world.verifier, lanes, fewest_for_lanes) if lanes else None
+        self.limits: RateLimiter = RateLimiter.of(replica, context, world.verifier)
+        self.ingress: Ingress = Ingress(context, replica, executor, world.verifier, self.limits, self.lanes, self._take)
+        self.egress: Egress = Egress(context, world, replica.bodies, self.limits)
+        self.requests: Requests = Requests(context, replica, executor, world.verifier, self.disk, self.lanes)
+        self.reads: Readers = Readers(context, replica, world.first_read_token)
+        self.handover: Handover = Handover(context, replica, self.disk)
+        self.health: Health = Health(context, replica, self.egress, self.handover)
+        self._performers = self._output_handlers()
+        self._results = self._result_handlers()
+
+    def _output_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
+        """Return what becomes of each output of the replica; any other one is an effect as it is."""
+        return {
+            Send: self.egress.send,
+            Broadcast: self.egress.broadcast,
+            outputs.SendBody: self.egress.send_body,
+            SetTimer: self._set_timer,
+            CancelTimer: self._cancel_timer,
+            outputs.Trim: self.disk.trim,
+            outputs.Refuse: self.requests.on_refuse,
+            ReadIndexReady: self.reads.on_ready,
+            outputs.SendSnapshotChunk: self._read_chunk,
+            outputs.StoreChunk: self._store_chunk,
+            outputs.EnterEpoch: self._enter_epoch,
+        }
+
+    def _result_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
+        """Return what becomes of each result; anything else that `done` has taken is an input of the replica."""
+        return {
+            effects.Synced: self._on_synced,
+            effects.Applied: self._on_applied,
+            effects.ChunkRead: self._on_chunk_read,
+            effects.ChunkStored: self._on_chunk_stored,
+            effects.Verified: self._on_verified,
+            effects.Queried: self.reads.on_queried,
+            effects.Sampled: self.health.check,
+            partial: lambda call: call(),
+        }
+
+    # -- what has happened ------------------------------------------------------------------------
+
+    def start(self, uncommitted: tuple[BatchRef, ...], run: bytes) -> None:
+        """Let the next turn start the replica; see `Replica.start`."""
+
+        def start() -> None:
+            produced = self.replica.start(self.context.now, uncommitted, run)
+            if self._observer is not None:
+                produced = self._observer.stepped(None, produced)
+            self._perform(self.disk.gate.submit(produced))
+
+        self._done.append(partial(start))
+
+    def link(self, peer: str, *, is_up: bool) -> None:
+        """Take note that a connection to a peer has begun or ended."""
+        self.ingress.drop(peer, only_in_debt=not is_up)
+        self._done.append(partial(self._on_link, peer, is_up))
+
+    def read(self, reader: Any, client: bytes = b"") -> None:
+        """Take a linearizable read; `client` is the key of the client, for fairness, and empty for the own program."""
+        self._done.append(partial(self.reads.add, reader, client))
+
+    def done(self, *results: effects.Result | ReplicaInput) -> None:
+        """Take results of effects, and other inputs of the replica."""
+        self._done.extend(results)
+
+    def hand_over(self) -> None:
+        """Let another member lead, if this one does. The effect `HandedOver` follows in any case."""
+        self._done.append(partial(self.handover.begin))
+
+    # -- turns ------------------------------------------------------------------------------------
+
+    def deadline(self) -> int | None:
+        """Return when the next turn is due even if nothing happens, in milliseconds; None for never."""
+        if self._done or (self.ingress.waiting and self.ingress.is_ready) or self.requests.is_ready:
+            return self.context.now
+        return self.context.timers.next_deadline()
+
+    def turn(self, now: int, *, only_results: bool = False) -> list[Any]:
+        """Handle what has happened, in a bounded time; return the effects (`bftkit.member.effects`), in order.
+
+        `now` is the monotonic clock in milliseconds. A driver that has finished work within its own turn passes
+        `only_results`, so that it gets back to its sockets although frames and requests still wait.
+        """
+        context, done = self.context, self._done
+        context.now = now
+        self.counters.turns += 1
+        # Results come first: the outputs that a sync releases are older than all others.
+        while done:
+            result = done.popleft()
+            handler = self._results.get(type(result))
+            if handler is None:
+                context.inputs.append(result)
+            else:
+                handler(result)
+            if context.inputs:
+                self._step()
+        if not only_results:
+            if self.ingress.waiting:
+                self.ingress.take()
+            if self.requests.waiting:
+                self.requests.take()
+                self._step()
+            # Last: after a pause of the process, the leader's messages must arrive before its timeout.
+            if context.timers.is_due(now):
+                self._fire()
+        self._end_turn()
+        produced, context.effects = context.effects, []
+        return produced
+
+    def _end_turn(self) -> None:
+        while self.limits.batches.has_news:
+            self.ingress.release_batches()
+            self._step()
+        if self.lanes is not None:
+            self.lanes.end_turn()
+        if self.reads.has_readers:
+            self.reads.end_turn()
+        if self.requests.replies:
+            self.requests.end_turn()
+        self.disk.end_turn()
+
+    def _take(self, event: Received) -> None:
+        """Pass a message of another member to the replica, unless the disk lags."""
+        if self.disk.drops(event.message):
+            self.counters.deferred += 1
+        else:
+            self.context.inputs.append(event)
+            self._step()
+
+    def _step(self) -> None:
+        """Step the replica with the queued inputs, and with those that they lead to."""
+        context = self.context
+        inputs, step, gate = context.inputs, self.replica.step, self.disk.gate
+        while inputs:
+            event = inputs.popleft()
+            self.counters.steps += 1
+            produced = step(event if event.now == context.now else replace(event, now=context.now))
+            if self._observer is not None:
+                produced = self._observer.stepped(event, produced)
+            if produced:
+                self._perform(gate.submit(produced))
+
+    def _perform(self, released: list[Any]) -> None:
+        if self._observer is not None:
+            self._observer.performing(released)
+        for output in released:
+            performer = self._performers.get(type(output))
+            if performer is None:
+                self.context.effects.append(output)
+            else:
+                performer(output)
+
+    # -- timers -----------------------------------------------------------------------------------
+
+    def _set_timer(self, output: SetTimer) -> None:
+        self.context.timers.set(
+            output.timer, self.context.now + self._world.draw_delay(output.delay_ms, output.jitter_ms)
+        )
+
+    def _cancel_timer(self, output: CancelTimer) -> None:
+        self.context.timers.cancel(output.timer)
+
+    def _fire(self) -> None:
+        context = self.context
+        for timer in context.timers.expire(context.now):
+            if not isinstance(timer, str):
+                timer()
+            elif self.disk.stops_timers:
+                context.timers.set(timer, context.now + FULL_DISK_RETRY_MS)
+            else:
+                context.inputs.append(TimerFired(context.now, timer))
+            self._step()
+
+    # -- results ----------------------------------------------------------------------------------
+
+    def _on_synced(self, result: effects.Synced) -> None:
+        self._perform(self.disk.synced(result.index))
+
+    def _on_applied(self, result: effects.Applied) -> None:
+        self.requests.answer(result.batches)
+        self.context.inputs.extend(result.events)
+
+    def _on_verified(self, result: effects.Verified) -> None:
+        if self.lanes is not None:
+            self.lanes.verified(result)
+
+    def _on_link(self, peer: str, is_up: bool) -> None:
+        # The replica's own epoch, which it may have entered before the context.
+        index = self.replica.settings.membership.index(peer)
+        if not is_up:
+            self.limits.batches.on_disconnected(peer)
+        if index is not None:
+            self.context.inputs.append((LinkUp if is_up else LinkDown)(self.context.now, index))
+
+    # -- snapshots and epochs ---------------------------------------------------------------------
+
+    def _read_chunk(self, output: outputs.SendSnapshotChunk) -> None:
+        if self.disk.chunks < MOST_CHUNKS:  # else the peer requests it again, here or from another member
+            self.disk.chunks += 1
+            snapshot = self.replica.serving.snapshot_at(output.position)
+            self.context.effects.append(effects.ReadChunk(self.context.settings.epoch, output, snapshot))
+
+    def _on_chunk_read(self, result: effects.ChunkRead) -> None:
+        self.disk.chunks -= 1
+        settings = self.context.settings
+        if result.chunk is not None and result.job.epoch == settings.epoch:  # a new epoch may change the indices
+            self.egress.answer(settings.membership.name(result.job.request.to), result.chunk)
+
+    def _store_chunk(self, output: outputs.StoreChunk) -> None:
+        self.disk.chunks += 1
+        self.context.effects.append(output)
+
+    def _on_chunk_stored(self, result: effects.ChunkStored) -> None:
+        self.disk.chunks -= 1
+        if result.lost is not None:
+            self.context.inputs.append(result.lost)
+
+    def _enter_epoch(self, output: outputs.EnterEpoch) -> None:
+        context, before = self.context, self.context.settings.membership
+        context.settings, context.codec = output.settings, self._world.codec_in(output.settings)
+        for timer in context.timers:
+            # The replica's own timers continue, because catching up does not end with the epoch.
+            if isinstance(timer, str) and timer.startswith(ENGINE_TIMER):
+                context.timers.cancel(timer)
+        context.effects.append(output)
+        self.limits.enter_epoch()
+        self.egress.enter_epoch()
+        self.ingress.enter_epoch(before)
+        self.reads.enter_epoch()

@@ -1,0 +1,391 @@
+"""Client requests at one member: check them, submit them to the replica, and route the replies back.
+
+Form, size and signature of a request are checked before it costs the other members anything. The client gets the reason
+of a refusal. Clients take turns, so one that sends many requests delays only other clients, and no vote.
+"""
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from bftkit.errors import FrameTooLarge, Rejected
+from bftkit.execution.executor import Executor
+from bftkit.execution.ordered_queries import is_well_formed
+from bftkit.execution.requests import (
+    OVERLOADED,
+    SESSION_NOT_OPEN_YET,
+    AnyReply,
+    AnyRequest,
+    Busy,
+    OpenSession,
+    ReadReply,
+    ReadRequest,
+    Reason,
+    RefusalCode,
+    SessionId,
+    SessionOpened,
+    SignedCommands,
+    decode_commands,
+    decode_request,
+    has_longer_command,
+    missing_session_problem,
+    request_claims,
+    request_key,
+    request_statement,
+)
+from bftkit.member.context import MemberContext, Verifier
+from bftkit.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
+from bftkit.member.effects import BatchAnswers, Connection, Disconnect, PauseClient, Respond
+from bftkit.member.lanes import Item, Lanes, Ticket
+from bftkit.replica.inputs import Submission, Submitted
+from bftkit.replica.outputs import Refuse
+from bftkit.replica.replica import Replica
+from bftkit.wire.codec import Codec
+from bftkit.wire.framing import FrameType, frame_header
+from bftkit.wire.priority_channel import CLIENTS
+
+MAX_TOKENS = 65_536
+"""Newest submissions whose client is kept, to send it a refusal by the replica."""
+
+LAGGING_RETRY_MS = 100
+"""Delay before a client repeats a request with an unknown session: this member may lag behind the one that opened
+it."""
+
+CLOSED_RETRY_MS = 1000
+"""Delay before a client repeats a request that a stopping member has refused."""
+
+SLOW_DISK_RETRY_MS = 50
+"""Delay before a client repeats a request that was refused because the disk lags."""
+
+PER_CLIENT = 8
+"""Requests of one client that are checked before the next client has its turn."""
+
+PER_TURN = 128
+"""Requests of all clients after which a turn ends: each costs a signature, and the messages of members wait."""
+
+LITTLE_BYTES = 16_384
+"""Longest request whose signature is left to a lane: hashing a longer one costs more than verifying it."""
+
+
+def check_problem(check: Callable[[bytes], None] | None, commands: Sequence[bytes]) -> Reason | None:
+    """Return why a state machine's `check` rejects one of these commands; None if it accepts all or does not exist."""
+    if check is None:
+        return None
+    for command in commands:
+        try:
+            check(command)
+        except Rejected as refusal:
+            return Reason.invalid(refusal.reason)
+        except Exception as error:
+            return Reason(RefusalCode.UNCHECKABLE, f"the command cannot be checked: {error!r}")
+    return None
+
+
+_encode_reply = Codec[Any](AnyReply).encode
+
+
+class _Client:
+    """One connection of a client."""
+
+    __slots__ = ("connection", "is_paused", "one_suffices", "public_key", "requests", "tag", "ticket")
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection: Connection | None = connection
+        """None once it has ended: it must not stay in memory, with all its buffers, until its tokens expire."""
+        self.public_key = connection.public_key
+        self.tag: bytes | None = None
+        self.one_suffices = False
+        self.requests: deque[bytes | memoryview] = deque()
+        self.is_paused = False
+        self.ticket: Ticket | None = None
+        """For the waiting requests, once lanes were given them."""
+
+
+class _Token(msgspec.Struct, frozen=True, gc=False):
+    client: _Client
+    request: "RequestId"
+
+
+class Requests:
+    """Serves all clients of one member."""
+
+    def __init__(
+        self,
+        context: MemberContext,
+        replica: Replica,
+        executor: Executor,
+        verifier: Verifier,
+        disk: Disk,
+        lanes: Lanes | None,
+    ) -> None:
+        self._context = context
+        self._replica = replica
+        self._executor = executor
+        self._verifier = verifier
+        self._disk = disk
+        self._lanes = lanes
+        self._limits = replica.settings.limits
+        self._check: Callable[[bytes], None] | None = getattr(executor.application, "check", None)
+        self.domain: bytes = executor.domain
+        """What the signatures of clients are bound to."""
+        self._clients: dict[Connection, _Client] = {}
+        self._listeners: dict[bytes, dict[bytes | None, list[_Client]]] = {}
+        """The clients by key, and then by their tag."""
+        self._tokens: OrderedDict[int, _Token] = OrderedDict()
+        self._next_token = 0
+        self.waiting: dict[_Client, None] = {}
+        """The clients that have requests here; the one whose turn it is comes first."""
+        self.replies: dict[_Client, list[bytes]] = {}
+        """The frames of this turn."""
+        self.closed: str = ""
+        """Why all requests are refused; empty while they are accepted."""
+        self.last_refusal: str = ""
+
+    # -- connections ------------------------------------------------------------------------------
+
+    def connect(self, connection: Connection) -> None:
+        """Add a connection. It gets all replies to its key, until it says which ones it waits for."""
+        self._clients[connection] = client = _Client(connection)
+        self._add_listener(client)
+
+    def listen(self, connection: Connection, tag: bytes | None, *, one_suffices: bool) -> None:
+        """Send a connection only the replies with its client's tag, see `bftkit.client.admin_messages.Listen`."""
+        client = self._clients[connection]
+        self._remove_listener(client)
+        client.tag, client.one_suffices = tag, one_suffices
+        self._add_listener(client)
+
+    def disconnect(self, connection: Connection) -> None:
+        """Remove a connection, and drop its requests that still wait."""
+        client = self._clients.pop(connection)
+        self._remove_listener(client)
+        self.waiting.pop(client, None)
+        client.connection = None
+        client.requests.clear()
+
+    def _add_listener(self, client: _Client) -> None:
+        self._listeners.setdefault(client.public_key, {}).setdefault(client.tag, []).append(client)
+
+    def _remove_listener(self, client: _Client) -> None:
+        by_tag = self._listeners[client.public_key]
+        by_tag[client.tag].remove(client)
+        if not by_tag[client.tag]:
+            del by_tag[client.tag]
+        if not by_tag:
+            del self._listeners[client.public_key]
+
+    @property
+    def clients(self) -> int:
+        """Return the number of keys with which clients are connected."""
+        return len(self._listeners)
+
+    # -- requests ---------------------------------------------------------------------------------
+
+    def receive(self, connection: Connection, requests: Iterable[bytes | memoryview]) -> None:
+        """Queue encoded requests for the next turn."""
+        client = self._clients[connection]
+        client.requests.extend(requests)
+        self.waiting[client] = None
+
+    @property
+    def depth(self) -> int:
+        """Return the number of requests that wait for a turn."""
+        return sum(len(client.requests) for client in self.waiting)
+
+    @property
+    def is_ready(self) -> bool:
+        """Return whether some requests wait only for the next turn."""
+        return bool(self.waiting) and not all(client.ticket and client.ticket.left for client in self.waiting)
+
+    def take(self) -> None:
+        """Check a bounded number of requests, and submit the valid ones together; pause the clients that have more."""
+        context, waiting, lanes = self._context, self.waiting, self._lanes
+        if lanes is not None and not self.closed and self.depth >= lanes.fewest:
+            for client in waiting:
+                client.ticket = client.ticket or lanes.submit(self._items(client))
+        accepted: list[Submission] = []
+        ready = deque([client for client in waiting if client.ticket is None or not client.ticket.left])
+        left = PER_TURN
+        while ready and left > 0:
+            client = ready.popleft()
+            count = min(PER_CLIENT, len(client.requests))
+            left -= count
+            self._check_some(client, count, accepted)
+            del waiting[client]
+            if client.requests:
+                waiting[client] = None
+                ready.append(client)
+                continue
+            client.ticket = None
+            if client.is_paused:
+                self._pause(client, is_paused=False)
+        for client in waiting:
+            if not client.is_paused:
+                self._pause(client, is_paused=True)
+        if accepted:
+            context.inputs.append(Submitted(context.now, tuple(accepted)))
+
+    def _pause(self, client: _Client, *, is_paused: bool) -> None:
+        client.is_paused = is_paused
+        if client.connection is not None:
+            self._context.effects.append(PauseClient(client.connection, is_paused))
+
+    def _check_some(self, client: _Client, count: int, accepted: list[Submission]) -> None:
+        """Add the valid ones of a client's next requests to a list, and refuse the others."""
+        for _ in range(count):
+            data = client.requests.popleft()
+            try:
+                request = decode_request(data)
+            except (msgspec.DecodeError, RecursionError) as error:
+                client.requests.clear()
+                if client.connection is not None:
+                    self._context.effects.append(Disconnect(client.connection, f"not a request: {error}"))
+                return
+            self._context.counters.requests += 1
+            key, place = request_key(request), request_id(request)
+            # Before the signature is verified: under overload, a refusal must cost less than the request.
+            busy_ms = 0 if self.closed else self._overload_ms(client, key, len(data))
+            if busy_ms:
+                self._refuse(client, place, OVERLOADED, busy_ms)
+            elif problem := (Reason.unavailable(self.closed) if self.closed else self._problem(client, request)):
+                retry_ms = LAGGING_RETRY_MS if problem.is_temporary else 0
+                self._refuse(client, place, problem, CLOSED_RETRY_MS if self.closed else retry_ms)
+            else:
+                self._next_token += 1
+                self._tokens[self._next_token] = _Token(client, place)
+                if len(self._tokens) > MAX_TOKENS:
+                    self._tokens.popitem(last=False)
+                accepted.append(Submission(self._next_token, key, bytes(data), place.count or 1, client.public_key))
+
+    def _overload_ms(self, client: _Client, key: bytes, size: int) -> int:
+        """Return after which delay a client may repeat a request, or 0 if the replica accepts it now."""
+        if self._disk.is_full:
+            return FULL_DISK_RETRY_MS
+        if self._disk.unsynced_bytes > HIGH_BYTES:
+            self._context.counters.deferred += 1
+            return SLOW_DISK_RETRY_MS
+        return self._replica.dissemination.overload_ms(client.public_key, key, size)
+
+    def _items(self, client: _Client) -> Iterator[Item]:
+        """Yield the signatures of short requests that are not refused for overload: only those repay a lane."""
+        for data in client.requests:
+            with suppress(msgspec.DecodeError, RecursionError):  # `_check_some` finds that too
+                request = decode_request(data) if len(data) <= LITTLE_BYTES else None
+                if request is not None and not self._overload_ms(client, request_key(request), 0):
+                    for claim in request_claims((request,), self.domain, self._executor.sessions.owner_of):
+                        yield claim[2][:4], CLIENTS, claim
+
+    def _problem(self, client: _Client, request: AnyRequest) -> Reason | None:
+        if isinstance(request, SignedCommands):
+            problem = self._envelope_problem(client, request)
+            if problem:
+                return problem
+        elif request.public_key != client.public_key:
+            return Reason.invalid("the request is signed with another key than the connection")
+        elif isinstance(request, ReadRequest):
+            if not is_well_formed(request):
+                return Reason.invalid("the nonce of a read has the wrong length")
+            if len(request.request or b"") > self._limits.max_command_bytes:
+                return Reason.invalid(f"a query is longer than {self._limits.max_command_bytes} bytes")
+        # The signature comes last, because it costs more than all other checks.
+        statement = request_statement(self.domain, request)
+        if not self._verifier.verify(client.public_key, statement, request.signature):
+            return Reason.invalid("the signature is not valid")
+        return None
+
+    def _envelope_problem(self, client: _Client, envelope: SignedCommands) -> Reason | None:
+        if envelope.first < 1 or not 1 <= envelope.count <= self._limits.session_window or envelope.acknowledged < 0:
+            return Reason.invalid("the sequences are out of range")
+        try:
+            commands = decode_commands(envelope.commands)
+        except (msgspec.DecodeError, RecursionError):
+            return Reason.invalid("the commands are not a list of byte strings")
+        if len(commands) != envelope.count:
+            return Reason.invalid("the envelope does not hold as many commands as it says")
+        longest = self._limits.max_command_bytes
+        if has_longer_command(envelope, commands, longest):
+            return Reason.invalid(f"a command is longer than {longest} bytes")
+        problem = check_problem(self._check, commands)
+        if problem:
+            return problem
+        # Read the height before the owner: the executor's thread may open the session in between.
+        executed = self._executor.height
+        owner = self._executor.sessions.owner_of(envelope.session)
+        if self._executor.is_unverified:
+            return SESSION_NOT_OPEN_YET
+        if owner is None:
+            return missing_session_problem(envelope.session, executed)
+        # Requests are deduplicated by session and sequence: a request in another client's session would suppress its
+        # own.
+        return None if owner == client.public_key else Reason.invalid("the session belongs to another client")
+
+    # -- replies ----------------------------------------------------------------------------------
+
+    def _refuse(self, client: _Client, place: "RequestId", reason: Reason, retry_after_ms: int) -> None:
+        self.last_refusal = reason.text
+        self.replies.setdefault(client, []).append(self._frame(place.busy(reason, retry_after_ms)))
+
+    def on_refuse(self, refuse: Refuse) -> None:
+        """Send a client the replica's refusal of its request."""
+        token = self._tokens.pop(refuse.token, None)
+        if token is not None:
+            self._refuse(token.client, token.request, refuse.reason, refuse.retry_after_ms)
+
+    def answer(self, batches: Sequence[BatchAnswers]) -> None:
+        """Send each reply of executed batches to the connections that wait for it."""
+        replica, listeners = self._replica, self._listeners
+        for batch in batches:
+            # A client that needs one reply gets it from the member that has taken its request. While a change is open
+            # it may learn of an epoch in which it needs more.
+            origin = batch.trusted_origin if batch.epoch == replica.settings.epoch else None
+            is_answered = origin not in (None, replica.settings.own) and replica.changes.state.open is None
+            for answer in batch.answers:
+                by_tag, frame = listeners.get(answer.public_key), b""
+                for client in (*by_tag.get(answer.tag, ()), *by_tag.get(None, ())) if by_tag else ():
+                    if not (is_answered and client.one_suffices):
+                        frame = frame or self._frame(answer.reply)
+                        self.replies.setdefault(client, []).append(frame)
+
+    def _frame(self, reply: AnyReply) -> bytes:
+        """Return a reply as a frame; if it is too large, return an error for its client instead."""
+        payload = _encode_reply(reply)
+        try:
+            return frame_header(FrameType.REPLY, len(payload)) + payload
+        except FrameTooLarge as error:
+            self._context.counters.oversized += 1
+            return self._frame(request_id(reply).busy(Reason.invalid(str(error)), 0))
+
+    def end_turn(self) -> None:
+        """Write to each client once."""
+        replies, self.replies = self.replies, {}
+        for client, frames in replies.items():
+            if client.connection is not None:
+                self._context.effects.append(Respond(client.connection, frames))
+
+
+class RequestId(msgspec.Struct, frozen=True, gc=False):
+    """Identifies a request to its client: session and first sequence, or the nonce of a read; empty for OpenSession."""
+
+    session: SessionId = (0, 0)
+    first: int = 0
+    nonce: bytes = b""
+    count: int = 0
+
+    def busy(self, reason: Reason, retry_after_ms: int) -> Busy:
+        """Return the refusal of the request."""
+        return Busy(
+            self.session, self.first, Reason(reason.code, reason.text[:200]), retry_after_ms, self.nonce, self.count
+        )
+
+
+def request_id(message: AnyRequest | AnyReply) -> RequestId:
+    """Return the identifier of a request, from the request or from a reply to it."""
+    match message:
+        case OpenSession() | SessionOpened():
+            return RequestId()
+        case ReadRequest() | ReadReply():
+            return RequestId(nonce=message.nonce)
+    return RequestId(message.session, message.first, count=message.count)

@@ -1,0 +1,256 @@
+"""Drive a member with sockets, threads and files: one turn for each pass of the event loop.
+
+Connections only queue what they have read, and the turn comes after the last of them. It performs the member's effects,
+and ends with one write to each peer. A sync or commands that are known to be short then run in place, and their results
+continue the turn; longer ones run in threads, and their results begin another.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from time import perf_counter_ns
+from typing import Any
+
+import anyio
+import msgspec
+
+from bftkit.embedding.scheduled_call import ScheduledCall
+from bftkit.member import effects
+from bftkit.member.codec import Encoded, body_frame
+from bftkit.member.member import MemberMachine
+from bftkit.node.apply_loop import ApplyLoop
+from bftkit.node.components import NodeComponents
+from bftkit.node.disk import ReplicaDisk
+from bftkit.node.inline_work import BlockingWorker, JobQueue
+from bftkit.node.snapshot_io import keep_chunk, served_chunk
+from bftkit.replica import outputs
+from bftkit.replica.replica import Replica
+from bftkit.wire.framing import Frame
+
+LITTLE_BYTES = 32 * 1024
+"""Most bytes that are written and synced in place."""
+
+OWN_BATCHES_TIMED = 256
+"""Newest own batches whose creation time is kept, for the metric of the finality delay."""
+
+LONGEST_SLEEP_MS = 500
+"""Longest wait for a deadline: a clock of a program may run at another pace than the event loop's."""
+
+
+class DriverCounters(msgspec.Struct):
+    """Events in a driver since its start; `bftkit.node.monitoring.metrics` explains each."""
+
+    messages_sent: int = 0
+    dropped: int = 0
+    blocks: int = 0
+    fsyncs: int = 0
+    sync_us: int = 0
+    turn_us: int = 0
+
+
+class MemberDriver:
+    """Runs the turns of one member on the event loop, and performs what they ask of peers, disk and application."""
+
+    def __init__(
+        self,
+        member: MemberMachine,
+        parts: NodeComponents,
+        disk: ReplicaDisk,
+        application: ApplyLoop,
+        on_report: Callable[[Any], None],
+        on_final: Callable[[int], None],
+        on_failure: Callable[[BaseException], None],
+    ) -> None:
+        """Prepare; `on_report` gets the reports.
+
+        `on_final` gets the milliseconds from the creation of each own batch to its decision, and `on_failure` the error
+        after which there is no further turn.
+        """
+        self.member = member
+        self.replica: Replica = member.replica
+        self.counters: DriverCounters = DriverCounters()
+        self.running_sync: int | None = None
+        """A number that tells the sync in progress from others; any thread may read it."""
+        self._transport, self._clock, self._hit = parts.transport, parts.clock, parts.hit
+        self._disk, self._application = disk, application
+        self._on_report: Callable[[Any], Any] = on_report
+        self._on_final, self._on_failure = on_final, on_failure
+        self._next_turn = ScheduledCall(self.turn)
+        self.wake: Callable[[], None] = self._next_turn.schedule
+        """Have a turn follow this pass of the event loop; call it after passing anything to the member."""
+        self._wakes_at = 0
+        self._is_turning = self._has_results = False
+        self._syncer = BlockingWorker(may_block=parts.may_block, pauses=True)
+        self._syncs, self._chunks = JobQueue(self._syncer), JobQueue(BlockingWorker())
+        self._wanted_sync: effects.Sync | None = None
+        self._made: OrderedDict[bytes, int] = OrderedDict()
+        """Creation times of own batches."""
+        self.performers: dict[type[Any], Callable[[Any], Any]] = {
+            effects.TransmitFrame: self._transmit,
+            effects.TransmitBody: self._transmit_body,
+            effects.PausePeer: self._pause_peer,
+            effects.Sync: partial(setattr, self, "_wanted_sync"),
+            effects.ReadChunk: self._read_chunk,
+            outputs.Append: self._append,
+            outputs.DeleteBodies: lambda output: disk.bodies.forget(output.digests),
+            outputs.Execute: self._execute,
+            outputs.SaveSnapshot: application.enqueue,
+            outputs.StoreChunk: self._store_chunk,
+            outputs.InstallSnapshot: self._install,
+        }
+        """Performs each effect, by type. The node adds those that concern its other parts."""
+
+    async def run(self) -> None:
+        """Serve the member until cancelled. Raises StorageError, which stops the node."""
+        async with anyio.create_task_group() as tasks:
+            for run in (self._next_turn.run, self._syncs.run, self._chunks.run):
+                tasks.start_soon(run)
+
+    # -- inputs -----------------------------------------------------------------------------------
+
+    def on_frames(self, peer: str, frames: list[Frame]) -> None:
+        """Take the frames of one read from a peer."""
+        self.member.ingress.receive(peer, frames)
+        self._next_turn.schedule()
+
+    def on_link(self, peer: str, *, is_up: bool) -> None:
+        """Take note that a connection has begun or ended, after the frames that came before that."""
+        if not is_up:  # else that turn could pause the new connection for the frames of the old one
+            self.turn()
+        self.member.link(peer, is_up=is_up)
+        self.handle()
+
+    def read(self, reader: Any, client: bytes) -> None:
+        """Take a linearizable read."""
+        self.member.read(reader, client)
+        self._next_turn.schedule()
+
+    def done(self, result: Any) -> None:
+        """Pass a result to the member, in the present turn or else after this pass of the event loop."""
+        self.member.done(result)
+        self._has_results = True
+        if not self._is_turning:
+            self._next_turn.schedule()
+
+    def handle(self, *events: Any) -> None:
+        """Pass inputs to the replica at once, or at the end of the present turn."""
+        self.member.done(*events)
+        self._has_results = True
+        self.turn()
+
+    # -- turns ------------------------------------------------------------------------------------
+
+    def turn(self) -> None:
+        """Let the member handle all that it was given, and perform its effects; do nothing within a turn."""
+        if self._is_turning:
+            return
+        self._is_turning, began_ns = True, perf_counter_ns()
+        try:
+            self._turn()
+        except BaseException as error:
+            # It stays in this turn for good: effects were lost, and further ones could contradict them.
+            self._on_failure(error)
+        else:
+            self._is_turning = False
+            self.counters.turn_us += (perf_counter_ns() - began_ns) // 1_000
+
+    def _turn(self) -> None:
+        member, performers, only_results, now = self.member, self.performers, False, 0
+        while self._has_results or not only_results:
+            self._has_results, now = False, self._clock.now_ms()
+            for effect in member.turn(now, only_results=only_results):
+                performers.get(type(effect), self._on_report)(effect)
+            only_results = True
+            self._hit("shard.before_flush")
+            self._transport.flush()
+            if self._wanted_sync is not None:
+                self._begin_sync(self._wanted_sync)
+            # Last, because this may execute batches in place: votes must leave before.
+            if not self._has_results:
+                self._application.resume()
+        deadline = member.deadline()
+        if deadline is None:
+            return
+        if deadline <= now:
+            self._next_turn.schedule()
+        elif not (self._next_turn.is_delayed and now < self._wakes_at <= deadline):
+            # Else the planned turn finds this deadline. By the member's clock that turn may have come too early.
+            self._wakes_at = min(deadline, now + LONGEST_SLEEP_MS)
+            self._next_turn.schedule_after((self._wakes_at - now) / 1_000)
+
+    # -- peers ------------------------------------------------------------------------------------
+
+    def _transmit(self, effect: effects.TransmitFrame) -> None:
+        for peer in effect.peers:
+            self._send(peer, effect.encoded)
+
+    def _transmit_body(self, effect: effects.TransmitBody) -> None:
+        if (body := self._disk.bodies.get(effect.body.ref.digest)) is not None:
+            self._send(effect.peer, body_frame(*body))
+
+    def _send(self, peer: str, encoded: Encoded) -> None:
+        self._hit("shard.before_send")
+        if self._transport.send(peer, encoded.priority, encoded.buffers):
+            self.counters.messages_sent += 1
+        else:
+            self.counters.dropped += 1
+
+    def _pause_peer(self, effect: effects.PausePeer) -> None:
+        (self._transport.pause_reading if effect.is_paused else self._transport.resume_reading)(effect.peer)
+
+    # -- the log ----------------------------------------------------------------------------------
+
+    def _append(self, output: outputs.Append) -> None:
+        self._disk.append(output)
+        # An old body that is written once more is no new batch.
+        if output.ref is not None and output.payload and output.ref.origin == self.member.context.settings.own:
+            self._made[output.ref.digest] = self.member.context.now
+            if len(self._made) > OWN_BATCHES_TIMED:
+                self._made.popitem(last=False)
+
+    def _begin_sync(self, job: effects.Sync) -> None:
+        """Sync in place if there is little to write and the disk is fast: a thread would cost more."""
+        self._wanted_sync, disk = None, self.member.disk
+        is_little = not job.trim_below and disk.unsynced_bytes <= LITTLE_BYTES and not disk.is_full
+        if is_little and self._syncer.runs_inline():
+            self.done(self._syncer.do_in_place(self._sync, job))
+        else:
+            self._syncs.put(partial(self._sync, job), self.done)
+
+    def _sync(self, job: effects.Sync) -> effects.Synced:
+        counters, began_ns = self.counters, perf_counter_ns()
+        self.running_sync = began_ns
+        try:
+            index = self._disk.sync(job.trim_below)
+        finally:
+            self.running_sync = None
+        counters.fsyncs += index is not None
+        counters.sync_us += (perf_counter_ns() - began_ns) // 1_000
+        return effects.Synced(index)
+
+    # -- the state --------------------------------------------------------------------------------
+
+    def _execute(self, output: outputs.Execute) -> None:
+        self.counters.blocks += bool(output.refs)
+        for ref in output.refs:
+            made = self._made.pop(ref.digest, None)
+            if made is not None:
+                self._on_final(self.member.context.now - made)
+        self._application.enqueue(output)
+
+    def _read_chunk(self, job: effects.ReadChunk) -> None:
+        read = partial(served_chunk, self._disk.state, job.snapshot, job.request)
+        self._chunks.put(read, lambda chunk: self.done(effects.ChunkRead(job, chunk)))
+
+    def _store_chunk(self, output: outputs.StoreChunk) -> None:
+        keep = partial(keep_chunk, self._disk.state.snapshots, output, self.member.context.now)
+        self._chunks.put(keep, lambda lost: self.done(effects.ChunkStored(lost)))
+
+    def _install(self, output: outputs.InstallSnapshot) -> None:
+        """Queue an installation behind the chunks that are not written yet."""
+
+        def enqueue(job: outputs.InstallSnapshot) -> None:
+            self._application.enqueue(job)
+            self._next_turn.schedule()
+
+        self._chunks.put(lambda: output, enqueue)

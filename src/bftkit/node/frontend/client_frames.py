@@ -1,0 +1,97 @@
+"""What clients send to a node: requests go to the member, administrative ones to their handler."""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, LinearizableQuery, Listen
+from bftkit.member.effects import Connection, Disconnect, PauseClient, Respond
+from bftkit.member.requests import Requests
+from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
+from bftkit.wire.framing import Frame, FrameType
+
+Reply = Callable[[AdminResponse], None]
+"""Called with the response to one request, now or later."""
+
+
+class Administration(Protocol):
+    """Answers the administrative requests of clients."""
+
+    def read(self, number: int, query: bytes, reply: Reply, client: bytes) -> None:
+        """Begin a linearizable read."""
+        ...
+
+    async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection) -> None:
+        """Answer any other request."""
+        ...
+
+
+class ClientFrames:
+    """The `ClientHandler` of a node's port, and the edge of its local client."""
+
+    def __init__(
+        self, requests: Requests, wake: Callable[[], None], admin: Administration, start_task: Callable[..., None]
+    ) -> None:
+        """`wake` has the member's next turn come; `start_task` runs an async function among the node's tasks."""
+        self.requests = requests
+        self._wake = wake
+        self._admin = admin
+        self._start_task = start_task
+        self._pauses = Counter[Any]()
+        """For how many reasons each connection is not read."""
+        self.connect: Callable[[Connection], None] = requests.connect
+
+    def performers(self) -> dict[type[Any], Callable[[Any], None]]:
+        """Return the function that performs each of the member's effects for clients."""
+        return {
+            Respond: lambda effect: effect.connection.send(effect.frames),
+            PauseClient: lambda effect: self._pause(effect.connection, is_paused=effect.is_paused),
+            Disconnect: lambda effect: effect.connection.close(effect.reason),
+        }
+
+    def disconnect(self, connection: Connection) -> None:
+        """Forget a connection that has ended."""
+        self.requests.disconnect(connection)
+        self._pauses.pop(connection, None)
+
+    def take(self, connection: Connection, requests: Sequence[bytes | memoryview]) -> None:
+        """Queue encoded requests for the member's next turn."""
+        self.requests.receive(connection, requests)
+        self._wake()
+
+    def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
+        """Handle the frames of one read; the caller closes the connection on a WireError."""
+        requests = [frame.payload for frame in frames if frame.type is FrameType.REQUEST]
+        if requests:
+            self.take(connection, requests)
+        if len(requests) == len(frames):
+            return
+        asks = []
+        for ask in (ADMIN_REQUESTS.decode(frame.payload) for frame in frames if frame.type is not FrameType.REQUEST):
+            if isinstance(ask.operation, Listen):
+                self.requests.listen(connection, ask.operation.tag, one_suffices=ask.operation.one_suffices)
+            elif isinstance(ask.operation, LinearizableQuery):
+                self._admin.read(ask.id, ask.operation.query, partial(_reply, connection), connection.public_key)
+            else:
+                asks.append(ask)
+        if asks:
+            self._pause(connection, is_paused=True)
+            self._start_task(self._answer, connection, asks)
+
+    async def _answer(self, connection: ClientConnection, asks: list[AdminRequest]) -> None:
+        for ask in asks:
+            await self._admin.take_admin(ask, partial(_reply, connection), connection)
+        self._pause(connection, is_paused=False)
+
+    def _pause(self, connection: Any, *, is_paused: bool) -> None:
+        self._pauses[connection] += 1 if is_paused else -1
+        if self._pauses[connection] > 0:
+            connection.pause_reading()
+        else:
+            del self._pauses[connection]
+            connection.resume_reading()
+
+
+def _reply(connection: ClientConnection, answer: AdminResponse) -> None:
+    connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)])

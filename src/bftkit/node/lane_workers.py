@@ -1,0 +1,112 @@
+"""The worker processes of a member's lanes, for machines with free cores. See `bftkit.member.lanes`."""
+
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from time import perf_counter_ns
+from typing import Final
+
+import anyio
+import msgspec
+from anyio.abc import ByteSendStream
+from anyio.streams.buffered import BufferedByteReceiveStream
+
+from bftkit.core.statement import SignedBytes
+from bftkit.member.effects import Verified, Verify
+from bftkit.node.lane_process import LENGTH_BYTES, LaneJob, with_length
+from bftkit.replica.settings import ReplicaSettings
+
+COMMAND: Final = (sys.executable, "-m", "bftkit.node.lane_process")
+
+RESTART_S: Final = 1.0
+"""Pause before an ended worker is replaced."""
+
+MOST: Final = 4
+"""Most workers that one event loop can keep busy."""
+
+_decode_answer = msgspec.msgpack.Decoder(list[SignedBytes]).decode
+
+
+def workers_for(cores: int) -> int:
+    """Return the number of workers for this many cores: two are for the node, half of the rest stay free."""
+    return min(MOST, max(0, cores - 2) // 2)
+
+
+class LaneWorkers:
+    """One process for each lane, started with its first job. Until it is ready, its jobs end at once without effect."""
+
+    def __init__(self, count: int, settings: ReplicaSettings, done: Callable[[Verified], None]) -> None:
+        self.count = count
+        self.settings = settings
+        """Those of the epoch that the node has entered last."""
+        self.ready: set[int] = set()
+        """The lanes whose worker runs."""
+        self.endings: int = 0
+        """Workers that have ended by themselves."""
+        self.verified: int = 0
+        """Signatures that workers have found valid."""
+        self.jobs: int = 0
+        """Jobs that workers have answered."""
+        self.worked_ns: int = 0
+        """Total time from job to answer."""
+        self._done = done
+        self._wanted = [anyio.Event() for _ in range(count)]
+        self._jobs: dict[int, tuple[Verify, ReplicaSettings]] = {}
+        self._has_come_up = False
+
+    def verify(self, job: Verify) -> None:
+        """Give a job to its lane."""
+        self._wanted[job.lane].set()
+        if job.lane in self.ready:
+            self._jobs[job.lane] = job, self.settings
+        else:
+            self._done(Verified(job.lane, []))
+
+    async def run(self) -> None:
+        """Keep the workers alive until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            for lane in range(self.count):
+                tasks.start_soon(self._keep_one, lane)
+
+    async def _keep_one(self, lane: int) -> None:
+        """Restart one worker whenever it ends. If no worker has ever started, this program cannot start any: stop."""
+        await self._wanted[lane].wait()
+        while True:
+            with suppress(OSError, anyio.IncompleteRead, anyio.BrokenResourceError, msgspec.DecodeError):
+                # In a session of its own: Ctrl-C in a terminal must reach it only through the node.
+                async with await anyio.open_process(
+                    COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=None, start_new_session=True
+                ) as process:
+                    if process.stdin is not None and process.stdout is not None:
+                        await self._use(lane, process.stdin, BufferedByteReceiveStream(process.stdout))
+            if not self._has_come_up:
+                return
+            self.endings += 1
+            await anyio.sleep(RESTART_S)
+
+    async def _use(self, lane: int, requests: ByteSendStream, answers: BufferedByteReceiveStream) -> None:
+        await _answer(answers)
+        self._has_come_up, known = True, None
+        self.ready.add(lane)
+        try:
+            while True:
+                self._wanted[lane] = anyio.Event()
+                if lane not in self._jobs:
+                    await self._wanted[lane].wait()
+                (job, settings), began_ns = self._jobs[lane], perf_counter_ns()
+                epoch, known = None if settings is known else (settings.name, settings.genesis), settings
+                await requests.send(with_length(LaneJob(job, epoch)))
+                valid = await _answer(answers)
+                self.worked_ns += perf_counter_ns() - began_ns
+                self.verified, self.jobs = self.verified + len(valid), self.jobs + 1
+                del self._jobs[lane]
+                self._done(Verified(lane, valid))
+        finally:
+            self.ready.remove(lane)
+            if self._jobs.pop(lane, None) is not None:
+                self._done(Verified(lane, []))
+
+
+async def _answer(stream: BufferedByteReceiveStream) -> list[SignedBytes]:
+    return _decode_answer(await stream.receive_exactly(int.from_bytes(await stream.receive_exactly(LENGTH_BYTES))))

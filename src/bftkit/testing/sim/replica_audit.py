@@ -1,0 +1,59 @@
+"""Stand between a simulated member and its replica: check what passes, and let a faulty member change it."""
+
+from collections import deque
+from typing import Any
+
+from bftkit.core.inputs import Received, TimerFired
+from bftkit.core.outputs import Broadcast, Send
+from bftkit.core.statement import SignedMessage, Statement
+from bftkit.replica.outputs import EnterEpoch
+from bftkit.storage.wal.log import Log
+from bftkit.testing.checks.durability import DurabilityAudit
+from bftkit.testing.checks.invalid_batches import InvalidBatchAudit
+from bftkit.testing.sim.member_context import SimulatedMemberContext
+
+
+class ReplicaAudit:
+    """The `StepObserver` of one incarnation of a member."""
+
+    def __init__(self, node: SimulatedMemberContext, log: Log, epoch: int) -> None:
+        self._node = node
+        self._log = log
+        self._epoch = epoch
+        self._durability = DurabilityAudit(node.index, log.durable_index)
+        self.signed: deque[tuple[Statement, int]] = deque()
+        """Statements that the checkers have not seen, with their epochs."""
+        self._batches = InvalidBatchAudit()
+
+    def stepped(self, event: Any, produced: list[Any]) -> list[Any]:
+        """Return the outputs of a step, as the member's fault changes them."""
+        node = self._node
+        if type(event) is Received:
+            self._batches.received(event.message)
+        elif type(event) is TimerFired:
+            node.context.trace("t", node.instance, 0, event.timer)
+        if produced:
+            produced = produced if node.rewrite is None else node.rewrite(produced)
+            self._durability.offered(produced, self._log.durable_index)
+        return produced
+
+    def performing(self, released: list[Any]) -> None:
+        """Check outputs that the durability gate has released."""
+        node, durability = self._node, self._durability
+        for output in released:
+            if durability.owed:
+                durability.performing(output, self._log.durable_index)
+            if type(output) is EnterEpoch:
+                self._epoch = output.settings.epoch
+            elif type(output) is Send or type(output) is Broadcast:
+                message = output.message
+                self._batches.sending(node.index, message)
+                # A correct member must never sign two contents for one slot. One that lost its log may do so.
+                is_new = isinstance(message, SignedMessage) and not getattr(message, "signature", None)
+                if is_new and node.honest and not node.log_unreliable:
+                    self.signed.append((message.statement(), self._epoch))
+
+    def check_signed(self, epoch: int) -> None:
+        """Pass on what was signed up to the epoch that the driver has entered: the checkers need that order."""
+        while self.signed and self.signed[0][1] <= epoch:
+            self._node.context.checkers.signs(self._node.index, *self.signed.popleft())

@@ -1,0 +1,29 @@
+"""The budgets for one command: a change that makes a command dearer fails here.
+
+Calls are counted in the pure layers only. In the event loop and the node, a slow machine causes more of them.
+"""
+
+import pytest
+
+from benchmarks.command_counts import PURE_LAYERS, count_command
+
+pytestmark = pytest.mark.network
+
+BUDGETS = {
+    ("raft", 3, 1): {"calls": 1_240, "steps": 11, "messages": 6, "writes": 5, "syncs": 3},
+    ("pbft", 4, 1): {"calls": 3_940, "steps": 33, "messages": 27, "writes": 31, "syncs": 8},
+    ("raft", 3, 100): {"calls": 15},
+    ("pbft", 4, 100): {"calls": 39},
+    ("hotstuff", 4, 100): {"calls": 95},  # 70 if the next call comes before the rounds that end a chain
+}
+"""Of all members together, by engine, members, and commands that one caller signs together."""
+
+TIMERS = 1.1
+"""Checkpoints and heartbeats add a little."""
+
+
+@pytest.mark.parametrize(("engine", "members", "bulk"), BUDGETS)
+def test_a_command_stays_within_its_budget(engine, members, bulk):
+    counts, budget = count_command(engine, members, calls=64, bulk=bulk), BUDGETS[engine, members, bulk]
+    spent = {name: getattr(counts, name) for name in budget} | {"calls": counts.calls_in(*PURE_LAYERS)}
+    assert all(0 < spent[name] <= TIMERS * most for name, most in budget.items()), spent
