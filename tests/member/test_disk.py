@@ -6,7 +6,7 @@ from bftkit.execution.requests import OVERLOADED
 from bftkit.member import disk, requests
 from bftkit.member.disk import FULL_DISK_RETRY_MS, IDLE_SYNC_MS
 from bftkit.member.effects import Sync
-from bftkit.replica.outputs import Trim
+from bftkit.replica.outputs import Append, Trim
 from bftkit.replica.reports import DiskFullReport, DiskHasSpaceReport
 from tests.member.parts import Driven, only
 from tests.replica.parts import Mark, Note, batch_of, open_session
@@ -39,6 +39,15 @@ def test_records_without_waiting_outputs_are_synced_soon():
     driven = Driven()
     assert only(Sync, append_without_barrier(driven) + driven.wait(IDLE_SYNC_MS - 1)) == []
     assert len(only(Sync, driven.wait(1))) == 1
+
+
+def test_a_sync_that_a_timer_wants_covers_the_records_of_later_timers_in_its_turn():
+    driven = Driven()
+    append_without_barrier(driven)
+    context = driven.member.context
+    context.call_later(IDLE_SYNC_MS + 1, lambda: driven.member.disk.gate.submit([Append(3, (b"late",), barrier=True)]))
+    driven.now += IDLE_SYNC_MS + 1
+    assert [type(effect) for effect in driven.turn() if type(effect) in (Append, Sync)] == [Append, Sync]
 
 
 def test_an_earlier_sync_takes_such_records_along():

@@ -55,6 +55,8 @@ class Disk:
         self._appended = self._durable = durable_index
         self._syncing_bytes = 0
         self._trim_below = self._trimming_below = 0
+        self._is_due = False
+        """Whether a timer wants a sync in this turn."""
         self._idle_since: int | None = None
         """When the first record since the last sync was appended."""
 
@@ -69,10 +71,10 @@ class Disk:
         self._trim_below = max(self._trim_below, output.below_index)
 
     def end_turn(self) -> None:
-        """Begin a sync if something waits for one."""
-        if self.is_syncing:
+        """Begin a sync if something waits for one. Only here, so that it covers all records of the turn."""
+        if self.is_syncing and not self._is_due:
             return
-        if self.gate.needs_sync or self._trim_below or self.unsynced_bytes > HIGH_BYTES:
+        if self._is_due or self.gate.needs_sync or self._trim_below or self.unsynced_bytes > HIGH_BYTES:
             self._sync()
         elif self._idle_since is None and self._appended > self._durable:
             self._idle_since = self._context.now
@@ -85,9 +87,13 @@ class Disk:
             if left_ms > 0:
                 self._context.call_later(left_ms, self._sync_if_idle)
             else:
-                self._sync()
+                self._want_sync()
+
+    def _want_sync(self) -> None:
+        self._is_due = True
 
     def _sync(self) -> None:
+        self._is_due = False
         self.is_syncing, self._idle_since, self._syncing_bytes = True, None, self.unsynced_bytes
         self._trimming_below, self._trim_below = max(self._trimming_below, self._trim_below), 0
         self._context.effects.append(Sync(self._trimming_below))
@@ -102,7 +108,7 @@ class Disk:
         if index is None:
             # Nothing is lost, and the outputs that wait for these records stay back.
             context.counters.disk_full += 1
-            context.call_later(FULL_DISK_RETRY_MS, self._sync)
+            context.call_later(FULL_DISK_RETRY_MS, self._want_sync)
             return []
         self.is_syncing, self._trimming_below, self._durable = False, 0, index
         self.unsynced_bytes -= self._syncing_bytes

@@ -26,7 +26,7 @@ def _never_resuming(original: Any) -> Any:
 def _without_another_attempt(original: Any) -> Any:
     def synced(self: Any, index: int | None) -> Any:
         released = original(self, index)
-        self._context.timers.cancel(self._sync)
+        self._context.timers.cancel(self._want_sync)
         return released
 
     return synced
