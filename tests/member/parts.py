@@ -231,12 +231,21 @@ def only(kind: type, items: Sequence[Any]) -> list[Any]:
 class Group:
     """Members with a real engine. In each round, every member reads all that was sent to it, and has one turn."""
 
-    def __init__(self, engine: str, size: int, verify: Callable[..., None] | None = None, **options: Any) -> None:
+    def __init__(
+        self,
+        engine: str,
+        size: int,
+        verify: Callable[..., None] | None = None,
+        genesis: Genesis | None = None,
+        **options: Any,
+    ) -> None:
         """`verify` gets a member and a job of its lanes; without it, the workers never answer."""
         limits = msgspec.structs.replace(LIMITS, checkpoint_interval=512, max_sessions=64, max_batch_bytes=65_536)
-        genesis = genesis_of(size, limits, load_engine(engine))
+        genesis = genesis or genesis_of(size, limits, load_engine(engine))
         self.members = [Driven(settings_with(engine, own, genesis=genesis), **options) for own in range(size)]
         self._verify = verify
+        self.cut: set[tuple[str, str]] = set()
+        """Senders and receivers between which everything is lost."""
         self.turns = defaultdict[str, list[list[Any]]](list)
         """The effects of each turn, by member."""
         for driven in self.members:
@@ -263,9 +272,9 @@ class Group:
     def _perform(self, driven: Driven, effect: Any) -> None:
         match effect:
             case effects.TransmitFrame(peers, encoded):
-                for peer in peers:
+                for peer in (peer for peer in peers if (driven.settings.name, peer) not in self.cut):
                     self.members[int(peer[1:])].member.ingress.receive(driven.settings.name, frames_of(encoded.buffers))
-            case effects.TransmitBody(peer, output):
+            case effects.TransmitBody(peer, output) if (driven.settings.name, peer) not in self.cut:
                 frame = frame_of(driven.bodies[output.ref.digest], driven.member.context.codec)
                 self.members[int(peer[1:])].member.ingress.receive(driven.settings.name, [frame])
             case outputs.Execute():

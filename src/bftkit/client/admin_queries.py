@@ -45,9 +45,12 @@ class _PendingQuery:
 class AdminQueries:
     """The admin requests of one client that wait for responses, by their number."""
 
-    def __init__(self, quorum: Quorum, names: Sequence[str], unavailable: Container[int] = ()) -> None:
-        """`unavailable` holds the replicas at which no query starts; the client keeps it up to date."""
+    def __init__(
+        self, quorum: Quorum, names: Sequence[str], unavailable: Container[int] = (), outdated: Container[int] = ()
+    ) -> None:
+        """No query starts at an `unavailable` replica, and `outdated` ones form no quorum; the client updates both."""
         self._unavailable = unavailable
+        self._outdated = outdated
         self.quorum = quorum
         """The thresholds for replies; the client replaces them when the group changes."""
         self.names = names
@@ -145,7 +148,7 @@ class AdminQueries:
             answers = {
                 replica: (response.refusal, response.body)
                 for replica, response in query.responses.items()
-                if response.is_final
+                if response.is_final and replica not in self._outdated
             }
             for replica, answer in answers.items():
                 if has_reply_quorum(answers, answer, self.quorum):

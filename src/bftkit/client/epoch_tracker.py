@@ -6,9 +6,13 @@ members and drops removed ones.
 A single reply suffices only in a group whose members are trusted not to be Byzantine. A client that began in such a
 group waits for f + 1 matching replies until a Byzantine quorum of the members has confirmed that no later epoch
 tolerates Byzantine members. Once there was such an epoch, the client needs f + 1 for good: too many replies are safe.
+
+A member that has missed the end of a crash-tolerant epoch may repeat the lies of a Byzantine one. So its replies count
+only once it has reported the epoch that followed, or a later one (decision 0053).
 """
 
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 
 import anyio
 import msgspec
@@ -25,6 +29,7 @@ from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import MalformedMessage
+from bftkit.reconfig.change import ends_trust
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.wire.auth import verify
 
@@ -66,6 +71,9 @@ class EpochTracker:
         self._was_byzantine = any(epoch.config.fault_model is FaultModel.BYZANTINE for epoch in epochs)
         """Whether any epoch so far tolerated Byzantine members."""
         self._members = self._newest.config.membership().members if self._newest is not None else ()
+        self._trust_ended = _end_of_trust(epochs)
+        self.outdated: set[int] = set(range(len(self._members)) if self._trust_ended else ())
+        """Members whose replies do not count: they may still be in a crash-tolerant epoch that has ended."""
         self._connected: set[int] = set()
         self._unreachable: set[int] = set()
         self._confirmed: set[int] = set()
@@ -127,7 +135,7 @@ class EpochTracker:
         newest = self._newest
         if newest is None or answer.refusal is not None:
             return
-        history, links = EPOCH_HISTORIES.decode(answer.body), list[EpochTransition]()
+        history, links, before = EPOCH_HISTORIES.decode(answer.body), list[EpochTransition](), newest
         for link in history.links:
             # Several members send the same links. A late response begins with epochs that this client has verified
             # meanwhile.
@@ -138,15 +146,21 @@ class EpochTracker:
                     raise MalformedMessage(str(broken)) from broken
                 links.append(link)
         if links:
+            ended = _end_of_trust([before, *(link.genesis() for link in links)])
             self.links += links
             self._was_byzantine |= any(link.config.fault_model is FaultModel.BYZANTINE for link in links)
             self._enter(newest)
+            if ended:
+                self._trust_ended = ended
+                self.outdated.update(range(len(self._members)))
         # A member in a later epoch has sent only as many links as fit into its response: `poll` requests the rest.
         # `_enter` may have removed the replica from `_connected`: another member has its index now.
         if history.epoch <= newest.config.epoch and replica in self._connected:
             self._confirmed.add(replica)
         else:
             self._confirmed.discard(replica)
+        if history.epoch >= self._trust_ended and replica in self._connected:
+            self.outdated.discard(replica)
         self._update()
 
     def _enter(self, genesis: Genesis) -> None:
@@ -160,17 +174,22 @@ class EpochTracker:
             # has not tried its successor yet, so the successor is neither connected nor unreachable.
             for indices in (self._connected, self._unreachable, self._unresponsive):
                 indices.difference_update(changed)
+            self.outdated.update(changed if self._trust_ended else ())
 
     async def poll(self, send: Callable[[int, AdminRequest], bool]) -> None:
         """Request the epoch history of connected members until they confirm the epoch; runs until cancelled."""
         while self._newest is not None:
-            unconfirmed = sorted(self._connected - self._confirmed)
+            unconfirmed = sorted(self._connected - (self._confirmed - self.outdated))
             # With this id the client passes the response to `on_history`, as it does with notifications.
             request = AdminRequest(NOTIFICATION, GetEpochs(self._newest.config.epoch))
             for replica in unconfirmed:
                 send(replica, request)
             if unconfirmed:
-                await anyio.sleep(POLL_S)
+                # A member that connects is polled at once: its history should arrive before its first reply.
+                connected = set(self._connected)
+                with anyio.move_on_after(POLL_S):
+                    while self._connected <= connected:
+                        await self._changed.wait()
             else:
                 await self._changed.wait()
 
@@ -204,6 +223,11 @@ class EpochTracker:
     def _unconfirmed(self) -> set[int]:
         """Return the members that have not confirmed the epoch and may still do so."""
         return set(range(len(self._members))) - self._confirmed - self._unreachable
+
+
+def _end_of_trust(epochs: Sequence[Genesis]) -> int:
+    """Return the last Byzantine fault-tolerant epoch that has followed a crash-tolerant one; 0 if none has."""
+    return max((new.config.epoch for old, new in pairwise(epochs) if ends_trust(old.config, new.config)), default=0)
 
 
 def stable_indices(before: Sequence[Member], config: EpochConfig) -> tuple[Member, ...]:

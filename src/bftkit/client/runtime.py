@@ -60,7 +60,9 @@ class ClientRuntime:
         """Submits commands."""
         self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_open, self._sessions.new_nonce)
-        self._queries = AdminQueries(quorum, self._replicas.names, self._sessions.avoided.unavailable)
+        self._queries = AdminQueries(
+            quorum, self._replicas.names, self._sessions.avoided.unavailable, self._epochs.outdated
+        )
         self._proofs = proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
         self.admin: ClientAdmin = ClientAdmin(
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self._reads, self.require_open
@@ -220,6 +222,8 @@ class ClientRuntime:
 
     def on_replies(self, replica: int, payloads: Sequence[bytes | memoryview]) -> None:
         """Pass encoded replies of one replica to their sessions and reads; raises `MalformedMessage`."""
+        if replica in self._epochs.outdated:
+            return
         now = self._clock.now_ms()
         for payload in payloads:
             reply = decode_reply(payload)

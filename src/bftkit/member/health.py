@@ -63,7 +63,7 @@ class Health:
         self._egress = egress
         self._handover = handover
         self.problem: str = CATCHING_UP
-        """Why the member is not available; empty if it is not stalled, hears a quorum, and has caught up."""
+        """Why the member is not available; empty if it is not stalled, hears a quorum, has caught up, and answers."""
         self.silent_peers: tuple[str, ...] = ()
         """Connected members that owe this one their status."""
         self._catching_up = CatchingUp()
@@ -84,7 +84,7 @@ class Health:
         self._check_leadership()
         self._check_position()
         is_behind = self._catching_up.is_behind or not self._catching_up.is_known
-        problem = stall or (HEARS_TOO_FEW if not has_quorum else CATCHING_UP if is_behind else "")
+        problem = stall or (HEARS_TOO_FEW if not has_quorum else CATCHING_UP if is_behind else self._replica.doubt())
         if bool(problem) != bool(self.problem):
             effects.append(Announce(problem))
         self.problem = problem

@@ -36,7 +36,7 @@ from bftkit.member.reads import Readers
 from bftkit.member.requests import Requests
 from bftkit.replica import outputs
 from bftkit.replica.engine_io import ENGINE_TIMER
-from bftkit.replica.inputs import LinkDown, LinkUp, ReplicaInput
+from bftkit.replica.inputs import LinkDown, LinkUp, ReplicaInput, SnapshotInstalled
 from bftkit.replica.replica import Replica
 
 
@@ -197,6 +197,8 @@ class MemberMachine:
             self.lanes.end_turn()
         if self.reads.has_readers:
             self.reads.end_turn()
+        if self.requests.held_bytes and not self.replica.doubt():
+            self.requests.release_held()
         if self.requests.replies:
             self.requests.end_turn()
         self.disk.end_turn()
@@ -260,6 +262,8 @@ class MemberMachine:
 
     def _on_applied(self, result: effects.Applied) -> None:
         self.requests.answer(result.batches)
+        if self.requests.held_bytes and SnapshotInstalled in map(type, result.events):
+            self.requests.drop_held()  # what confirms the new state says nothing about the one that it has replaced
         self.context.inputs.extend(result.events)
 
     def _on_verified(self, result: effects.Verified) -> None:

@@ -50,6 +50,9 @@ from bftkit.wire.priority_channel import CLIENTS
 MAX_TOKENS = 65_536
 """Newest submissions whose client is kept, to send it a refusal by the replica."""
 
+MAX_HELD_BYTES = 1 << 20
+"""Bytes of held replies from which on further ones are dropped: their clients retransmit."""
+
 LAGGING_RETRY_MS = 100
 """Delay before a client repeats a request with an unknown session: this member may lag behind the one that opened
 it."""
@@ -140,6 +143,9 @@ class Requests:
         """The clients that have requests here; the one whose turn it is comes first."""
         self.replies: dict[_Client, list[bytes]] = {}
         """The frames of this turn."""
+        self._held: list[tuple[_Client, bytes]] = []
+        self.held_bytes: int = 0
+        """Size of the replies that wait while the replica's state is in doubt."""
         self.closed: str = ""
         """Why all requests are refused; empty while they are accepted."""
         self.last_refusal: str = ""
@@ -314,7 +320,7 @@ class Requests:
         # Read the height before the owner: the executor's thread may open the session in between.
         executed = self._executor.height
         owner = self._executor.sessions.owner_of(envelope.session)
-        if self._executor.is_unverified:
+        if self._executor.is_unverified or (owner not in (None, client.public_key) and self._replica.doubt()):
             return SESSION_NOT_OPEN_YET
         if owner is None:
             return missing_session_problem(envelope.session, executed)
@@ -335,8 +341,8 @@ class Requests:
             self._refuse(token.client, token.request, refuse.reason, refuse.retry_after_ms)
 
     def answer(self, batches: Sequence[BatchAnswers]) -> None:
-        """Send each reply of executed batches to the connections that wait for it."""
-        replica, listeners = self._replica, self._listeners
+        """Send each reply of executed batches to the connections that wait for it; hold it while in doubt."""
+        replica, listeners, doubt = self._replica, self._listeners, self._replica.doubt()
         for batch in batches:
             # A client that needs one reply gets it from the member that has taken its request. While a change is open
             # it may learn of an epoch in which it needs more.
@@ -347,7 +353,21 @@ class Requests:
                 for client in (*by_tag.get(answer.tag, ()), *by_tag.get(None, ())) if by_tag else ():
                     if not (is_answered and client.one_suffices):
                         frame = frame or self._frame(answer.reply)
-                        self.replies.setdefault(client, []).append(frame)
+                        if not doubt:
+                            self.replies.setdefault(client, []).append(frame)
+                        elif self.held_bytes < MAX_HELD_BYTES:
+                            self._held.append((client, frame))
+                            self.held_bytes += len(frame)
+
+    def release_held(self) -> None:
+        """Send the held replies: the state is no longer in doubt."""
+        for client, frame in self._held:
+            self.replies.setdefault(client, []).append(frame)
+        self.drop_held()
+
+    def drop_held(self) -> None:
+        """Discard the held replies."""
+        self._held, self.held_bytes = [], 0
 
     def _frame(self, reply: AnyReply) -> bytes:
         """Return a reply as a frame; if it is too large, return an error for its client instead."""

@@ -199,15 +199,25 @@ class Replica:
         )
         return explain(self.context, self.status(), parts)
 
+    def doubt(self) -> str:
+        """Return why callers must get no answer from the state; an empty string if they may.
+
+        In a crash-tolerant epoch the replica follows single members. But the group may have become Byzantine
+        fault-tolerant without it, and such a member may have lied since (decision 0053).
+        """
+        if self.commits.lacks_state:
+            return "it waits for a certified state"
+        return "" if self.peers.is_epoch_confirmed() else "it waits for a majority of the members to confirm its epoch"
+
     def readable_position(self, entered: int) -> int:
         """Return the position up to which readers may be answered from the state; -1 after the end of the epoch.
 
         The other replicas may have begun the next epoch long ago, so a read index of the old engine may be stale. The
         readers wait until the shell is in the next epoch as well (`entered` is its epoch) and requests a new read
-        index.
+        index. They also wait while the state is in doubt.
         """
         is_over = not self.epoch_end.takes_commits or self.settings.epoch != entered
-        return -1 if is_over else self.commits.executed
+        return -1 if is_over or self.doubt() else self.commits.executed
 
     def is_redundant(self, settings: ReplicaSettings, sender: ReplicaIndex, message: Any) -> bool:
         """Return whether a message has no effect any more; see `EngineSpec.is_redundant`."""

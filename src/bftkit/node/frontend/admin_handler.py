@@ -81,6 +81,8 @@ class AdminHandler:
         apply_loop = self._node.apply_loop
         if apply_loop.is_replaying:
             raise NotReady(REPLAYING)
+        if doubt := self._node.replica.doubt():
+            raise NotReady(doubt)
         try:
             outcome: ReadOutcome = await apply_loop.call(query_state, apply_loop.executor, query)
         except BftkitError as error:  # of the database: the apply loop stops the node

@@ -16,6 +16,7 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import NotReady, OutcomeUnknown
+from bftkit.member.reads import TICK_MS
 from bftkit.node.frontend.client_frames import ClientFrames
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.replica.batching.dissemination import NO_VOTE
@@ -60,6 +61,11 @@ class LocalClient:
     async def query(self, request: bytes, timeout: float, *, stale_ok: bool) -> bytes:
         """Query the state machine; see `Node.query`."""
         if stale_ok:
+            deadline = anyio.current_time() + timeout
+            while doubt := self._replica.doubt():
+                if self._requests.closed or anyio.current_time() >= deadline:
+                    raise NotReady(self._requests.closed or f"the node does not answer: {doubt}")
+                await anyio.sleep(TICK_MS / 1000)
             return await self._reads.stale_answer(request)
         self._require_vote()
         with self._explained():
@@ -102,12 +108,13 @@ class LocalClient:
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
-        """Add to errors that too few members are connected, if that is so."""
+        """Add to errors that too few members are connected, or that the state is in doubt, if that is so."""
         try:
             yield
         except (NotReady, OutcomeUnknown) as error:
             replica, settings = self._replica, self._replica.settings
             lack = lack_of_members(settings, replica.peers) or lack_of_witnesses(settings, replica.incarnations)
+            lack = "; ".join(filter(None, (lack, replica.doubt())))
             if not lack or self._requests.closed:
                 raise
             if isinstance(error, OutcomeUnknown):

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Broadcast, Send
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.messages import PeerStatus, StableCheckpoint
@@ -31,6 +32,8 @@ class Peers:
         self.connected: list[bool] = [False] * members
         self.epochs: list[int] = [0] * members
         """Epoch of each peer's last message."""
+        self._heard: list[bool] = [False] * members
+        """Whether that message has come on the peer's present connection."""
         self._last_broadcast: PeerStatus | None = None
         """Status that all peers were sent last."""
 
@@ -38,8 +41,10 @@ class Peers:
         """Move the peers' entries to their indices in the next epoch; `places` holds them by old index, or None."""
         status, connected, epochs = self.status, self.connected, self.epochs
         self.status, self.connected, self.epochs = [None] * members, [False] * members, [0] * members
+        heard, self._heard = self._heard, [False] * members
         for old, new in enumerate(places):
             if new is not None:
+                self._heard[new] = heard[old]
                 self.status[new], self.connected[new], self.epochs[new] = status[old], connected[old], epochs[old]
         # New members have no mark of this replica, and after a key rotation no member has one.
         self._last_broadcast = None
@@ -47,7 +52,16 @@ class Peers:
 
     def note_epoch(self, peer: ReplicaIndex, epoch: int) -> None:
         """Record the epoch of a peer's last message."""
-        self.epochs[peer] = epoch
+        self.epochs[peer], self._heard[peer] = epoch, self.connected[peer]
+
+    def is_epoch_confirmed(self) -> bool:
+        """Return whether a majority shows that the epoch has not ended; True if no Byzantine epoch can follow it."""
+        settings = self._context.settings
+        config, quorum = settings.genesis.config, settings.membership.quorum
+        if config.fault_model is not FaultModel.CRASH or not config.operators.keys:
+            return True
+        shown = sum(self._heard[peer] and self.epochs[peer] <= config.epoch for peer in settings.other_members)
+        return shown + settings.has_vote >= quorum.quorum or not Quorum.of(FaultModel.BYZANTINE, quorum.members).faults
 
     def own_status(self, *, wants_reply: bool = False) -> PeerStatus:
         """Return this replica's status: position, height and stable checkpoint."""
@@ -61,13 +75,13 @@ class Peers:
 
     def on_peer_up(self, peer: ReplicaIndex) -> None:
         """Send this replica's status to a peer that has connected."""
-        self.connected[peer] = True
+        self.connected[peer], self._heard[peer] = True, False
         self.send_status(peer)
         arm_progress(self._context)
 
     def on_peer_down(self, peer: ReplicaIndex) -> None:
         """Discard the status of a peer that has disconnected."""
-        self.connected[peer] = False
+        self.connected[peer] = self._heard[peer] = False
         self.status[peer] = None
 
     def on_timer(self) -> None:
@@ -76,10 +90,12 @@ class Peers:
         # After the end of its epoch, the replica signs no checkpoint of it any more.
         unstable = () if self._host.guard.epoch_closed else self._checkpoints.unstable_votes()
         settings, awaits = self._context.settings, self._incarnations.lacks_mark_from
+        shown = self.connected if self.is_epoch_confirmed() else self._heard
         differing = [
             peer
             for peer in settings.others
-            if self.connected[peer] and (self.status[peer] != own or awaits(settings.membership.name(peer)))
+            if self.connected[peer]
+            and (self.status[peer] != own or not shown[peer] or awaits(settings.membership.name(peer)))
         ]
         if own != self._last_broadcast:
             self._last_broadcast = own
