@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
-from contextlib import asynccontextmanager
+import socket
+import struct
+from contextlib import asynccontextmanager, suppress
 
 import anyio
 import pytest
@@ -78,3 +80,19 @@ async def test_closing_frees_what_was_read_ahead():
         assert protocol is None or protocol.read_queue
         await stream.aclose()
         assert protocol is None or not protocol.read_queue
+
+
+@pytest.mark.parametrize("was_read", [False, True])
+async def test_a_connection_that_was_reset_while_it_waited_counts_as_lost(was_read):
+    """With uvloop the error depends on whether an attribute of the socket was read before the loop closed it."""
+    async with await anyio.create_tcp_listener(local_host="127.0.0.1") as multi:
+        with socket.create_connection(multi.extra(SocketAttribute.local_address)) as rude:
+            rude.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with suppress(OSError, anyio.BrokenResourceError):
+            async with await multi.listeners[0].accept() as stream:
+                if was_read:
+                    stream.extra(SocketAttribute.family)
+                await anyio.wait_all_tasks_blocked()
+                for _ in range(5):
+                    await anyio.lowlevel.checkpoint()
+                await DirectStream(stream).aclose()

@@ -28,7 +28,7 @@ class DirectStream:
         # The event loop may close its own descriptor at any time, and the system may reuse the number at once.
         try:
             self._descriptor = os.dup(stream.extra(SocketAttribute.raw_socket).fileno())
-        except AttributeError:  # uvloop drops the socket object of a closed connection.
+        except (AttributeError, ValueError):  # uvloop drops the socket of a closed connection, or sets it to -1.
             raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
         self._file = close_in_children(self._descriptor)
         self._left: deque[bytes] = deque()
