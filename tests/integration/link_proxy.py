@@ -14,8 +14,6 @@ from dataclasses import dataclass, field
 import anyio
 from anyio.abc import ByteStream, SocketAttribute, SocketListener
 
-from bftkit.network.listener import accept
-
 CHUNK_BYTES = 65_536
 
 
@@ -71,7 +69,9 @@ class LinkProxy:
         assert self._listener is not None
         async with self._listener, anyio.create_task_group() as tasks:
             while True:
-                tasks.start_soon(self._forward, await accept(self._listener))
+                # A cancelled `sock_accept` of asyncio may lose a connection and log an error (CPython issue 153761).
+                await anyio.wait_readable(self._listener.extra(SocketAttribute.raw_socket))
+                tasks.start_soon(self._forward, await self._listener.accept())
 
     async def _forward(self, near: ByteStream) -> None:
         async with near:

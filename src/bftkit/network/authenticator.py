@@ -13,7 +13,7 @@ from typing import Final
 
 import anyio
 import msgspec
-from anyio.abc import SocketStream
+from anyio.abc import SocketAttribute, SocketStream
 
 from bftkit.clock import Clock, SystemClock
 from bftkit.errors import HandshakeRefused, WireError
@@ -53,6 +53,10 @@ _FRAMES_OF_ROLE: Final[Mapping[str, frozenset[FrameType]]] = {
 }
 """The frames that a replica accepts from each role."""
 _REPLICAS: Final = frozenset({"peer", "observer"})
+ADDRESSES_KEPT: Final = 1_024
+"""Number of addresses that a port knows, and of those whose failed handshakes it counts."""
+HANDSHAKE_BYTES: Final = 64 * 1024
+"""Most bytes that are read before the other side is authenticated."""
 
 
 class NoHandshake(HandshakeRefused):
@@ -89,6 +93,10 @@ class Authenticator:
         """Limits and deadlines."""
         self.clock: Clock | SystemClock = clock or SystemClock()
         """The clock for the deadlines of connections."""
+        self.known_hosts: frozenset[str] = frozenset()
+        """Where each member was dialled and has dialled from last, and the addresses of the latest clients."""
+        self._hosts: dict[tuple[str, str], str] = {}
+        """The same, each under its reason; the latest comes last."""
         self._accepted_roles = accepted_roles
         self._checks_members = checks_members
         self._refused_keys: dict[str, bytes] = {}
@@ -139,17 +147,34 @@ class Authenticator:
         # If `DirectStream` cannot be created, the anyio stream itself has to be closed.
         opened: SocketStream | DirectStream = stream
         try:
-            opened = DirectStream(stream)
+            opened = DirectStream(stream, HANDSHAKE_BYTES)
+            host = stream.extra(SocketAttribute.remote_address, ("?", 0))[0]
+            # Before the handshake: two members whose ports are both flooded must admit each other.
+            if expected_name is not None:
+                self._add_host(("dialled", expected_name), host)
             with anyio.fail_after(self.tuning.handshake_timeout_ms / 1_000):
-                return await self._establish(opened, address, initiator, expected_name)
+                connection = await self._establish(opened, address, initiator, expected_name)
         except BaseException as error:
             # This includes cancellation: the listener cancels the oldest attempt to make room for a new connection.
-            if isinstance(opened, DirectStream) and opened.has_received:
+            if isinstance(opened, DirectStream) and opened.allowance < HANDSHAKE_BYTES:
                 on_failed()
             await close_stream(opened)
             if isinstance(error, HandshakeRefused) or not isinstance(error, (WireError, *CONNECTION_ERRORS)):
                 raise
             raise self._refusal(error) from error
+        opened.allowance = math.inf
+        if not initiator:
+            # One address for each member, so that a Byzantine one cannot displace the others. Clients may share a name.
+            peer = connection.peer
+            self._add_host((peer.role, peer.name if peer.role in _REPLICAS else host), host)
+        return connection
+
+    def _add_host(self, reason: tuple[str, str], host: str) -> None:
+        self._hosts.pop(reason, None)
+        self._hosts[reason] = host
+        if len(self._hosts) > ADDRESSES_KEPT:
+            del self._hosts[next(iter(self._hosts))]
+        self.known_hosts = frozenset(self._hosts.values())
 
     def _refusal(self, error: Exception) -> HandshakeRefused:
         match error:

@@ -65,7 +65,7 @@ class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
     max_unauthenticated: int = 64
     """Most connections of one port that are not authenticated yet."""
     max_unauthenticated_per_address: int = 8
-    """The same for one remote address; loopback addresses are exempt."""
+    """The same for one remote address; 127.0.0.1 and ::1 are exempt."""
     unauthenticated_grace_ms: int = 1_000
     """Age from which an unauthenticated connection is closed to make room for a new one."""
     reconnect_pause_ms: int = 500

@@ -1,24 +1,24 @@
 """Accept connections on a port, limit those that are not authenticated yet, and record why others were refused."""
 
 import errno
-import ipaddress
 import logging
 import socket
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
 import anyio
 import msgspec
-from anyio.abc import SocketAttribute, SocketListener, SocketStream
+from anyio.abc import SocketAttribute, SocketListener, SocketStream, TaskGroup
 
 from bftkit.clock import Clock, SystemClock
 from bftkit.embedding.forks import close_in_children, forget
 from bftkit.errors import ConfigurationError, HandshakeRefused
-from bftkit.network.authenticator import Authenticator, NoHandshake
-from bftkit.network.connection import FramedConnection, NetworkTuning, close_stream
+from bftkit.network.authenticator import ADDRESSES_KEPT, Authenticator, NoHandshake
+from bftkit.network.connection import FramedConnection, NetworkTuning, loss_reason
 from bftkit.observability.log_lines import log_event
 
 _LOGGER = logging.getLogger("bftkit.node")
@@ -31,8 +31,17 @@ FAILURE_PAUSE_MS: Final = 250
 """Debt of an address for a failed handshake. The eight that may wait must fit into half of their timeout."""
 FREE_FAILURES: Final = 20
 """Number of handshakes from one address that may fail at once before its connections wait."""
-ADDRESSES_KEPT: Final = 1_024
-"""Number of addresses whose failed handshakes are counted."""
+SUSPECT_MS: Final = 10_000
+"""How long after its debt is paid an address still counts as one that has failed."""
+ATTEMPT_PAUSE_MS: Final = 50
+"""Debt of a rank for a connection that gets a place; it is cancelled if the connection authenticates."""
+FREE_ATTEMPTS: Final = 128
+"""Number of such debts at which the connections of a rank are refused; more than there are places."""
+ROUND_CONNECTIONS: Final = 128
+"""Most connections that are accepted in one round, while connections fail."""
+ROUND_PAUSE_S: Final = 0.02
+"""Pause before each round. Linux queues 4,096 connections, and the rounds take these in less than a second."""
+_THIS_MACHINE: Final = frozenset({"127.0.0.1", "::1", "::ffff:127.0.0.1"})
 _ACCEPT_PAUSE_S: Final = 0.1
 _LAST_PORT: Final = 65_535
 
@@ -81,8 +90,31 @@ class Refusals:
         return list(self._kept.values())
 
 
+class Rank(NamedTuple):
+    """What speaks for a connection before it is authenticated; the greater rank has precedence."""
+
+    is_known: bool
+    """Its address is that of a member, or has authenticated before."""
+    is_promising: bool
+    """It had sent something when it was accepted, and its address has not failed lately."""
+
+
+class Place(NamedTuple):
+    """The permission for one handshake."""
+
+    host: str
+    rank: Rank
+    turn: int
+    """When the handshake may begin."""
+    scope: anyio.CancelScope
+    """Cancelled if another connection takes the place."""
+
+
 class UnauthenticatedConnections:
-    """The connections of one port that are not authenticated yet: limited in total and for each remote address.
+    """The connections of one port that are not authenticated yet: limited in total, for each rank and each address.
+
+    Each rank has one budget for connections that do not authenticate. That bounds the work for any number of
+    addresses, and a flood uses up only the budget of its own rank.
 
     Failed handshakes put their address in debt, and a new connection waits until the debt before it is paid.
     To refuse it would lock out correct members and clients at that address, because a flood tries again sooner.
@@ -92,55 +124,61 @@ class UnauthenticatedConnections:
     def __init__(self, tuning: NetworkTuning, clock: Clock | None = None) -> None:
         self._tuning = tuning
         self._clock = clock or SystemClock()
-        self._scopes: dict[anyio.CancelScope, tuple[str, int]] = {}
-        """The address of each connection, and when its handshake may begin."""
+        self._places: list[Place] = []
         self._paid_at: OrderedDict[str, int] = OrderedDict()
         """When the failures of each address are paid for; the address that has failed last comes last."""
+        self._rank_paid_at = Counter[Rank]()
+        """When the attempts of each rank are paid for."""
 
     def __len__(self) -> int:
-        return len(self._scopes)
+        return len(self._places)
 
-    def admit(self, host: str) -> anyio.CancelScope:
-        """Return the cancel scope for the authentication of a new connection.
+    def admit(self, host: str, *, is_known: bool = False, has_sent: bool = False) -> Place:
+        """Return a place for a new connection, which the caller must `release`.
 
-        If there are too many connections, the oldest one is cancelled, provided that it had `unauthenticated_grace_ms`
-        to authenticate. So an attacker that holds many connections open cannot lock out the members. A connection
-        that need not wait may also take the place of the last one that waits.
+        If all places are taken, the oldest connection of the lowest rank is cancelled; one of the same rank only if it
+        had `unauthenticated_grace_ms` to authenticate. So an attacker that holds many connections open cannot lock out
+        the members. A connection that need not wait may also take the place of the last one that waits.
 
         Raises:
-            HandshakeRefused: there is no room.
+            HandshakeRefused: there is no room, or the budget of its rank is used up.
         """
-        hosts = [other for other, _ in self._scopes.values()]
-        # All nodes and clients on one machine share a loopback address.
-        if not _is_loopback(host) and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
-            raise HandshakeRefused("too many unauthenticated connections from this address")
         now = self._clock.now_ms()
+        rank = Rank(is_known, has_sent and not self._has_failed(host))
+        if self._rank_paid_at[rank] - now >= FREE_ATTEMPTS * ATTEMPT_PAUSE_MS:
+            raise HandshakeRefused("too many connections have not authenticated lately")
+        hosts = [place.host for place in self._places]
+        # All nodes and clients on one machine share a loopback address.
+        if host not in _THIS_MACHINE and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
+            raise HandshakeRefused("too many unauthenticated connections from this address")
         turn = max(now, self._paid_at.get(host, now) - FREE_FAILURES * FAILURE_PAUSE_MS)
-        if len(self._scopes) >= self._tuning.max_unauthenticated:
-            self._make_room(now, must_wait=turn > now)
-        scope = anyio.CancelScope()
-        self._scopes[scope] = host, turn
-        return scope
+        if len(self._places) >= self._tuning.max_unauthenticated:
+            self._make_room(now, rank, must_wait=turn > now)
+        self._rank_paid_at[rank] = max(now, self._rank_paid_at[rank]) + ATTEMPT_PAUSE_MS
+        self._places.append(place := Place(host, rank, turn, anyio.CancelScope()))
+        return place
 
-    def _make_room(self, now: int, *, must_wait: bool) -> None:
-        turns = {scope: turn for scope, (_, turn) in self._scopes.items()}
+    def _has_failed(self, host: str) -> bool:
+        return host in self._paid_at and self._clock.now_ms() < self._paid_at[host] + SUSPECT_MS
+
+    def _make_room(self, now: int, rank: Rank, *, must_wait: bool) -> None:
         # The grace period begins with the turn, or a flood would push out each connection while it waits.
-        leaving = min(turns, key=turns.__getitem__)
-        if now - turns[leaving] < self._tuning.unauthenticated_grace_ms:
-            leaving = max(turns, key=turns.__getitem__)
-            if must_wait or turns[leaving] <= now:
+        leaving = min(self._places, key=attrgetter("rank", "turn"))
+        if (leaving.rank, leaving.turn) > (rank, now - self._tuning.unauthenticated_grace_ms):
+            leaving = max(self._places, key=attrgetter("turn"))
+            if must_wait or leaving.turn <= now or leaving.rank > rank:
                 raise HandshakeRefused("too many unauthenticated connections")
         # The cancelled task will call `release` later, but its place is needed now.
-        leaving.cancel()
-        del self._scopes[leaving]
+        leaving.scope.cancel()
+        self._places.remove(leaving)
 
-    async def wait_for_turn(self, scope: anyio.CancelScope) -> None:
-        """Wait until the handshake of a connection may begin; call this directly after `admit`.
+    async def wait_for_turn(self, place: Place) -> None:
+        """Wait until the handshake of a connection may begin.
 
         Raises:
             HandshakeRefused: the turn would come so late that the other side might have given up.
         """
-        wait_ms, longest_ms = self._scopes[scope][1] - self._clock.now_ms(), self._tuning.handshake_timeout_ms // 2
+        wait_ms, longest_ms = place.turn - self._clock.now_ms(), self._tuning.handshake_timeout_ms // 2
         if wait_ms > 0:
             # Also before a refusal, or the other side would be back at once.
             await anyio.sleep(min(wait_ms, longest_ms) / 1_000)
@@ -154,9 +192,15 @@ class UnauthenticatedConnections:
         if len(self._paid_at) > ADDRESSES_KEPT:
             self._paid_at.popitem(last=False)
 
-    def release(self, scope: anyio.CancelScope) -> None:
+    def release(self, place: Place, *, is_authenticated: bool = False) -> None:
         """Free the place of a connection that is authenticated or closed."""
-        self._scopes.pop(scope, None)
+        if place in self._places:
+            self._places.remove(place)
+        if is_authenticated:
+            self._rank_paid_at[place.rank] -= ATTEMPT_PAUSE_MS
+        elif place.rank.is_promising and not self._has_failed(place.host):
+            # It was reset before its bytes were read. One address could use up the budget of its rank that way.
+            self.charge(place.host)
 
 
 class Listener:
@@ -182,7 +226,7 @@ class Listener:
         try:
             await self._bind()
         except AddressMissing as error:
-            self._note(str(error))
+            self._refusals.note(self._listen_address, str(error))
             text = (
                 f"{error}; the node keeps trying. If the machine has moved, correct `address`; behind NAT, set `listen`"
             )
@@ -207,8 +251,9 @@ class Listener:
                     name = self._endpoint.hello().name
                     log_event(_LOGGER, logging.INFO, name, "listening", f"listens at {self.address}")
             async with anyio.create_task_group() as tasks:
+                take = partial(self._admit, tasks, partial(self._authenticate, serve, on_refused))
                 for listener in self._listeners:
-                    tasks.start_soon(accept_all, listener, partial(self._authenticate, serve, on_refused), self._note)
+                    tasks.start_soon(accept_all, listener, take, self._refusals)
         finally:
             await self._port.aclose()
 
@@ -221,35 +266,52 @@ class Listener:
         if twin.is_open:
             await twin.run(serve, lambda address, reason: None)
 
-    def _note(self, problem: str) -> None:
-        self._refusals.note(self._listen_address, problem)
+    def _admit(
+        self,
+        tasks: TaskGroup,
+        authenticate: Callable[[socket.socket, str, Place], Coroutine[Any, Any, None]],
+        accepted: socket.socket,
+        address: tuple[str, int],
+    ) -> None:
+        """Start the handshake of a connection, or close it: that costs a small part of a task and a stream."""
+        host, has_sent = address[0], False
+        with suppress(OSError):
+            has_sent = bool(accepted.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
+        try:
+            place = self._unauthenticated.admit(host, is_known=host in self._endpoint.known_hosts, has_sent=has_sent)
+        except HandshakeRefused as refusal:
+            self._refusals.note(host, str(refusal))
+            accepted.close()
+        else:
+            tasks.start_soon(authenticate, accepted, _address_text(address), place)
 
     async def _authenticate(
-        self, serve: Callable[[FramedConnection], Awaitable[None]], on_refused: OnRefused, stream: SocketStream
+        self,
+        serve: Callable[[FramedConnection], Awaitable[None]],
+        on_refused: OnRefused,
+        accepted: socket.socket,
+        address: str,
+        place: Place,
     ) -> None:
-        address = _remote_address(stream)
-        host = host_and_port(address)[0]
-        charge = partial(self._unauthenticated.charge, host)
-        connection: FramedConnection | None = None
+        charge = partial(self._unauthenticated.charge, place.host)
+        stream = connection = None
         try:
-            with self._unauthenticated.admit(host) as scope:
-                try:
-                    await self._unauthenticated.wait_for_turn(scope)
-                    connection = await self._endpoint.authenticate(stream, address, initiator=False, on_failed=charge)
-                finally:
-                    self._unauthenticated.release(scope)
+            with place.scope:
+                await self._unauthenticated.wait_for_turn(place)
+                stream = await stream_of(accepted)
+                connection = await self._endpoint.authenticate(stream, address, initiator=False, on_failed=charge)
             # `admit` has cancelled the scope for a newer connection, and the scope does not pass on its own
             # cancellation.
             if connection is None:
-                self._refusals.note(host, "closed unauthenticated, to make room for another")
+                self._refusals.note(place.host, "closed unauthenticated, to make room for another")
         except HandshakeRefused as refusal:
-            self._refusals.note(host, str(refusal))
+            self._refusals.note(place.host, str(refusal))
             if not isinstance(refusal, NoHandshake):
-                on_refused(host, str(refusal))
+                on_refused(place.host, str(refusal))
         finally:
-            # Also after a cancellation while it waited for its turn.
-            if connection is None:
-                await close_stream(stream)
+            self._unauthenticated.release(place, is_authenticated=connection is not None)
+            if stream is None:
+                accepted.close()
         if connection is not None:
             await serve(connection)
 
@@ -284,38 +346,50 @@ async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
 
 
 async def accept_all(
-    listener: SocketListener,
-    serve: Callable[[SocketStream], Coroutine[Any, Any, None]],
-    note: Callable[[str], None] = lambda problem: None,
+    listener: SocketListener, take: Callable[[socket.socket, tuple[str, int]], object], refusals: Refusals
 ) -> None:
-    """Accept connections until cancelled, and serve each in a task of its own.
+    """Accept connections until cancelled, and pass each with its address to `take`, which must close it.
+
+    While `refusals` grows, connections are accepted in rounds. The pause between them bounds the processor time. Their
+    size keeps the system's queue short, in which members wait behind a flood. Otherwise they are accepted one by one,
+    so that handshakes end meanwhile, and many clients that come together find places.
 
     Errors do not end the loop: the client may have closed its connection already, or the process may be out of file
-    descriptors. `note` is called with a description of each.
+    descriptors. They are added to `refusals`.
     """
-    async with anyio.create_task_group() as tasks:
+    # Not the listener's own `accept`: it takes several passes of the event loop, and makes a stream of each connection.
+    port = socket.socket(fileno=listener.extra(SocketAttribute.raw_socket).fileno())
+    try:
+        port.setblocking(False)
+        failures = refusals.total
         while True:
+            await anyio.wait_readable(port)
+            are_failing, failures = refusals.total > failures, refusals.total
+            await anyio.sleep(ROUND_PAUSE_S if are_failing else 0)
             try:
-                stream = await accept(listener)
-            except (OSError, anyio.BrokenResourceError) as error:
-                cause = error if isinstance(error, OSError) else error.__cause__
-                note(f"cannot accept: {getattr(cause, 'strerror', cause)}")
-                # ECONNABORTED concerns only one connection, whose client has left. Other errors last: the connection
-                # stays in the system's queue, and without a pause the loop would try again without end.
-                aborted = isinstance(cause, OSError) and cause.errno == errno.ECONNABORTED
-                await anyio.sleep(0 if aborted else _ACCEPT_PAUSE_S)
-                continue
-            tasks.start_soon(serve, stream)
+                for _ in range(ROUND_CONNECTIONS if are_failing else 1):
+                    take(*port.accept())
+            except (BlockingIOError, ConnectionAbortedError):
+                pass  # the queue is empty, or one client has left
+            except OSError as error:
+                refusals.note(_address_text(port.getsockname()), f"cannot accept: {error.strerror}")
+                # The connection stays in the system's queue, and without a pause the loop would try again without end.
+                await anyio.sleep(_ACCEPT_PAUSE_S)
+    finally:
+        port.detach()  # the listener closes the descriptor
 
 
-async def accept(listener: SocketListener) -> SocketStream:
-    """Accept one connection; cancellation leaves pending connections in the system's queue.
-
-    A cancelled `sock_accept` of asyncio may lose a connection that it has accepted, and logs an `InvalidStateError`
-    (CPython issue 153761, fixed in the latest versions only). Waiting for the socket to become readable avoids that.
-    """
-    await anyio.wait_readable(listener.extra(SocketAttribute.raw_socket))
-    return await listener.accept()
+async def stream_of(accepted: socket.socket) -> SocketStream:
+    """Return a stream that owns an accepted socket; raises `NoHandshake` if the other side has reset it."""
+    try:
+        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # A cancellation would leave open whether the event loop or the caller has to close the socket.
+        with anyio.CancelScope(shield=True):
+            stream = await SocketStream.from_socket(accepted)
+    except (OSError, ValueError) as error:
+        accepted.close()
+        raise NoHandshake(f"{loss_reason(error)} during the handshake") from error
+    return stream
 
 
 def host_and_port(address: str) -> tuple[str, int]:
@@ -332,18 +406,3 @@ def _address_text(address: object) -> str:
         return str(address)
     host, port = address[:2]
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def _remote_address(stream: SocketStream) -> str:
-    """Return the remote address of a stream; "?:0" if the other side has closed it already."""
-    try:
-        return _address_text(stream.extra(SocketAttribute.remote_address))
-    except (OSError, AttributeError, anyio.TypedAttributeLookupError):
-        return "?:0"  # uvloop drops the socket object of a closed connection.
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host.partition("%")[0]).is_loopback
-    except ValueError:
-        return False

@@ -6,11 +6,12 @@ from the loop's read event straight to a function.
 """
 
 import errno
+import math
 import os
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 from anyio.abc import SocketAttribute, SocketStream
 
@@ -18,11 +19,14 @@ from bftkit.embedding.background import callback_context
 from bftkit.embedding.forks import close_in_children, forget
 from bftkit.network.tls_stream import RECEIVE_BYTES
 
+LEAST_READ_BYTES: Final = 1_024
+"""What a shorter read counts against the allowance: a peer may send its bytes one by one."""
+
 
 class DirectStream:
     """One end of a connection, which forked children close. One task may receive while others write."""
 
-    def __init__(self, stream: SocketStream) -> None:
+    def __init__(self, stream: SocketStream, allowance: float = math.inf) -> None:
         """Take ownership of an anyio stream; raises `OSError` if it is closed."""
         self._stream = stream
         # The event loop may close its own descriptor at any time, and the system may reuse the number at once.
@@ -35,8 +39,10 @@ class DirectStream:
         # anyio has no public way to asyncio's transport and protocol. Without them, as under trio, a task reads.
         self._transport: Any = getattr(stream, "_transport", None)
         self._protocol: Any = getattr(stream, "_protocol", None)
-        self.has_received: bool = False
-        """Whether `receive` has returned any data."""
+        self.allowance: float = allowance
+        """How many more bytes `receive` may return."""
+        # A new stream of anyio may read ahead without a limit.
+        self.stop_delivery()
 
     def write(self, item: bytes) -> bool:
         """Write what the system accepts at once; return False if `send` must write the rest.
@@ -66,9 +72,11 @@ class DirectStream:
             self._left.popleft()
 
     async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
-        """Wait for data and return it, at least one byte."""
+        """Wait for data and return it, at least one byte; raises `OSError` if the allowance is used up."""
         data = await self._stream.receive(max_bytes)
-        self.has_received = True
+        self.allowance -= max(len(data), LEAST_READ_BYTES)
+        if self.allowance < 0:
+            raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
         return data
 
     decrypt: Callable[[bytes | memoryview], bytes] = staticmethod(bytes)

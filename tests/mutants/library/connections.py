@@ -1,6 +1,7 @@
 """What a connection does about a peer that floods it, does not read or keeps reconnecting, broken on purpose."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NoReturn
 
@@ -8,6 +9,7 @@ import anyio
 from anyio.streams.stapled import StapledObjectStream
 from trio.testing import MockClock
 
+from bftkit.errors import HandshakeRefused
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import STALLED_WRITE_MS, FramedConnection, NetworkTuning
 from bftkit.network.listener import UnauthenticatedConnections
@@ -154,17 +156,32 @@ def _look_at_a_member_that_keeps_reconnecting() -> str | None:
 async def _seconds_for_failures(count: int) -> float:
     connections, began = UnauthenticatedConnections(NetworkTuning(), _LoopClock()), anyio.current_time()
     for _ in range(count):
-        scope = connections.admit("192.0.2.1")
-        await connections.wait_for_turn(scope)
+        place = connections.admit("192.0.2.1")
+        await connections.wait_for_turn(place)
         connections.charge("192.0.2.1")
-        connections.release(scope)
+        connections.release(place)
     return anyio.current_time() - began
 
 
 def _look_at_an_address_that_keeps_failing() -> str | None:
-    """A thousand failed handshakes from one address need four minutes at least."""
-    took_s = _in_virtual_time(_seconds_for_failures, 1_000)
-    return f"a thousand failed handshakes take {took_s} s" if took_s < 240 else None
+    """A hundred failed handshakes from one address need 19 seconds at least."""
+    took_s = _in_virtual_time(_seconds_for_failures, 100)
+    return f"a hundred failed handshakes take {took_s} s" if took_s < 19 else None
+
+
+async def _places_for_a_flood(count: int) -> int:
+    connections, places = UnauthenticatedConnections(NetworkTuning(), _LoopClock()), 0
+    for number in range(count):
+        with suppress(HandshakeRefused):
+            connections.release(connections.admit(f"2001:db8::{number:x}", has_sent=True))
+            places += 1
+    return places
+
+
+def _look_at_ever_new_addresses() -> str | None:
+    """Of a thousand connections that come at once from new addresses and fail, at most 200 get a handshake."""
+    places = _in_virtual_time(_places_for_a_flood, 1_000)
+    return f"{places} get a handshake" if places > 200 else None
 
 
 MUTANTS = (
@@ -202,6 +219,13 @@ MUTANTS = (
         "bftkit.network.listener:UnauthenticatedConnections.charge",
         doing_nothing,
         (DirectCheck(_look_at_an_address_that_keeps_failing),),
+    ),
+    Mutant(
+        "handshake: new addresses have no common budget",
+        "A host with many addresses may keep a node busy with handshakes.",
+        "bftkit.network.listener:FREE_ATTEMPTS",
+        lambda original: 1 << 40,
+        (DirectCheck(_look_at_ever_new_addresses),),
     ),
 )
 """All of them."""

@@ -1,14 +1,16 @@
 """HTTP server for the metrics page; it serves nothing else."""
 
 import logging
+import socket
 from collections.abc import Callable
 
 import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import SocketStream, TaskStatus
 
+from bftkit.network.authenticator import NoHandshake
 from bftkit.network.connection import close_stream
-from bftkit.network.listener import ADDRESS_POLL_S, AddressMissing, accept_all, listening
+from bftkit.network.listener import ADDRESS_POLL_S, AddressMissing, Refusals, accept_all, listening, stream_of
 from bftkit.network.socket_stream import DirectStream
 from bftkit.observability.log_lines import log_event
 
@@ -39,7 +41,9 @@ class MetricsServer:
             try:
                 async with listening(self._listen_address) as listeners, anyio.create_task_group() as tasks:
                     for listener in listeners:
-                        tasks.start_soon(accept_all, listener, self._serve)
+                        tasks.start_soon(
+                            accept_all, listener, lambda one, _: tasks.start_soon(self._serve, one), Refusals()
+                        )
                     task_status.started()
             except AddressMissing as error:
                 if not is_waiting:
@@ -50,7 +54,11 @@ class MetricsServer:
                 is_waiting, task_status = True, TASK_STATUS_IGNORED
                 await anyio.sleep(ADDRESS_POLL_S)
 
-    async def _serve(self, stream: SocketStream) -> None:
+    async def _serve(self, accepted: socket.socket) -> None:
+        try:
+            stream = await stream_of(accepted)
+        except NoHandshake:
+            return
         opened: SocketStream | DirectStream = stream
         try:
             opened = DirectStream(stream)
