@@ -24,6 +24,7 @@ from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing
 from tests.replica import test_recovery
 from tests.replica.epochs import test_unproven_log
+from tests.replica.sync import test_withheld_chunks
 
 FETCHING = msgspec.structs.replace(AWAY, duration_ms=500, crashes=1, down_ms=(1_500, 100), clients=6, envelopes=30)
 """One member that is away until everything heals, and needs a state then."""
@@ -84,7 +85,7 @@ def _look_at_withheld_chunks() -> str | None:
     world = seeded_world(0)
     world.start()
     replica = world.nodes[0].replica
-    replica.state_transfer.late = {1}
+    replica.state_transfer.late[1] = 1
     chunk_bytes = replica.settings.tuning.snapshot_chunk_bytes
     offer = SnapshotAvailable(_CERTIFICATE, MerkleRoot(4 * chunk_bytes, chunk_bytes, bytes(DIGEST_BYTES)))
     for member in (2, 1, 3):
@@ -124,10 +125,18 @@ def _only_of_members(original: Any) -> Any:
 
 
 def _without_late(original: Any) -> Any:
-    def init(self: Any, certificate: Any, head: Any, source: int, kept: int = 0, late: Any = ()) -> None:
+    def init(self: Any, certificate: Any, head: Any, source: int, kept: int = 0, late: Any = None) -> None:
         original(self, certificate, head, source, kept)
 
     return init
+
+
+def _forgiving(original: Any) -> Any:
+    def readmit_all(self: Any) -> None:
+        original(self)
+        self.late.clear()
+
+    return readmit_all
 
 
 def _with_endless_patience(original: Any) -> Any:
@@ -224,6 +233,13 @@ MUTANTS = (
         "bftkit.replica.sync.snapshot_download:Download.__init__",
         _without_late,
         (DirectCheck(_look_at_withheld_chunks),),
+    ),
+    Mutant(
+        "states: readmitted members lose their record",
+        "A member that sends one chunk of each snapshot and withholds the others keeps a replica out of the group.",
+        "bftkit.replica.sync.snapshot_download:Download.readmit_all",
+        _forgiving,
+        fails(test_withheld_chunks.test_a_replica_gets_a_snapshot_although_a_member_sends_only_one_chunk_of_each),
     ),
     Mutant(
         "states: waiting batches in them are ordered again",

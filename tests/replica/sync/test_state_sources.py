@@ -12,7 +12,7 @@ from bftkit.replica.messages import FetchSnapshot, SnapshotAvailable
 from bftkit.replica.reports import (
     RejectedReport,
 )
-from bftkit.replica.sync.snapshot_download import CHUNKS_AHEAD, Download
+from bftkit.replica.sync.snapshot_download import CHUNKS_AHEAD
 from bftkit.replica.sync.state_transfer import MAX_IDLE_TICKS, MAX_SNAPSHOT_BYTES, WRONG_CHUNK
 from tests.replica.parts import Host, certified, checkpoint_at, scripted_spec, settings_of
 from tests.replica.sync.fetching import PART, STATE, asked, download_of, fetching, offered, send_chunk
@@ -47,21 +47,6 @@ def test_chunks_are_fetched_from_all_members_that_have_the_snapshot_except_those
     for number in range(10):
         host.hear(1, host.cut(STATE).message(8, number))
     assert b"".join(host.arrived) == STATE
-
-
-def test_a_member_that_withheld_a_chunk_is_not_asked_again_though_it_offers_the_next_snapshot():
-    host = fetching(1, 2, 3)
-    before = download_of(host)
-    late = {before.source}
-    for _ in range(3):
-        before.tick()
-        for sender in {1, 2, 3} - late:
-            before.add_chunk(sender, host.cut(STATE).message(8, 9))
-    assert late <= before.late
-    following = Download(before.certificate, before.head, 1, late=late)
-    for sender in (1, 2, 3):
-        following.add_source(sender)
-    assert {request.to for request in following.request_chunks([1, 2, 3])} == {1, 2, 3} - late
 
 
 def test_no_more_chunks_are_requested_than_may_be_held_in_memory():

@@ -2,10 +2,15 @@
 
 Each chunk carries a Merkle path, so it does not matter who sends it. A member that does not have the snapshot, or is
 too slow, gets no further requests while others are left.
+
+The record of who was late outlasts the download: members replace their snapshots, and a Byzantine member could withhold
+a chunk of each new one. Requests go to the half of the members that was late least recently, as long as one of these
+can serve them. So a member that withholds a chunk falls behind all correct ones, and none is excluded for good.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
+from statistics import median_low
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex
@@ -35,6 +40,7 @@ class Download:
         "_first_requested_at",
         "_requested",
         "_ticks",
+        "_too_slow",
         "certificate",
         "excluded",
         "head",
@@ -53,7 +59,7 @@ class Download:
         head: MerkleRoot,
         source: ReplicaIndex,
         kept: int = 0,
-        late: Iterable[ReplicaIndex] = (),
+        late: Counter[ReplicaIndex] | None = None,
     ) -> None:
         self.certificate: CheckpointCertificate = certificate
         self.head: MerkleRoot = head
@@ -72,10 +78,12 @@ class Download:
         """Ticks to wait for a chunk before another member is asked; adapts to the time that the last one took."""
         self.sources: set[ReplicaIndex] = {source}
         """Members known to have the snapshot: they offered it, or have sent a chunk."""
-        self.late: set[ReplicaIndex] = set(late)
-        """Members that kept a chunk waiting for too long, in this download or an earlier one."""
-        self.excluded: set[ReplicaIndex] = set(late)
+        self.late: Counter[ReplicaIndex] = Counter() if late is None else late
+        """The order in which members last kept a chunk waiting for too long, 0 for never; downloads share it."""
+        self.excluded: set[ReplicaIndex] = set()
         """Members that get no requests: they lack the snapshot, are disconnected, or were too slow."""
+        self._too_slow: set[ReplicaIndex] = set()
+        """The excluded members that were too slow."""
         self.received_at_last_tick: int = -1
         """Chunks received before the last tick."""
         self.idle_ticks: int = 0
@@ -91,9 +99,12 @@ class Download:
         """Return the number of chunks held in memory because an earlier one is missing."""
         return len(self._early)
 
-    def request_chunks(self, members: Iterable[ReplicaIndex]) -> Iterator[Send]:
+    def request_chunks(self, members: Sequence[ReplicaIndex]) -> Iterator[Send]:
         """Yield requests for the next chunks, spread over these connected members."""
         able = [member for member in members if member not in self.excluded]
+        if able and self.late:
+            usual = median_low(self.late[member] for member in members)
+            able = [member for member in able if self.late[member] <= usual] or able
         busy = Counter(member for member, _ in self._requested.values())
         for number in range(self.stored, min(self.stored + CHUNKS_AHEAD, self.head.chunks)):
             if number in self._early or number in self._requested:
@@ -111,13 +122,13 @@ class Download:
         """Record that a member has the snapshot."""
         self.sources.add(member)
         # A member that was disconnected may help again. One that was late may offer the snapshot and withhold it.
-        if member not in self.late:
+        if member not in self._too_slow:
             self.excluded.discard(member)
 
     def readmit_all(self) -> None:
         """Request chunks from all members again: all were excluded, so the limit was too strict."""
         self.excluded.clear()
-        self.late.clear()
+        self._too_slow.clear()
 
     def add_chunk(self, sender: ReplicaIndex, chunk: SnapshotChunk) -> bool:
         """Accept a chunk, requested or not; return False if it does not belong to the snapshot."""
@@ -160,8 +171,10 @@ class Download:
             self.idle_ticks += 1
         self._ticks += 1
         late = [member for member, asked in self._requested.values() if self._ticks - asked > self.retry_ticks]
+        latest = max(self.late.values(), default=0) + 1
         for member in late:
             self._exclude(member)
-            self.late.add(member)
+            self._too_slow.add(member)
+            self.late[member] = latest
         if late:
             self.retry_ticks = min(2 * self.retry_ticks, MAX_RETRY_TICKS)

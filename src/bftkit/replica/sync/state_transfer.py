@@ -18,6 +18,7 @@ The state of a typed application has one encoding, and the certificate covers it
 chunks is verified against the certificate, and a single source can do no more than be slow.
 """
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -90,8 +91,8 @@ class StateTransfer:
         """The complete snapshot that the application is installing."""
         self.last_failure: list[int] = [0] * members
         """For each member, the number of its last failed download; 0 if it has succeeded since."""
-        self.late: set[ReplicaIndex] = set()
-        """Members that kept a chunk of the last download waiting for too long."""
+        self.late: Counter[ReplicaIndex] = Counter()
+        """The order in which members last kept a chunk waiting for too long, 0 for never; downloads write it."""
         self.failures: int = 0
         """Number of failed downloads."""
         self.untrusted_until: list[int] = [0] * members
@@ -149,7 +150,7 @@ class StateTransfer:
             return
         download = self.download
         if download is None:
-            has_failed = self.last_failure[sender] or sender in self.late
+            has_failed = self.last_failure[sender] or self.late[sender]
             if not has_failed and sender in self._candidates() and self._context.now >= self.retry_at:
                 self._start_download(sender)
         elif _snapshot_id(message) == _snapshot_id(download):
@@ -207,12 +208,12 @@ class StateTransfer:
     def _candidates(self) -> list[ReplicaIndex]:
         """Return the members to fetch from, best first.
 
-        Confirmed offers come first, then the oldest failures, then members that were not late, then the smallest
-        offers. A member with a false state is never late, so failures count more.
+        Confirmed offers come first, then the oldest failures, then members that were late least recently, then the
+        smallest offers. A member with a false state is never late, so failures count more.
         """
         largest = self._size_limit()
         ranked = [
-            (not self._is_confirmed(member), self.last_failure[member], member in self.late, offer.head.size, member)
+            (not self._is_confirmed(member), self.last_failure[member], self.late[member], offer.head.size, member)
             for member, offer in enumerate(self.offers)
             if offer is not None
             and offer.head not in self.earlier_installs
@@ -266,7 +267,6 @@ class StateTransfer:
     def _should_continue(self, download: Download) -> bool:
         """Return whether to keep a download: it makes progress, or no other source may take its turn yet."""
         download.tick()
-        self.late = download.late
         if download.excluded.issuperset(self._possible_sources(download)):
             download.readmit_all()
         self._request_chunks(download)
