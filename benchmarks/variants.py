@@ -23,7 +23,6 @@ from bftkit.config.loader import NODE_FILE, LimitsSection
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.errors import ConfigurationError
-from bftkit.execution import executor
 from bftkit.network.connection import NetworkTuning
 from bftkit.node import from_files as node_files
 from bftkit.node import runtime
@@ -148,10 +147,7 @@ CHANGES: Mapping[str, Variant] = {
     ),
     "signature-cache": Variant(
         description="a signature is verified again each time it is received",
-        replaced=(
-            (runtime, "SignatureVerifier", partial(SignatureVerifier, SMALLEST_CACHE)),
-            (executor, "VERDICTS_KEPT", 0),
-        ),
+        replaced=((runtime, "SignatureVerifier", partial(SignatureVerifier, SMALLEST_CACHE)),),
         settings={"workers": "0"},  # they pass their results on through the cache
     ),
     "tls": Variant(description="connections are not encrypted", is_insecure=True),

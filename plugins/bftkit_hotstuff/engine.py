@@ -102,7 +102,7 @@ def on_timer_fired(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
-    """Skip a leader whose proposals cost too much."""
+    """Skip a leader that the replica finds faulty."""
     state.slow_leaders.on_costly(event.member, state.now)
     return []
 

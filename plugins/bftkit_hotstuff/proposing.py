@@ -9,7 +9,7 @@ from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.leader_reputation import leader, may_lead
 from bftkit_hotstuff.messages import Block, Certificates, Proposal, RelayedProposal, block_of
 from bftkit_hotstuff.pacemaker import may_resend, take_qc, take_tc
-from bftkit_hotstuff.request_timers import is_unfinished, next_height, track_request
+from bftkit_hotstuff.request_timers import is_unfinished, next_height, note_ordered, track_request
 from bftkit_hotstuff.state import State
 from bftkit_hotstuff.voting import cast_vote, repeat_vote
 
@@ -127,7 +127,7 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
 
 
 def repeats_a_batch(state: State, block: Block) -> bool:
-    """Return whether a block names a batch of its uncommitted ancestors, which would be executed again for free."""
+    """Return whether a block names a batch of its uncommitted ancestors, which would be void."""
     taken = state.tree.batches_in_branch(block_of(block.justify))
     return any(ref.digest in taken for ref in block.refs)
 
@@ -188,7 +188,9 @@ def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
     out: list[EngineOutput] = []
     node = state.proposal
     for ref in event.refs:
-        if not event.decided:
+        if event.decided:
+            note_ordered(state, ref)
+        else:
             track_request(state, ref)
         if node is not None and node.missing.get(ref.digest) == ref:
             del node.missing[ref.digest]

@@ -48,6 +48,8 @@ def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
         complete = state.body_arrived(ref)
         position = state.ordered.get(ref.digest)
         if event.decided:
+            state.pending.discard(ref.digest)
+            note_committed(state, ref)
             if position is None:
                 del state.held[ref.digest]  # no proposal needs it
         elif position is None:
@@ -120,7 +122,7 @@ def consider_proposal(
             if sender != state.own:
                 repeat_votes(state, slot, sender, out)  # it repeats its proposal only while it lacks votes
         # Any member can make a PRE-PREPARE from the primary's PREPARE for a proposal of the NEW-VIEW. Stored, it would
-        # make the primary pay for those batches as for new ones.
+        # count as a new proposal, whose batches must wait for their turn.
         elif not reproposed(state, slot.position):
             slot.pre_prepare = message  # the own message has come back signed, or this replica has restarted
         vote(state, slot, out)
@@ -134,7 +136,7 @@ def reproposed(state: State, position: int) -> bool:
 
 
 def repeats_a_batch(state: State, message: PrePrepare) -> bool:
-    """Return whether a proposal names a batch that has another position in the window: it would be executed for free.
+    """Return whether a proposal names a batch that has another position in the window: it would be void.
 
     That is no proof of a fault. A primary that has taken over a state may not know of a batch below its checkpoint; its
     retransmission is accepted once that checkpoint is stable here too.
@@ -164,11 +166,10 @@ def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, 
 
 
 def request_bodies(state: State, slot: Slot) -> FetchBatches:
-    """Return the request for a slot's missing bodies. Decided ones are free if they keep their position."""
+    """Return the request for a slot's missing bodies. Those of a new proposal may have to wait for their turn."""
     is_new = slot.pre_prepare is not None and slot.decision is None and slot.position > state.committed
-    # A primary lacks only bodies of earlier views, for which no other member must pay.
-    proposer = state.primary if is_new or state.primary == state.own else None
-    return FetchBatches(tuple(slot.missing.values()), state.others, proposer)
+    # The primary comes first: it has what it proposes.
+    return FetchBatches(tuple(slot.missing.values()), (state.primary, *state.others), state.primary if is_new else None)
 
 
 # --- PREPARE and COMMIT -----------------------------------------------------------------------------------------------

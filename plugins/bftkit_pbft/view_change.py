@@ -52,7 +52,7 @@ def on_watch_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
-    """Suspect the primary if its proposals cost too much."""
+    """Suspect the primary if the replica finds it slow or faulty."""
     is_primary = state.active and state.sealed is None and event.member == state.primary
     return suspect_costly_primary(state) if is_primary else []
 

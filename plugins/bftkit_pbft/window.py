@@ -2,14 +2,12 @@
 
 from typing import TYPE_CHECKING
 
+from bftkit.core.batch import REF_BYTES
 from bftkit.core.engine import MESSAGE_BYTES, EngineContext
 from bftkit_pbft.config import PbftOptions
 
 if TYPE_CHECKING:
     from bftkit_pbft.state import State
-
-REF_BYTES = 53
-"""Upper limit for the encoded size of a batch reference, whose author chooses its numbers."""
 
 SIGNATURE_BYTES = 66
 """Encoded size of a signature."""
@@ -17,8 +15,12 @@ SIGNATURE_BYTES = 66
 PROOF_BYTES = 80
 """Upper limit for the rest of a prepared certificate, without its bit map."""
 
+TRACK_BYTES = 12
+"""Upper limit for an origin and a number among the used ones of a checkpoint."""
+
 HEAD_BYTES = 512
-"""Upper limit for the rest of a VIEW-CHANGE or its copy, without the signatures of its checkpoint."""
+"""Upper limit for the rest of a VIEW-CHANGE or its copy, without the signatures and the used numbers of its
+checkpoint."""
 
 
 def window_length(context: EngineContext) -> int:
@@ -31,7 +33,8 @@ def window_length(context: EngineContext) -> int:
     bitmap = (members + 7) // 8
     votes = bitmap + SIGNATURE_BYTES * context.membership.quorum.quorum
     proof = PROOF_BYTES + votes + REF_BYTES * options.batches_per_proposal
-    fitting = (MESSAGE_BYTES - HEAD_BYTES - bitmap - SIGNATURE_BYTES * members) // proof
+    tracks = TRACK_BYTES * context.limits.open_batches
+    fitting = (MESSAGE_BYTES - HEAD_BYTES - bitmap - (SIGNATURE_BYTES + tracks) * members) // proof
     return min(options.window_factor * context.limits.checkpoint_interval, fitting)
 
 

@@ -31,7 +31,7 @@ def note_committed(state: State, refs: tuple[BatchRef, ...]) -> None:
         concerns_all |= ref.control
         size += ref.size
     state.uncommitted_bytes -= size
-    # Beside long batches one more message costs little, and until it arrives they fill their origin's quota.
+    # Beside long batches one more message costs little, and until it arrives they take their origin's places.
     if concerns_all or size >= LITTLE_BYTES:
         for progress in state.progress:
             progress.commit_due = position

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from bftkit.core.batch import REF_BYTES
 from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS
 
 MAX_TIMEOUT_MS = 3_600_000
@@ -11,8 +12,7 @@ HEARTBEATS_PER_TIMEOUT = 10
 """Minimum of heartbeats in an election timeout: broadcast time << election timeout (Raft §3.9)."""
 
 ENTRY_BYTES = 8
-REF_BYTES = 48
-"""Upper limits for the encoded size of an entry, without its references, and of a reference."""
+"""Upper limit for the encoded size of an entry, without its references."""
 
 MESSAGE_BYTES = 524_288
 """Upper limit for the entries in one AppendEntries: half of what fits a frame."""

@@ -3,7 +3,8 @@
 from collections import deque
 from enum import Enum
 
-from bftkit_raft.config import ENTRY_BYTES, REF_BYTES
+from bftkit.core.batch import REF_BYTES
+from bftkit_raft.config import ENTRY_BYTES
 from bftkit_raft.messages import LogEntry
 
 STALLED_TICKS = 2

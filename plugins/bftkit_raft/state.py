@@ -217,11 +217,7 @@ class State:
             self.held.pop(digest, None)
 
     def discard_through(self, position: int) -> None:
-        """Discard the batches of entries up to a position; those of uncommitted entries become pending again.
-
-        A committed batch that a later entry repeats must be fetched again, so that its body outlives the second entry
-        too.
-        """
+        """Discard the batches of entries up to a position; those of uncommitted entries become pending again."""
         log = self.log
         for place in range(max(log.base, self.low) + 1, min(position, log.last) + 1):
             for ref in log.entry(place).refs:

@@ -187,6 +187,7 @@ async def test_a_timeout_around_a_starting_cluster_ends_it():
             async with cluster:
                 await anyio.sleep_forever()
     for storage in cluster._storages.values():
+        storage.make_directory("log")  # on a slow machine, a node has not come so far
         storage.lock("log/lock").release()
 
 

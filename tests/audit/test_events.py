@@ -1,13 +1,15 @@
-"""Evidence of equivocation in audit logs is verified, because an attacker with access to the disk may have written
-it."""
+"""Evidence in audit logs is verified, because an attacker with access to the disk may have written it."""
 
 from __future__ import annotations
 
 import pytest
 
-from bftkit.audit.entry import Actor
-from bftkit.audit.events import evidence_problem
-from tests.replica.parts import genesis_of
+from bftkit.audit.entry import Actor, AuditAction
+from bftkit.audit.events import batch_invalid, evidence_problem, start_anchor
+from bftkit.audit.verify import History
+from bftkit.core.batch import make_batch
+from tests.audit.audit_logs import entry
+from tests.replica.parts import KEYS, genesis_of
 
 GENESIS = genesis_of()
 MEMBER = GENESIS.config.members[0]
@@ -27,3 +29,37 @@ DETAILS = {"kind": "vote", "view": 1, "position": 1, "contents": ["aa", "bb"], "
 )
 def test_forged_evidence_is_rejected(actor, details, problem):
     assert problem in (evidence_problem(GENESIS, actor, DETAILS | details) or "")
+
+
+def invalid_batch(signer: int = 0, epoch: int = 0):
+    body = make_batch(epoch, 0, [b"\xc0"], 1, number=3, signer=(GENESIS.domain(), KEYS[signer].sign))
+    return batch_invalid(GENESIS.config, 7, body)
+
+
+def problem_with(actors, details) -> str | None:
+    history = History()
+    history.add_chain(GENESIS, ())
+    written = entry(1, action=AuditAction.BATCH_INVALID, actors=actors, details=details, anchor=start_anchor(GENESIS))
+    return history.problem(written, "a log")
+
+
+def test_the_entry_of_an_invalid_batch_has_the_signature_of_its_origin():
+    event = invalid_batch()
+    assert (event.action, event.actors, event.details["height"]) == (AuditAction.BATCH_INVALID, (ACCUSED,), 7)
+    assert problem_with(event.actors, event.details) is None
+
+
+@pytest.mark.parametrize(
+    ("actors", "details", "problem"),
+    [
+        ((), {}, "names no member"),
+        ((Actor("member", "n1", KEYS[1].public_key.hex()),), {}, "n1 has not signed"),
+        ((ACCUSED,), invalid_batch(signer=1).details, "n0 has not signed"),
+        ((ACCUSED,), {"blob": "00" * 32}, "n0 has not signed"),
+        ((ACCUSED,), invalid_batch(epoch=1).details, "cannot be read"),
+        ((ACCUSED,), {"header": "c1"}, "cannot be read"),
+        ((ACCUSED,), {"blob": 7}, "cannot be read"),
+    ],
+)
+def test_a_forged_entry_of_an_invalid_batch_is_rejected(actors, details, problem):
+    assert problem in (problem_with(actors, {**invalid_batch().details, **details}) or "")

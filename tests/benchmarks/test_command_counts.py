@@ -10,16 +10,24 @@ from benchmarks.command_counts import PURE_LAYERS, count_command
 pytestmark = pytest.mark.network
 
 BUDGETS = {
-    ("raft", 3, 1): {"calls": 1_240, "steps": 11, "messages": 6, "writes": 5, "syncs": 3},
-    ("pbft", 4, 1): {"calls": 3_940, "steps": 33, "messages": 27, "writes": 31, "syncs": 8},
-    ("raft", 3, 100): {"calls": 15},
-    ("pbft", 4, 100): {"calls": 39},
-    ("hotstuff", 4, 100): {"calls": 95},  # 70 if the next call comes before the rounds that end a chain
+    ("raft", 3, 1): {"calls": 1_220, "steps": 11, "messages": 6, "writes": 5, "syncs": 3},
+    ("pbft", 4, 1): {
+        "calls": 3_230,
+        "steps": 33,
+        "messages": 27,
+        "writes": 31,
+        "syncs": 8,
+        "signed": 9,
+        "verified": 23,
+    },
+    ("raft", 3, 100): {"calls": 14},
+    ("pbft", 4, 100): {"calls": 33},
+    ("hotstuff", 4, 100): {"calls": 91},  # 66 if the next call comes before the rounds that end a chain
 }
 """Of all members together, by engine, members, and commands that one caller signs together."""
 
-TIMERS = 1.1
-"""Checkpoints and heartbeats add a little."""
+TIMERS = 1.2
+"""Checkpoints add a little; on a machine with three times as much work as cores, timers and further turns add 12 %."""
 
 
 @pytest.mark.parametrize(("engine", "members", "bulk"), BUDGETS)

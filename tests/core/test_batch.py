@@ -7,10 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.config.loader import LONGEST_BATCH_BYTES
 from bftkit.core.batch import (
+    REF_BYTES,
     BatchHeader,
+    BatchRef,
     array_header,
     make_batch,
+    matches_digest,
     parse_body,
     ref_problem,
     refs_problem,
@@ -40,9 +44,11 @@ def test_every_change_of_a_body_changes_its_digest(items):
         make_batch(3, 2, envelopes, len(items)),
         make_batch(3, 1, envelopes, len(items) + 1),
         make_batch(3, 1, envelopes, len(items), control=True),
+        make_batch(3, 1, envelopes, len(items), number=2),
+        make_batch(3, 1, envelopes, len(items), signer=(b"domain", lambda statement: bytes(64))),
         make_batch(3, 1, [*envelopes, canonical(b"")], len(items)),
     ]
-    assert len({one.ref.digest for one in [body, *others]}) == 6
+    assert len({one.ref.digest for one in [body, *others]}) == 8
 
 
 @pytest.mark.parametrize("length", [0, 1, 15, 16, 65_535, 65_536, 1 << 20])
@@ -61,6 +67,8 @@ def test_the_header_of_an_array_is_msgpack(length):
         canonical(BatchHeader(0, -1, 1)),
         canonical(BatchHeader(0, 0, -1)),
         canonical(BatchHeader(-1, 0, 1)),
+        canonical(BatchHeader(0, 0, 1, number=-1)),
+        canonical(BatchHeader(0, 0, 1, signature=b"short")),
         b"\x94\xcd\x00\x00\x00\x01\xc2",
     ],
 )
@@ -78,6 +86,12 @@ def test_a_reference_of_a_peer_is_checked():
         ({"count": -1}, "empty"),
         ({"size": 0}, "empty"),
         ({"size": 101}, "too large"),
+        ({"content": bytes(33)}, "digest"),
+        ({"count": 2**32}, "too large"),
+        ({"epoch": -1}, "out of range"),
+        ({"epoch": 2**32}, "out of range"),
+        ({"number": -1}, "out of range"),
+        ({"number": 2**63}, "out of range"),
     ]
     assert ref_problem(ref, 4, 100) is None
     for fields, words in wrong:
@@ -100,3 +114,16 @@ def test_the_references_of_a_message_are_checked_together():
 def test_the_requests_of_a_batch_are_counted_without_decoding_them(count):
     assert request_count(make_batch(0, 0, [b"\x01"] * count, count).blob) == count
     assert request_count(b"\xdd" + count.to_bytes(4, "big")) == count, "a decoder accepts this, too"
+
+
+def test_the_longest_reference_that_a_peer_can_send_has_at_most_the_stated_length():
+    longest = BatchRef(bytes(32), 65_535, 2**32 - 1, LONGEST_BATCH_BYTES, True, 2**32 - 1, 2**63 - 1, bytes(32))
+    assert ref_problem(longest, 65_536, LONGEST_BATCH_BYTES) is None
+    assert len(canonical(longest)) <= REF_BYTES
+
+
+@pytest.mark.parametrize("field", BatchRef.__struct_fields__)
+def test_the_digest_of_a_reference_covers_each_of_its_fields(field):
+    ref, other = make_batch(0, 1, [b"x"], 1).ref, make_batch(1, 2, [b"xy"], 2, control=True, number=2).ref
+    assert matches_digest(ref)
+    assert not matches_digest(msgspec.structs.replace(ref, **{field: getattr(other, field)}))

@@ -73,23 +73,6 @@ def test_opening_and_using_many_in_one_batch_keeps_their_order():
     ]
 
 
-def test_a_batch_counts_as_executed_only_if_all_its_requests_had_their_effect():
-    runner = Runner()
-
-    def has_executed(*requests) -> bool:
-        body = batch_of(*requests)
-        return runner.executor.has_executed(body.ref, body.blob)
-
-    assert not has_executed(open_session())
-    session = runner.session()
-    first, second = envelope(session, 1, [b"a"]), envelope(session, 2, [b"b"])
-    runner.run(first)
-    assert has_executed(open_session(), first)
-    assert not has_executed(first, second)
-    assert not has_executed(envelope((9, 0), 1, [b"c"])), "its session may be opened later"
-    assert has_executed(second, msgspec.structs.replace(first, signature=bytes(64))), "it can never have an effect"
-
-
 def test_heights_follow_each_other():
     runner = Runner()
     body = batch_of(open_session())
@@ -156,18 +139,10 @@ def test_a_batch_with_one_invalid_signature_has_no_effect(forge, place):
     assert runner.run(*requests) == []
     assert runner.application.commands == []
     assert runner.executor.roots() == before
+    assert runner.executor.invalid_height == 2
     # The client may send the same commands again, through another member.
     (answer,) = runner.run(envelope(session, 1, [b"a"]))
     assert isinstance(answer.reply, Reply)
-
-
-def test_a_forger_cannot_choose_how_many_signatures_are_verified_before_its_own():
-    verified = []
-    executor = Executor(Journal(), GENESIS, lambda *claim: verified.append(claim) or verify(*claim))
-    body = batch_of(*[open_session()] * 63, msgspec.structs.replace(open_session(), signature=bytes(64)))
-    for height in range(1, 65):
-        assert executor.execute(body.ref, body.blob, height) == []
-    assert len(verified) < 0.6 * 64 * 64
 
 
 def test_signatures_are_verified_up_to_the_first_invalid_one():
@@ -469,3 +444,15 @@ def test_results_that_no_reply_can_hold_are_refused_alike_now_and_later():
     assert later.reply == first.reply
     (answer,) = runner.run(envelope(session, 5, [b"c"] * 3))
     assert isinstance(answer.reply, Reply)
+
+
+def test_only_a_batch_that_no_correct_member_makes_is_invalid():
+    runner = Runner()
+    session = runner.session()
+    runner.run()
+    runner.run(envelope((9, 0), 1, [b"its session may have been closed"]))
+    for _ in range(2):
+        runner.run(envelope(session, 1, [b"a"]))
+    assert runner.executor.invalid_height == 0
+    runner.run(open_session(), count=2)
+    assert runner.executor.invalid_height == runner.executor.height

@@ -71,15 +71,15 @@ def frame_of(message: Any, codec: PeerCodec) -> Frame:
     return frame
 
 
-def record_charges(limits: Any) -> list[tuple[str, int, bool]]:
-    """Return a list that gets each later charge of a rate limiter."""
-    charges, charge = list[tuple[str, int, bool]](), limits.charge
+def record_charges(accounts: Any) -> list[tuple[str, int]]:
+    """Return a list that gets each later charge to an account."""
+    charges, charge = list[tuple[str, int]](), accounts.charge
 
-    def note(peer: str, us: int, is_short: bool = False) -> None:
-        charges.append((peer, us, is_short))
-        charge(peer, us, is_short)
+    def note(peer: str, us: int) -> None:
+        charges.append((peer, us))
+        charge(peer, us)
 
-    limits.charge = note
+    accounts.charge = note
     return charges
 
 
@@ -93,7 +93,7 @@ class Driven:
         self.now = START_MS
         self.verifier = SteadyVerifier()
         self.executor = executor or Executor(Journal(), settings.genesis, verify)
-        self.replica = recover(settings, None, (), 1).replica
+        self.replica = recover(settings, None, (), 1)
         self.engine: Any = self.replica.engine
         jitter = Random(settings.own).randint
         world = Environment(
@@ -103,8 +103,9 @@ class Driven:
             first_read_token=1,
         )
         self.member = MemberMachine(self.replica, self.executor, world, self.now, 0, observer=self, **options)
+        self.replica.dissemination._sign = self.member.egress.sign_batch  # most tests need no start
         self.counters = self.member.counters
-        self.charges = record_charges(self.member.limits)
+        self.charges = record_charges(self.member.accounts)
         self.inputs: list[Any] = []
         """All that the replica was given."""
         self.effects: list[Any] = []
@@ -125,7 +126,7 @@ class Driven:
 
     def start(self) -> None:
         """Start the replica, and let the others say at once that they have stored the mark of its new log."""
-        self.member.start((), b"")
+        self.member.start(b"")
         self.turn()
         self.sync()
         for peer in (1, 2):
@@ -249,7 +250,7 @@ class Group:
         self.turns = defaultdict[str, list[list[Any]]](list)
         """The effects of each turn, by member."""
         for driven in self.members:
-            driven.member.start((), b"")
+            driven.member.start(b"")
             for other in self.members:
                 if other is not driven:
                     driven.member.link(other.settings.name, is_up=True)

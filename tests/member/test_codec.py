@@ -25,7 +25,7 @@ LONGEST_PATH = (bytes(32),) * MAX_PATH
 LONGEST_CHUNK = SnapshotChunk(
     1, MerkleRoot(1, 1, bytes(32)), 0, bytes(ReplicaTuning().snapshot_chunk_bytes), LONGEST_PATH
 )
-LARGEST_REFS = (BatchRef(b"d" * 32, 2**31, 2**31, 2**31),) * 512
+LARGEST_REFS = (BatchRef(b"d" * 32, 2**31, 2**31, 2**31, True, 2**31, 2**62, b"c" * 32),) * 512
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ LARGEST_REFS = (BatchRef(b"d" * 32, 2**31, 2**31, 2**31),) * 512
         (Note("x" * 70_000), FrameType.PROPOSAL, PROPOSALS, ENGINE_KIND),
         (CheckpointVote(Checkpoint(4, 4, *[bytes(32)] * 3), bytes(64)), FrameType.CONTROL, CONTROL, REPLICA_KIND),
         (FetchBodies((bytes(32),) * 512), FrameType.CONTROL, CONTROL, REPLICA_KIND),
-        (OfferBodies(LARGEST_REFS, 0), FrameType.CONTROL, CONTROL, REPLICA_KIND),
+        (OfferBodies(LARGEST_REFS), FrameType.CONTROL, CONTROL, REPLICA_KIND),
         (Commits((CommitEntry(1, (), CommitProof()),), 1), FrameType.BULK, BULK, REPLICA_KIND),
         (
             SnapshotChunk(

@@ -9,7 +9,8 @@ from bftkit.member.effects import Sync
 from bftkit.replica.outputs import Append, Trim
 from bftkit.replica.reports import DiskFullReport, DiskHasSpaceReport
 from tests.member.parts import Driven, only
-from tests.replica.parts import Mark, Note, batch_of, open_session
+from tests.member.test_ingress import batch_by
+from tests.replica.parts import Mark, Note, open_session
 
 
 def vote(driven: Driven, text: str = "a vote") -> list:
@@ -115,9 +116,9 @@ def test_a_slow_disk_drops_bodies_and_requests_but_not_votes(monkeypatch):
     for module in (disk, requests):
         monkeypatch.setattr(module, "HIGH_BYTES", 200)
     driven = Driven()
-    bodies = [batch_of(open_session(nonce=bytes([number]) * 16)) for number in range(20)]
+    bodies = [batch_by(1, [bytes(50)], settings=driven.settings, number=number) for number in range(1, 11)]
     driven.hear(1, *bodies)
-    assert (len(driven.bodies), driven.counters.deferred) == (2, 18)
+    assert (len(driven.bodies), driven.counters.deferred) == (4, 6)
     driven.send(line := driven.connect(), open_session())
     driven.hear(1, Note("a vote"))
     assert [(busy.reason, busy.retry_after_ms > 0) for busy in line.replies] == [(OVERLOADED, True)]

@@ -1,6 +1,5 @@
-"""Messages to other members: their signatures and prices, and those that leave late."""
+"""Messages to other members: their signatures, and those that leave late."""
 
-import msgspec
 import pytest
 
 from bftkit.core.batch import make_batch
@@ -10,15 +9,14 @@ from bftkit.core.statement import statement_bytes
 from bftkit.member import egress
 from bftkit.member.effects import TransmitBody
 from bftkit.member.egress import PORTION_BYTES, PORTION_PAUSE_MS, VOTE_DELAY_MS, is_vote
-from bftkit.replica.message_cost import DATA_BYTES_PER_US, SIGNATURE_US
-from bftkit.replica.messages import CheckpointVote, PeerStatus
+from bftkit.replica.messages import PeerStatus
 from bftkit.replica.outputs import SendBody
 from bftkit.replica.reports import OversizedReport
 from bftkit.wire.auth import verify
 from bftkit_hotstuff import messages as hotstuff
 from bftkit_hotstuff.engine import SPEC
 from tests.member.parts import Driven, only
-from tests.replica.parts import KEYS, Mark, Note, Vote, checkpoint_at
+from tests.replica.parts import KEYS, Mark, Note, Vote
 
 VOTE = Vote(0, 1, b"a" * 32)
 
@@ -43,25 +41,9 @@ def test_a_message_too_large_for_a_frame_is_reported():
     assert (driven.counters.oversized, len(driven.of(OversizedReport))) == (2, 2)
 
 
-def test_a_member_pays_for_a_body_whether_or_not_it_reads_it():
-    """Otherwise it could make this member encode one answer after the other, for nothing."""
-    driven = Driven()
-    driven.put_out(SendBody(2, make_batch(0, 1, [bytes(100_000)], 1).ref))
-    ((peer, us, is_short),) = driven.charges
-    assert (peer, us > 100_000 // DATA_BYTES_PER_US, is_short) == ("n2", True, False)
-
-
-def test_a_member_pays_for_a_short_answer_and_for_its_signature():
-    driven, vote = Driven(), CheckpointVote(checkpoint_at(4, 9))
-    driven.put_out(Send(2, vote), Send(3, msgspec.structs.replace(vote, signature=bytes(64))))
-    us = driven.charges[-1][1]
-    assert driven.charges == [("n2", us + SIGNATURE_US, True), ("n3", us, True)]
-
-
 def old_bodies(driven: Driven, count: int) -> list:
     refs = [make_batch(0, 1, [bytes(PORTION_BYTES // 2)], 1, number=number).ref for number in range(count)]
-    for ref in refs:
-        driven.replica.bodies.record_commit(ref, 1)
+    driven.replica.bodies.record_commits(refs, 1)
     return refs
 
 
@@ -75,7 +57,7 @@ def test_old_bodies_leave_in_portions_each_once_and_members_take_turns():
 
 def test_a_body_that_a_vote_may_wait_for_overtakes_old_ones_of_which_only_some_wait(monkeypatch):
     monkeypatch.setattr(egress, "MOST_BODIES", 3)
-    refs, new = old_bodies(driven := Driven(), 9), make_batch(0, 1, [b"x"], 1).ref
+    refs, new = old_bodies(driven := Driven(), 9), make_batch(0, 2, [b"x"], 1).ref
     driven.put_out(*(SendBody(1, ref) for ref in (*refs, new)))
     driven.wait(1_000)
     assert [effect.body.ref for effect in driven.of(TransmitBody)] == [*refs[:2], new, *refs[2:5]]

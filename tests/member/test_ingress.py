@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from bftkit.client.reconfigure import prepare, with_engine
-from bftkit.core.batch import make_batch
+from bftkit.core.batch import make_batch, parse_body
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import canonical
@@ -14,17 +14,14 @@ from bftkit.core.inputs import Received
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.execution.executor import Executor
+from bftkit.member.accounts import SAVED_US, Accounts
 from bftkit.member.codec import PeerCodec
 from bftkit.member.context import MemberContext
 from bftkit.member.effects import PausePeer
 from bftkit.member.ingress import PORTIONS_PER_TURN, TRUSTED_PORTION, Ingress
-from bftkit.member.limits.allowance import OWED_US, SAVED_US
-from bftkit.member.limits.rate_limiter import RateLimiter
 from bftkit.plugins import load_engine
 from bftkit.reconfig.commands import encode_control
-from bftkit.replica.message_cost import (
-    SIGNATURE_US,
-)
+from bftkit.replica.message_cost import SIGNATURE_US
 from bftkit.replica.messages import CheckpointVote, FetchBodies, PeerStatus, StableCheckpoint
 from bftkit.replica.recovery import recover
 from bftkit.replica.settings import ReplicaSettings
@@ -72,14 +69,14 @@ class Stage:
         self.context = MemberContext(settings, PeerCodec(settings), START_MS)
         self.counters = self.context.counters
         self.verifier = SteadyVerifier()
-        self.replica = recover(settings, None, (), 1).replica
+        self.replica = recover(settings, None, (), 1)
         self.replica.is_redundant = is_redundant
         self.executor = Executor(Journal(), settings.genesis, verify)
-        self.limits = RateLimiter.of(self.replica, self.context, self.verifier)
-        self.charges = record_charges(self.limits)
+        self.accounts = Accounts(self.context, self.verifier)
+        self.charges = record_charges(self.accounts)
         self._delivered: list[Received] = []
         self.ingress = Ingress(
-            self.context, self.replica, self.executor, self.verifier, self.limits, None, self._delivered.append
+            self.context, self.replica, self.executor, self.verifier, self.accounts, None, self._delivered.append
         )
 
     def through(self, sender: int, *frames: Frame) -> list[Received]:
@@ -94,14 +91,20 @@ class Stage:
     def enter(self, settings: ReplicaSettings) -> None:
         before = self.context.settings.membership
         self.context.settings, self.context.codec = settings, PeerCodec(settings)
+        self.replica.context.settings = settings
         self.ingress.enter_epoch(before)
 
 
-def signed_batch(epoch: int = 0, origin: int = 1, requests: int = 1):
+def batch_by(origin: int, requests: list[bytes], count: int = 1, settings: ReplicaSettings = PBFT, **more):
+    """Return a batch with the signature of its origin."""
+    return make_batch(settings.epoch, origin, requests, count, signer=(settings.domain, KEYS[origin].sign), **more)
+
+
+def signed_batch(origin: int = 1, requests: int = 1, **more):
     """Return a batch with valid requests."""
     domain = Executor(Journal(), GENESIS, verify).domain
     openings = [canonical(opening(domain, bytes([origin, number]) * 8)) for number in range(requests)]
-    return make_batch(epoch, origin, openings, requests)
+    return batch_by(origin, openings, requests, **more)
 
 
 def frame_of(message, codec: PeerCodec = CODEC) -> Frame:
@@ -180,7 +183,12 @@ REJECTED = {
     "body with a bad header": Frame(FrameType.BODY, b"\x00\x01\xc0blob"),
     "body of a non-member": body_frame(make_batch(0, 4, [b"\xc0"], 1)),
     "body without commands": body_frame(msgspec.structs.replace(make_batch(0, 1, [b"\xc0"], 1), blob=b"")),
-    "body too large": body_frame(make_batch(0, 1, [b"\xc0" * (LIMITS.max_batch_bytes + 1)], 1)),
+    "body too large": body_frame(batch_by(1, [b"\xc0" * (LIMITS.max_batch_bytes + 1)])),
+    "unsigned body from its origin": body_frame(make_batch(0, 2, [b"\xc0"], 1)),
+    "body under another's name": body_frame(make_batch(0, 1, [b"\xc0"], 1, signer=(PBFT.domain, KEYS[2].sign))),
+    "body with other requests": body_frame(parse_body(batch_by(1, [b"\xc0"]).header, b"\x91\xc2")),
+    "body that claims a million commands": body_frame(batch_by(1, [b"\xc0"], 1_000_000)),
+    "body with too many requests": body_frame(batch_by(1, [b"\xc0"] * 200)),
 }
 
 
@@ -229,7 +237,7 @@ def test_redundant_votes_are_dropped_without_verification():
     assert asked == [(0, 2, engine_vote(1)), (0, 2, forged), (0, 2, engine_vote(2))], (
         "an engine judges its own messages"
     )
-    assert [us >= SIGNATURE_US for _, us, _ in stage.charges] == [False, False, True, True]
+    assert [us >= SIGNATURE_US for _, us in stage.charges] == [False, False, True, True]
 
 
 def test_malformed_votes_are_rejected_even_if_redundant():
@@ -309,8 +317,7 @@ def test_no_more_than_one_read_of_a_peer_waits_however_fast_it_sends(build):
 
 def test_a_peer_in_debt_is_paused_without_busy_turns_and_read_again_when_time_has_paid():
     driven = Driven()
-    driven.member.limits._contention.is_alone = lambda peer: False
-    driven.member.limits.charge("n1", SAVED_US + OWED_US // 10)
+    driven.member.accounts.charge("n1", SAVED_US + SAVED_US // 10)
     assert only(PausePeer, driven.hear(1, Note("late"))) == [PausePeer("n1", True)]
     assert (driven.member.deadline() or 0) > driven.now
     assert only(PausePeer, driven.wait(400)) == [PausePeer("n1", False)]
@@ -338,12 +345,12 @@ AFTER = BEFORE.after(link_from(GOVERNED, CHANGE).genesis(), SPEC)
 
 def test_a_control_batch_needs_the_operators_signatures():
     command = prepare(GOVERNED, CHANGE, [OPERATOR])
-    body = make_batch(0, 1, [encode_control(command)], 1, control=True)
+    body = batch_by(1, [encode_control(command)], 1, BEFORE, control=True)
     stage = Stage(BEFORE)
     assert [event.message.ref for event in stage.through(1, frame_of(body))] == [body.ref]
-    assert stage.counters.verified == 1
+    assert stage.counters.verified == 2, "the origin's and the operator's"
     for blob in (b"x", encode_control(msgspec.structs.replace(command, epoch=1))):
-        assert stage.through(1, frame_of(make_batch(0, 1, [blob], 1, control=True))) == []
+        assert stage.through(1, frame_of(batch_by(1, [blob], 1, BEFORE, control=True))) == []
         assert "control batch" in stage.ingress.last_rejection
     assert stage.counters.rejected == 2
 
@@ -351,13 +358,13 @@ def test_a_control_batch_needs_the_operators_signatures():
 def test_bodies_of_a_later_epoch_wait_for_it():
     stage = Stage(BEFORE)
     request = canonical(opening(stage.executor.domain, bytes(16)))
-    earlier, later = make_batch(0, 1, [request], 1), make_batch(1, 1, [request], 1)
+    earlier, later = batch_by(1, [request], 1, BEFORE), batch_by(1, [request], 1, AFTER)
     delivered = stage.through(1, frame_of(later), frame_of(earlier))
     assert [event.message.ref for event in delivered] == [earlier.ref]
     assert (stage.counters.foreign, stage.counters.rejected) == (1, 0)
     stage.enter(AFTER)
     delivered = stage.through(1, frame_of(earlier))
-    assert [event.message.ref for event in delivered] == [later.ref, earlier.ref]
+    assert [event.message.ref for event in delivered] == [later.ref], "undecided batches end with their epoch"
 
 
 def test_early_engine_messages_are_delivered_when_their_epoch_begins():

@@ -85,7 +85,8 @@ def test_the_signatures_in_one_long_batch_are_spread_over_the_lanes():
     produced = driven.hear(1, body)
     assert [bool(job.claims) for job in only(Verify, produced)] == [True, True]
     work_off(driven, produced)
-    assert (body.ref.digest in driven.bodies, driven.verifier.misses) == (True, 0)
+    assert (body.ref.digest in driven.bodies, driven.verifier.misses) == (True, 1), "that of its origin"
+    assert driven.verifier.unknown(driven.executor.claims_in(body.blob)) == []
 
 
 def test_the_member_verifies_itself_what_a_dead_worker_has_left():

@@ -27,7 +27,7 @@ from tests.replica.parts import batch_of
 def connected_to(*peers: int, members: int = 4, engine: str = "raft", **options) -> Driven:
     """Return member 0, to which these members have said that they are in its epoch."""
     driven = Driven(settings_with(engine, genesis=governed(members, spec=load_engine(engine), **options)))
-    driven.member.start((), b"")
+    driven.member.start(b"")
     for peer in peers:
         greet(driven, peer)
     driven.sync()

@@ -3,6 +3,7 @@
 Tests that find nothing may be blind. A *mutant* replaces one named function, method or constant while it runs; the
 product knows nothing of it. To add one, write a function that takes the original and returns the replacement, in the
 file of `tests/mutants` whose subject it is, and list it there in `MUTANTS` with the hunts that must find it.
+Where one expression within a function is to be wrong, `rewriting` makes the replacement from the original's source.
 `Schedules` come first: the simulator cannot see what only a `DirectCheck` finds.
 """
 
@@ -15,8 +16,9 @@ from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
 from importlib.metadata import entry_points
-from inspect import iscoroutinefunction
+from inspect import getsource, iscoroutinefunction
 from pathlib import Path
+from textwrap import dedent
 from typing import Any, Protocol
 
 import anyio
@@ -257,6 +259,17 @@ class GroupTest(msgspec.Struct, frozen=True):
         return None
 
 
+def fails(test: Callable[..., Any], *arguments: Any) -> tuple[DirectCheck]:
+    """Return a hunt by one test of a single part, for a rule that no simulated run puts to the test."""
+    hunt = GroupTest(test, arguments)
+
+    def look() -> str | None:
+        return hunt.run(0)
+
+    look.__doc__ = hunt.describe()
+    return (DirectCheck(look),)
+
+
 class Mutant(msgspec.Struct, frozen=True):
     """One broken variant."""
 
@@ -374,6 +387,25 @@ def _replace_in(module: Any, name: str, original: Any, replacement: Any, undo: l
 def doing_nothing(original: Any) -> Any:
     """Make a function or method that does nothing and returns None, whatever it is given."""
     return lambda *arguments, **options: None
+
+
+def answering(value: Any) -> Callable[[Any], Any]:
+    """Make a function or method that returns this value, whatever it is given."""
+    return lambda original: lambda *arguments, **options: value
+
+
+def rewriting(old: str, new: str) -> Callable[[Any], Any]:
+    """Make a function or method whose source has `new` in place of `old`; EngineError unless that occurs once."""
+
+    def make(original: Any) -> Any:
+        source = getsource(original)
+        if source.count(old) != 1:
+            raise EngineError(f"{original.__qualname__} has {old!r} {source.count(old)} times")
+        made: dict[str, Any] = {}
+        exec(f"from __future__ import annotations\n{dedent(source.replace(old, new))}", original.__globals__, made)
+        return made[original.__name__]
+
+    return make
 
 
 def starting_unarmed(*timers: str) -> Callable[[Any], Any]:

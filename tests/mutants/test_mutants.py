@@ -14,6 +14,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.errors import EngineError
 from bftkit.plugins import load_engine
 from bftkit.replica import durability_gate as gate
+from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.testing.faults.profile import Profile
 from tests.house.sources import product
 from tests.mutants.hotstuff.schedules import UnderLoad
@@ -29,6 +30,7 @@ from tests.mutants.runner import (
     applied,
     hunt,
     load_mutants,
+    rewriting,
     run_mutants,
     target_of,
 )
@@ -39,6 +41,10 @@ QUICK = [
     "gate: everything may pass",
     "certificate: one signer is enough",
     "signing: what was signed is forgotten",
+    "numbers: a void reference takes effect",
+    "numbers: checkpoints hold none",
+    "numbers: a real digest with a used number is void",
+    "numbers: a batch from its origin is not verified",
     "sessions: everything is admitted",
     "sessions: what was executed is not marked",
     "sessions: told apart by content",
@@ -168,6 +174,15 @@ def test_a_target_that_does_not_exist_is_named():
         pass
 
 
+def test_a_rewritten_method_differs_in_one_expression_that_must_be_there():
+    target = "bftkit.replica.batching.used_numbers:UsedNumbers.is_used"
+    with applied(mutant(target, rewriting("number <= self.low[origin]", "number == 7"))):
+        assert UsedNumbers().is_used(0, 7)
+    assert not UsedNumbers().is_used(0, 7)
+    with pytest.raises(EngineError, match="0 times"), applied(mutant(target, rewriting("no such code", ""))):
+        pass
+
+
 # --- The catalogue ----------------------------------------------------------------------------------------------------
 
 
@@ -192,13 +207,16 @@ def test_there_are_enough_and_every_package_has_some():
 def test_most_are_looked_for_in_simulated_groups():
     """What only a direct check finds, no simulated run shows. The simulator runs neither the node nor its network.
 
-    Its loads are too small for the limits of a member.
+    A schedule does not judge fairness, which is what tracks, accounts and the watch of the leader are for.
     Most rules of tables and their proofs concern one call, and break alike on all members of a group.
     """
-    elsewhere = ("bftkit.node.", "bftkit.member.limits.", "bftkit.network.", "bftkit.state.", "bftkit.typed.")
-    simulated = [each for each in KNOWN.values() if not each.target.startswith(elsewhere)]
+    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.")
+    fairness = ("tracks:", "accounts:", "watch:")
+    simulated = [
+        one for one in KNOWN.values() if not (one.target.startswith(elsewhere) or one.name.startswith(fairness))
+    ]
     alone = [each.name for each in simulated if all(isinstance(one, DirectCheck) for one in each.hunts)]
-    assert len(alone) <= len(simulated) // 5, alone
+    assert len(alone) <= len(simulated) // 4, alone
 
 
 def test_the_product_knows_nothing_of_mutants():

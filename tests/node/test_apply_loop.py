@@ -51,7 +51,7 @@ class Rig:
 
     def hold(self, *bodies: BatchBody) -> tuple:
         for body in bodies:
-            index = self.log.append(RecordKind.BODY, 0, (body.header, body.blob), body.ref.digest)
+            index = self.log.append(RecordKind.BODY, 0, (body.header, body.blob), body.ref.content)
             self.payloads.add(body.ref, index, body.header, body.blob)
         return tuple(body.ref for body in bodies)
 
@@ -93,14 +93,12 @@ def test_jobs_are_done_in_order_and_reported_together():
     assert rig.stage.commands == 3
 
 
-def test_only_batches_that_were_made_in_a_crash_tolerant_epoch_are_trusted():
-    """One that has waited since an earlier epoch may be unverified: a Byzantine leader's proposal had named it."""
-    forged = batch_of(msgspec.structs.replace(open_session(), signature=bytes(64)))
-    for epoch, answers in ((0, 1), (1, 0)):
-        rig = Rig()
-        job = rig.job(1, refs=rig.hold(forged))
-        outcome = rig.stage.work([msgspec.structs.replace(job, trusts_members=True, epoch=epoch)])
-        assert len(outcome.answers) == answers
+@pytest.mark.parametrize("trusts_members", [True, False])
+def test_a_forged_batch_is_reported_unless_members_trust_each_other(trusts_members):
+    rig, forged = Rig(), batch_of(msgspec.structs.replace(open_session(), signature=bytes(64)))
+    job = rig.job(1, refs=rig.hold(forged))
+    outcome = rig.stage.work([msgspec.structs.replace(job, trusts_members=trusts_members)])
+    assert (len(outcome.answers), outcome.invalid) == ((1, []) if trusts_members else (0, [(1, forged)]))
 
 
 def test_the_first_replies_do_not_wait_for_the_last_commands():

@@ -20,7 +20,7 @@ def log():
 
 
 def add(store: BodyCache, log: Log, body: BatchBody) -> None:
-    index = log.append(RecordKind.BODY, 0, (body.header, body.blob), body.ref.digest)
+    index = log.append(RecordKind.BODY, 0, (body.header, body.blob), body.ref.content)
     store.add(body.ref, index, body.header, body.blob)
 
 

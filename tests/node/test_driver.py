@@ -38,6 +38,7 @@ from bftkit.testing.sim.workload import Sum
 from bftkit.wire.envelope import decode_envelope
 from bftkit.wire.framing import Frame, FrameType
 from tests.member.parts import Driven, command, frame_of, only, opening
+from tests.member.test_ingress import batch_by
 from tests.node.parts import Channel, Hands, frames_of
 from tests.replica.parts import (
     CLIENT,
@@ -45,10 +46,8 @@ from tests.replica.parts import (
     Mark,
     Note,
     Vote,
-    batch_of,
     certified,
     checkpoint_at,
-    open_session,
     settings_of,
 )
 from tests.replica.sync.chunks import Chunks
@@ -190,7 +189,7 @@ async def test_the_reads_of_one_pass_share_one_turn():
 
 async def test_a_peer_with_more_than_a_turns_work_is_not_read_until_that_is_done():
     async with Rig() as rig:
-        rig.member.limits.applies, pauses = False, []
+        rig.member.context.settings.distrusts, pauses = False, []
         rig.wire.on_flush = lambda: pauses.append("n1" in rig.wire.paused)
         rig.read("n1", *[Note("x")] * (2 * PORTIONS_PER_TURN * TRUSTED_PORTION + 1))
         await wait_for(lambda: not rig.member.ingress.depth)
@@ -227,7 +226,7 @@ async def test_a_connection_closed_during_a_write_is_handled_after_the_step():
 
 
 async def test_a_body_is_logged_and_sent_on_request():
-    body = batch_of(open_session())
+    body = batch_by(1, [b"\xc0"], settings=SETTINGS)
     async with Rig() as rig:
         rig.read("n1", body)
         rig.read("n2", FetchBodies((body.ref.digest,)))

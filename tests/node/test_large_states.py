@@ -5,15 +5,13 @@ from __future__ import annotations
 import tracemalloc
 from hashlib import sha256
 
-import msgspec
 import pytest
 
 from bftkit.errors import ApplicationError
 from bftkit.replica.inputs import SnapshotInstalled, SnapshotSaved
 from bftkit.replica.outputs import InstallSnapshot, SaveSnapshot
 from bftkit.storage.files import FileStorage
-from tests.node.test_apply_loop import Rig, arrived, filled, transferred
-from tests.replica.parts import batch_of, open_session
+from tests.node.test_apply_loop import Rig
 
 MIB = 1024 * 1024
 MOST_IN_MEMORY = 16 * MIB
@@ -95,12 +93,3 @@ def test_a_snapshot_must_be_readable_twice(tmp_path):
     rig = Rig(FileStorage(tmp_path), Once(1))
     with pytest.raises(ApplicationError, match="read twice"):
         rig.stage.work([rig.job(1, roots=True, snapshot=True)])
-
-
-@pytest.mark.parametrize("trusts_members", [False, True])
-def test_waiting_batches_are_verified_at_an_installation_unless_members_trust_each_other(trusts_members):
-    rig = Rig()
-    forged = rig.hold(batch_of(msgspec.structs.replace(open_session(nonce=b"n" * 16), signature=bytes(64))))
-    job = arrived(rig, *transferred(filled(4)))
-    (event,) = rig.stage.work([msgspec.structs.replace(job, waiting=forged, trusts_members=trusts_members)]).events
-    assert event.executed == (() if trusts_members else forged)

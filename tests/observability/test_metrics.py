@@ -35,25 +35,12 @@ def test_totals_and_extremes_are_exact(values):
     assert sum(count for _, count in histogram.buckets()) == len(values)
 
 
-@given(VALUES, VALUES)
-def test_merging_equals_recording_all(left, right):
-    merged = recorded(left)
-    merged.merge(recorded(right))
-    assert merged.dump() == recorded(left + right).dump()
-
-
 @given(st.lists(st.integers(0, 1 << 40), max_size=50))
 def test_a_dump_loads_as_the_same(values):
     histogram = recorded(values)
     copy = LogLinearHistogram.load(json.loads(json.dumps(histogram.dump())))
     assert copy.dump() == histogram.dump()
     assert copy.count == histogram.count
-
-
-def test_merging_an_empty_one_changes_nothing():
-    histogram = recorded([7])
-    histogram.merge(LogLinearHistogram())
-    assert (histogram.least, histogram.count) == (7, 1)
 
 
 def test_an_empty_histogram_has_quantile_zero():
@@ -75,11 +62,6 @@ def test_a_value_may_count_many_times():
 def test_small_values_are_exact():
     histogram = recorded(range(512), precision_bits=8)
     assert histogram.buckets() == [(value, 1) for value in range(512)]
-
-
-def test_unequal_precision_does_not_merge():
-    with pytest.raises(ConfigurationError):
-        LogLinearHistogram(4).merge(LogLinearHistogram(5))
 
 
 @pytest.mark.parametrize("precision_bits", [0, 15])

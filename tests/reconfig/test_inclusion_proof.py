@@ -14,7 +14,7 @@ from bftkit.wire.auth import verify
 from tests.replica.parts import KEYS, genesis_of
 
 GENESIS = genesis_of()
-BODIES = [make_batch(0, 0, [b"\xa1%d" % number], 1, number=number) for number in range(9)]
+BODIES = [make_batch(0, 0, [b"\xa1%d" % number], 1, number=number + 1) for number in range(9)]
 ROOT = b"r" * 32
 
 
@@ -102,11 +102,13 @@ def test_the_start_of_an_epoch_serves_as_a_checkpoint():
 
 
 def test_a_path_leads_across_the_end_of_an_epoch():
-    """The batch that was decided behind the end, in the position of the end, is ordered again later."""
+    """The batch that was decided behind the end, in the position of the end, has no height."""
     log, refs = CommitLog(GENESIS.start, 4), [body.ref for body in BODIES]
     log.add(CommitEntry(1, tuple(refs[:1]), CommitProof()), 1)
     log.add(CommitEntry(2, tuple(refs[1:4]), CommitProof()), 2)
     assert log.truncate_at_epoch_end(2, 3) == (refs[3],)
+    log.enter_epoch()
+    refs[3:6] = (make_batch(1, 0, [b"\xc0"], 1, number=number).ref for number in (1, 2, 3))
     log.add(CommitEntry(3, (refs[3],), CommitProof()), 3)
     log.add(CommitEntry(4, tuple(refs[4:6]), CommitProof()), 4)
     for height in range(1, 7):

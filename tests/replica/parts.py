@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import sha256
+from itertools import count as counting
 from typing import Any
 
 import msgspec
@@ -48,7 +49,7 @@ from bftkit.replica.outputs import (
     Trim,
 )
 from bftkit.replica.records import split_body
-from bftkit.replica.recovery import LoggedRecord, RecoveredReplica, recover
+from bftkit.replica.recovery import LoggedRecord, recover
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.wire.auth import SigningKey, verify
@@ -173,9 +174,9 @@ def settings_of(
     return ReplicaSettings(own, spec, genesis_of(members, limits, spec), Options(), tuning)
 
 
-def body_of(text: str, origin: int = 1, count: int = 1) -> BatchBody:
+def body_of(text: str, origin: int = 1, count: int = 1, number: int = 1, epoch: int = 0) -> BatchBody:
     """A batch whose content no replica can execute."""
-    return make_batch(0, origin, [canonical(text)], count)
+    return make_batch(epoch, origin, [canonical(text)], count, number=number)
 
 
 def certified(checkpoint: Checkpoint, members: int = 4, signers: Iterable[int] = (0, 1, 2)) -> CheckpointCertificate:
@@ -216,9 +217,10 @@ def read_request(request: bytes = b"", nonce: bytes = bytes(16), *, key: Signing
     return ReadRequest(key.public_key, nonce, request, signature)
 
 
-def batch_of(*requests: Any, origin: int = 1, count: int | None = None) -> BatchBody:
+def batch_of(*requests: Any, origin: int = 1, count: int | None = None, number: int = 1, epoch: int = 0) -> BatchBody:
     total = sum(getattr(request, "count", 1) for request in requests)
-    return make_batch(0, origin, [canonical(request) for request in requests], total if count is None else count)
+    data = [canonical(request) for request in requests]
+    return make_batch(epoch, origin, data, total if count is None else count, number=number)
 
 
 class Journal:
@@ -265,9 +267,9 @@ class Host:
         next_index = self.records[-1].index + 1 if self.records else 1
         base = (snapshot[0], self.cut(snapshot[1]).head) if snapshot else None
         recovered = self.recover(base, next_index)
-        self.replica: Replica = recovered.replica
+        self.replica: Replica = recovered
         self.engine: ScriptedEngine = self.replica.engine  # type: ignore[assignment]
-        self.uncommitted = recovered.uncommitted
+        self.uncommitted = recovered.tracks.undecided
         for record in self.records:
             if record.kind == 2:
                 body = parse_body(*split_body(record.payload))
@@ -293,11 +295,11 @@ class Host:
     def own(self) -> int:
         return self.settings.own
 
-    def recover(self, base: tuple[CheckpointCertificate, MerkleRoot] | None, next_index: int) -> RecoveredReplica:
+    def recover(self, base: tuple[CheckpointCertificate, MerkleRoot] | None, next_index: int) -> Replica:
         return recover(self.settings, base, self.records, next_index)
 
     def start(self, run: bytes = b"") -> list[Any]:
-        return self._perform(self.gate.submit(self.replica.start(self.now, self.uncommitted, run)))
+        return self._perform(self.gate.submit(self.replica.start(self.now, lambda settings, statement: SIGNATURE, run)))
 
     def step(self, event: Any) -> list[Any]:
         """Give one input, and all that comes back of itself; return what was performed."""
@@ -312,6 +314,11 @@ class Host:
 
     def hear(self, sender: int, message: Any) -> list[Any]:
         return self.step(Received(self.now, sender, message))
+
+    def next_number(self, origin: int = 1) -> int:
+        """Return the lowest number of an origin that no decision has used, and no batch here has."""
+        taken = {ref.number for ref in self.replica.tracks.undecided if ref.origin == origin}
+        return next(n for n in counting(1) if n not in taken and not self.replica.commits.used.is_used(origin, n))
 
     def fire(self, timer: str) -> list[Any]:
         """Let a timer run out that is set."""
@@ -453,6 +460,9 @@ class Net:
     def start(self) -> Net:
         for host in self.hosts.values():
             host.start()
+        return self.connect()
+
+    def connect(self) -> Net:
         for host in self.hosts.values():
             for peer in self.hosts:
                 if peer != host.own:

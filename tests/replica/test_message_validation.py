@@ -9,33 +9,28 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.client.reconfigure import prepare
-from bftkit.core.batch import BatchBody, Flaw, make_batch
+from bftkit.core.batch import BatchBody, decode_header, make_batch, parse_body
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
+from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage
-from bftkit.execution.executor import Executor
 from bftkit.reconfig.commands import AnyControl, encode_control
-from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.message_validation import REDUNDANT, validate_body, validate_message, validate_requests
+from bftkit.replica.message_validation import REDUNDANT, validate_body, validate_message
 from bftkit.replica.messages import MAX_LINKS, Commits, EpochTransitions, SnapshotAvailable
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.wire.auth import verify
 from tests.replica.epochs.changes import OPERATOR, SPECS, chain_from, change_of, governed, place, signed
 from tests.replica.parts import (
+    KEYS,
     SIGNATURE,
-    Journal,
     Note,
     Options,
-    batch_of,
-    body_of,
     checkpoint_at,
-    envelope,
-    open_session,
     scripted_spec,
     settings_of,
 )
@@ -121,8 +116,16 @@ def test_a_chain_that_begins_behind_a_later_epoch_is_not_for_this_one():
 # --- Bodies ----------------------------------------------------------------------------------------------------------
 
 
-def control(command: AnyControl, count: int = 1) -> BatchBody:
-    return make_batch(command.epoch, 1, [encode_control(command)] * count, count, control=True)
+def made(data=(b"\xc0",), count=1, *, origin=1, by=1, settings=HERE, **fields) -> BatchBody:
+    return make_batch(settings.epoch, origin, data, count, signer=(settings.domain, KEYS[by].sign), **fields)
+
+
+def control(command: AnyControl, count: int = 1, settings=HERE) -> BatchBody:
+    return made([encode_control(command)] * count, count, control=True, settings=settings)
+
+
+def relabelled(body: BatchBody, **fields) -> BatchBody:
+    return parse_body(canonical(replace(decode_header(body.header), **fields)), body.blob)
 
 
 GOOD = prepare(FIRST, change_of(FIRST), [OPERATOR])
@@ -130,44 +133,56 @@ AUTHORITY = replace(GOOD.request.authority, signatures=(SIGNATURE,))
 FORGED = replace(GOOD, request=replace(GOOD.request, authority=AUTHORITY))
 
 
-def test_a_control_batch_of_this_epoch_holds_one_command_that_may_be_ordered():
-    assert validate_body(HERE, verify, control(GOOD), 0) == control(GOOD)
-    with pytest.raises(MalformedMessage, match="signature in a control command"):
-        validate_body(HERE, verify, control(FORGED), 0)
-    with pytest.raises(MalformedMessage, match="one command of its epoch"):
-        validate_body(HERE, verify, control(GOOD, 2), 0)
-    with pytest.raises(MalformedMessage, match="one command of its epoch"):
-        validate_body(HERE, verify, make_batch(0, 1, [b"\xc0"], 1, control=True), 0)
-    unwanted = prepare(FIRST, change_of(FIRST, FIRST.config), [OPERATOR])
-    with pytest.raises(MalformedMessage, match="the next one is 1"):
-        validate_body(HERE, verify, control(unwanted), 0)
+INVALID = {
+    "unsigned": (make_batch(0, 1, [b"\xc0"], 1), "signature of its origin"),
+    "in another member's name": (made(origin=2), "signature of its origin"),
+    "with another number": (relabelled(made(), number=2), "signature of its origin"),
+    "with another count": (relabelled(made(), count=2), "signature of its origin"),
+    "with other requests": (parse_body(made().header, b"\x91\x01"), "signature of its origin"),
+    "of another epoch": (relabelled(made(settings=THERE), epoch=0), "signature of its origin"),
+    "no longer a control batch": (relabelled(control(GOOD), control=False), "signature of its origin"),
+    "of no member": (made(origin=4, by=4), "no member"),
+    "too long": (made([bytes(HERE.limits.max_batch_bytes)]), "too large"),
+    "too many requests": (made([b"\xc0"] * 200), "costs more"),
+    "too many commands": (made(count=1_000_000), "costs more"),
+    "a forged command": (control(FORGED), "signature in a control command"),
+    "two commands": (control(GOOD, 2), "one command of its epoch"),
+    "no command": (made(control=True), "one command of its epoch"),
+    "an unwanted change": (control(prepare(FIRST, change_of(FIRST, FIRST.config), [OPERATOR])), "the next one is 1"),
+}
 
 
-def test_a_command_of_an_earlier_epoch_may_stand_in_an_old_batch_and_pretends_to_be_of_no_other():
-    assert validate_body(THERE, verify, control(FORGED), 0) == control(FORGED)
-    with pytest.raises(MalformedMessage, match="one command of its epoch"):
-        validate_body(THERE, verify, control(GOOD), 1)
+@pytest.mark.parametrize("sender", [1, 3], ids=["from its origin", "relayed"])
+@pytest.mark.parametrize(("body", "reason"), INVALID.values(), ids=INVALID)
+def test_a_batch_that_must_not_be_ordered_is_refused(body, reason, sender):
+    with pytest.raises(MalformedMessage, match=reason):
+        validate_body(HERE, verify, sender, body)
 
 
-def test_the_maker_of_a_batch_from_an_earlier_epoch_may_have_left():
-    of_one_who_left = make_batch(0, 9, [b"x"], 1)
-    assert validate_body(THERE, verify, of_one_who_left, 0) == of_one_who_left
-    for body, epoch in ((of_one_who_left, 1), (make_batch(0, -1, [b"x"], 1), 0)):
-        with pytest.raises(MalformedMessage, match="no member"):
-            validate_body(THERE, verify, body, epoch)
+def test_a_signed_batch_is_taken_from_any_member_without_a_look_at_the_requests_of_clients():
+    for body in (made(), control(GOOD)):
+        assert validate_body(HERE, verify, 3, body) is body
 
 
-def test_a_batch_of_clients_is_not_looked_into():
+def test_where_members_trust_each_other_a_batch_needs_no_signature():
     body = make_batch(0, 1, [b"\xc0"], 1)
-    assert validate_body(HERE, verify, body, 0) is body
-    with pytest.raises(MalformedMessage, match="no member"):
-        validate_body(HERE, verify, make_batch(0, 4, [b"\xc0"], 1), 0)
+    assert validate_body(settings_of(spec=scripted_spec(fault_model=FaultModel.CRASH)), verify, 1, body) is body
 
 
-def test_a_batch_is_refused_that_no_proposal_could_name():
-    large = make_batch(0, 1, [b"\xc0" * (HERE.limits.max_batch_bytes + 1)], 1)
-    with pytest.raises(MalformedMessage, match="too large"):
-        validate_body(HERE, verify, large, 0)
+def test_a_batch_that_would_not_be_stored_costs_no_verification():
+    assert validate_body(HERE, lambda *claim: pytest.fail("verified"), 1, made(), lambda *_: True) is REDUNDANT
+
+
+def test_a_batch_of_a_later_epoch_waits_and_one_of_an_earlier_epoch_is_left_to_its_digest():
+    assert validate_body(HERE, verify, 1, made(settings=THERE)) is None
+    of_one_who_left = make_batch(0, 9, [b"x"], 1)
+    assert validate_body(THERE, verify, 1, of_one_who_left) is of_one_who_left
+    assert validate_body(THERE, verify, 1, of_one_who_left, lambda *_: True) is REDUNDANT
+
+
+def test_a_command_of_an_earlier_epoch_is_refused_in_a_batch_of_this_one():
+    with pytest.raises(MalformedMessage, match="one command of its epoch"):
+        validate_body(THERE, verify, 1, control(GOOD, settings=THERE))
 
 
 def test_an_engine_is_asked_about_messages_of_its_own_epoch_only():
@@ -186,51 +201,3 @@ def test_an_engine_is_asked_about_messages_of_its_own_epoch_only():
     assert asked == []
     assert validate_message(now, verify, 1, Note("a"), says) is REDUNDANT
     assert asked == [("the next engine", 1, Note("a"))]
-
-
-INVALID_BATCH = "a batch with a malformed request or an invalid signature of a client"
-
-
-def test_a_member_verifies_the_requests_in_a_batch_that_its_maker_sends():
-    """Later it would relay and propose the batch. What a proposal names is needed in any case."""
-    settings, bodies = settings_of(), BodyIndex(0, 4)
-    executor = Executor(Journal(), settings.genesis, verify)
-    valid, forged = open_session(), replace(open_session(), nonce=b"x" * 16)
-    sent, named, offered = (batch_of(valid, forged, origin=origin) for origin in (1, 2, 3))
-    bodies.want((named.ref,), ())
-    bodies.want_offered((offered.ref,), 1)
-
-    def verdict(sender, body, settings=settings):
-        try:
-            checked = validate_requests(settings, verify, sender, body, bodies=bodies, is_signed=executor.is_signed)
-        except MalformedMessage as error:
-            return str(error)
-        return "dropped" if checked is None else checked.flaw or "taken"
-
-    assert verdict(1, batch_of(valid, origin=1)) == "taken"
-    assert verdict(1, sent) == verdict(1, offered) == INVALID_BATCH
-    assert verdict(1, body_of("no requests")) == INVALID_BATCH
-    assert verdict(2, named) == verdict(3, named) == Flaw.EVIDENT
-    assert verdict(3, sent) == "dropped", "a proposal that waits in the same queue could name it"
-    bodies.record_commit(named.ref, 1)
-    assert verdict(3, named) == "taken"
-    assert verdict(1, sent, settings_of(spec=scripted_spec(fault_model=FaultModel.CRASH))) == "taken"
-
-
-def test_an_offered_batch_is_taken_if_its_offerer_may_not_have_seen_the_flaw():
-    """A faulty member can send wrongly signed commands to a correct one, and open their session afterwards."""
-    settings, bodies = settings_of(), BodyIndex(0, 4)
-    executor = Executor(Journal(), settings.genesis, verify)
-    opening = batch_of(open_session())
-    (opened,) = executor.execute(opening.ref, opening.blob, 1)
-    forged = replace(envelope(opened.reply.session, 1, [b"x"]), signature=bytes(64))
-    sent, named, offered = (batch_of(forged, origin=origin) for origin in (1, 2, 3))
-    evident = batch_of(forged, replace(open_session(), nonce=b"x" * 16))
-    bodies.want((named.ref,), ())
-    bodies.want_offered((offered.ref, evident.ref), 1)
-    check = partial(validate_requests, settings, verify, 1, bodies=bodies, is_signed=executor.is_signed)
-    assert check(offered).flaw is None
-    assert check(named).flaw is Flaw.IN_SESSION
-    for body in (sent, evident):
-        with pytest.raises(MalformedMessage, match=INVALID_BATCH):
-            check(body)

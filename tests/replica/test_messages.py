@@ -22,6 +22,7 @@ from bftkit.replica.messages import (
     FetchState,
     OfferBodies,
     PeerStatus,
+    Probe,
     SnapshotAvailable,
     SnapshotChunk,
     StableCheckpoint,
@@ -45,7 +46,8 @@ def problem(message) -> str | None:
 
 GOOD_MESSAGES = [
     FetchBodies((b"d" * 32,) * MAX_LISTED),
-    OfferBodies((REF,), 0),
+    OfferBodies((REF,)),
+    Probe(7, is_echo=True),
     VOTE,
     StableCheckpoint(GOOD),
     PeerStatus(0, 0, 0),
@@ -96,9 +98,9 @@ BAD_MESSAGES = [
     FetchBodies(()),
     FetchBodies((b"short",)),
     FetchBodies((b"d" * 32,) * (MAX_LISTED + 1)),
-    OfferBodies((), 0),
-    OfferBodies((REF,) * (MAX_LISTED + 1), 0),
-    *(OfferBodies((REF, ref), 0) for ref in BAD_REFS),
+    OfferBodies(()),
+    OfferBodies((REF,) * (MAX_LISTED + 1)),
+    *(OfferBodies((REF, ref)) for ref in BAD_REFS),
     changed(VOTE, checkpoint=checkpoint_at(0)),
     changed(VOTE, checkpoint=checkpoint_at(5)),
     changed(VOTE, checkpoint=checkpoint_at(-4)),
@@ -147,7 +149,7 @@ def test_every_signature_inside_a_message_is_a_claim():
     assert claims(Commits((ENTRY, changed(ENTRY, proof=CommitProof())), 9)) == three
     for message in (
         FetchBodies(()),
-        OfferBodies((), 0),
+        OfferBodies(()),
         PeerStatus(0, 0, 0),
         FetchCommits(0),
         SnapshotChunk(1, HEAD, 0, b"", ()),

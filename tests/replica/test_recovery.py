@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from bftkit.core.batch import Flaw, make_batch, parse_body
+from bftkit.core.batch import make_batch, parse_body
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable
@@ -32,7 +32,6 @@ from tests.replica.parts import (
     checkpoint_at,
     envelope,
     open_session,
-    scripted_spec,
     settings_of,
     trims,
 )
@@ -59,7 +58,7 @@ def execute_some(host: Host, positions: int) -> None:
     for _ in range(positions):
         position = host.replica.commits.position + 1
         request = open_session() if position == 1 else envelope((1, 0), position, [b"%d" % position], position - 1)
-        body = batch_of(request)
+        body = batch_of(request, number=host.next_number())
         host.hear(1, body)
         host.commit(body)
 
@@ -96,7 +95,7 @@ def test_an_engine_is_told_again_what_was_decided_last_in_every_prefix_of_the_lo
     """Also at the stable checkpoint itself, whose record may be all that is left of its turn."""
     host = fresh()
     for position in range(1, 6):
-        body = body_of(str(position))
+        body = body_of(str(position), number=position)
         host.hear(1, body)
         host.executing = False
         host.commit(body, proof=CommitProof(links=b"%d" % position))
@@ -151,7 +150,7 @@ def test_a_record_that_replaces_earlier_ones_is_all_that_the_engine_gets():
 
 def test_batches_that_are_not_decided_are_offered_to_the_engine_again():
     host = fresh()
-    first, second = body_of("one"), body_of("two")
+    first, second = body_of("one"), body_of("two", number=2)
     host.hear(1, first)
     host.hear(1, second)
     host.commit(first)
@@ -159,7 +158,7 @@ def test_batches_that_are_not_decided_are_offered_to_the_engine_again():
     assert again.uncommitted == (second.ref,)
     again.start()
     assert again.engine.told(BatchesAvailable) == [BatchesAvailable(0, (second.ref,))]
-    assert again.replica.mempool.uncommitted == (second.ref,)
+    assert again.replica.tracks.undecided == (second.ref,)
 
 
 def test_a_body_that_was_still_missing_is_fetched_after_a_restart_and_executed():
@@ -192,7 +191,7 @@ def test_after_two_snapshots_the_log_is_trimmed_and_what_is_left_suffices_for_ei
     assert [snapshot[0].position for snapshot in snapshots if snapshot is not None] == [8, 16, 24, 32]
     below = trims(host)[-1]
     assert below > 1
-    late = body_of("late")
+    late = body_of("late", origin=2)
     host.hear(1, late)
     kept = [record for record in host.records if record.index >= below]
     for snapshot in snapshots[-2:]:
@@ -216,7 +215,7 @@ def test_trimming_spares_the_newest_complete_step_record():
 
 def test_bodies_that_wait_are_written_anew_so_that_the_log_can_be_trimmed():
     host = fresh(snapshot_positions=4)
-    waiting = body_of("waiting")
+    waiting = body_of("waiting", origin=2)
     host.hear(1, waiting)
     for stable in (4, 8, 12, 16, 20):
         execute_some(host, 4)
@@ -234,7 +233,7 @@ def test_bodies_that_wait_are_written_anew_so_that_the_log_can_be_trimmed():
 
 def test_a_batch_that_is_decided_again_and_again_does_not_keep_the_log_from_being_trimmed():
     host = fresh(snapshot_positions=4)
-    old = body_of("old")
+    old = body_of("old", origin=2)
     host.hear(1, old)
     execute_some(host, 1)
     lengths = []
@@ -280,9 +279,9 @@ def test_who_has_diverged_compares_again_when_the_log_is_executed_once_more():
     assert healed.replica.commits.executed == 6
 
 
-def test_of_epochs_before_that_of_the_snapshot_only_bodies_and_what_was_decided_count():
-    """At the end of the epoch itself, and behind it, a batch may wait still."""
-    bodies, link = [body_of(text) for text in ("done", "cut", "behind", "waits")], link_from(governed())
+def test_nothing_is_left_of_epochs_before_that_of_the_snapshot():
+    texts, link = ("done", "cut", "behind", "waits"), link_from(governed())
+    bodies = [body_of(text, number=number) for number, text in enumerate(texts, 1)]
     records = [
         *(LoggedRecord(index, RecordKind.BODY, 0, body.header + bytes(body.blob)) for index, body in enumerate(bodies)),
         *(
@@ -294,33 +293,20 @@ def test_of_epochs_before_that_of_the_snapshot_only_bodies_and_what_was_decided_
     ]
     snapshot = certified(checkpoint_at(12, 10)), MerkleRoot(100, 262_144, bytes(32))
     recovered = recover(place(0), snapshot, records, 14, links=(link,), find_engine=SPECS.__getitem__)
-    assert recovered.uncommitted == tuple(body.ref for body in bodies[1:])
-    assert (recovered.replica.settings.epoch, recovered.replica.transitions) == (1, (link,))
-    assert recovered.replica.commits.position == 12
+    assert (recovered.tracks.undecided, len(recovered.bodies)) == ((), 0)
+    assert (recovered.settings.epoch, recovered.transitions) == (1, (link,))
+    assert recovered.commits.position == 12
 
 
-def test_nothing_that_was_decided_waits_again_after_a_restart_behind_the_end_of_its_epoch():
+def test_no_batch_waits_after_a_restart_behind_the_end_of_its_epoch():
     net = Journey()
     for text in ("one", "two", "three"):
         net.fill(text)
-    waiting = net.share("waiting")
+    net.share("waiting")
     net.change(config=next_config(net.genesis, members=governed(5).config.members))
     assert net[0].saved is not None
     assert net[0].saved[0].position == net[0].replica.commits.position, "the state is kept for the new member"
-    assert net[0].restarted().uncommitted == (waiting.ref,)
-
-
-def test_an_old_command_is_kept_that_came_when_its_epoch_was_over():
-    """Its origin was still in the old epoch, and a leader of this one may have proposed it: replicas must keep it."""
-    here, late = (make_batch(0, number, [b"\xc0"], 1, control=True) for number in (1, 2))
-    records = [
-        LoggedRecord(1, RecordKind.BODY, 0, here.header + bytes(here.blob)),
-        LoggedRecord(2, RecordKind.EPOCH_TRANSITION, 0, canonical(link_from(governed()))),
-        LoggedRecord(3, RecordKind.BODY, 1, late.header + bytes(late.blob)),
-    ]
-    recovered = recover(place(0), None, records, 4, find_engine=SPECS.__getitem__)
-    assert recovered.uncommitted == (late.ref,)
-    assert not recovered.replica.bodies.is_known(here.ref.digest)
+    assert net[0].restarted().uncommitted == ()
 
 
 def test_records_of_an_epoch_to_which_nothing_leads_are_corruption():
@@ -349,24 +335,20 @@ def test_handoffs_that_were_recorded_together_count_only_where_the_last_one_is_t
         for index, link in enumerate((out, out, back), 1)
     ]
     for kept, links in ((1, ()), (2, ()), (3, (out, back))):
-        replica = recover(place(4, genesis), None, records[:kept], kept + 1, find_engine=SPECS.__getitem__).replica
+        replica = recover(place(4, genesis), None, records[:kept], kept + 1, find_engine=SPECS.__getitem__)
         assert (replica.settings.epoch, replica.transitions) == (len(links), links)
 
 
-@pytest.mark.parametrize(("engine", "is_trusted"), [("scripted", False), ("trusting", True)])
-def test_undecided_batches_are_verified_again_unless_members_trust_each_other(engine, is_trusted):
-    body, asked = body_of("waiting"), []
-    records = [LoggedRecord(1, RecordKind.BODY, 0, body.header + body.blob)]
-    recover(settings_of(spec=SPECS[engine]), None, records, 2, has_executed=lambda *question: asked.append(question))
-    assert asked == [(body.ref, body.blob, is_trusted)]
-
-
-def test_bodies_that_a_later_member_offers_are_wanted_after_a_restart_too():
+def test_bodies_are_requested_from_a_later_member_after_a_restart_too():
     genesis = governed(4)
     larger = change_of(genesis, next_config(genesis, members=governed(5).config.members))
     records = [LoggedRecord(1, RecordKind.EPOCH_TRANSITION, 0, canonical(link_from(genesis, larger)))]
-    recovered = recover(place(0, genesis), None, records, 2, find_engine=SPECS.__getitem__)
-    assert [send.to for send in recovered.replica.bodies.want_offered((body_of("new").ref,), 4)] == [4]
+    bodies, ref = (
+        recover(place(0, genesis), None, records, 2, find_engine=SPECS.__getitem__).bodies,
+        body_of("new").ref,
+    )
+    bodies.want((ref,), ())
+    assert [send.to for _ in range(3) for send in bodies.ask_again(0, {ref.digest})] == [2, 3, 4]
 
 
 @pytest.mark.parametrize(
@@ -393,6 +375,7 @@ def test_a_stored_body_is_split_where_its_header_ends(number):
     for body in (
         make_batch(number, 1, [b"\xc0"], 1),
         make_batch(0, number, [b"\xc0"], 1, number=number),
+        make_batch(0, 1, [], 0, number=number, signer=(b"domain", lambda statement: bytes(64))),
         make_batch(0, 1, [b"\xc0" * 3], max(number, 1), control=True),
     ):
         header, blob = split_body(body.header + bytes(body.blob))
@@ -413,38 +396,3 @@ def test_what_was_let_go_before_a_restart_does_not_count_as_decided_after_it():
     again = host.restarted()
     assert not again.replica.bodies.is_committed(digest)
     assert all(ref.digest != digest for ref in again.uncommitted)
-
-
-class ExaminingHost(Host):
-    """A host that asks its executor which batches can have no effect any more, as a node does at its start."""
-
-    def recover(self, base, next_index):
-        return recover(self.settings, base, self.records, next_index, has_executed=self.executor.has_executed)
-
-
-@pytest.mark.parametrize("restarts", [False, True])
-def test_a_restart_does_not_shorten_how_long_an_invalid_batch_is_kept(restarts):
-    """The log does not say that a batch is invalid, so a restart finds that out anew, at the snapshot's position."""
-    host = Host(settings_of(tuning=ReplicaTuning(snapshot_positions=4), spec=scripted_spec(window=8)))
-    host.start()
-
-    def save_snapshots(*positions: int) -> None:
-        for position in positions:
-            execute_some(host, position - host.replica.commits.position)
-            make_stable(host, position)
-            assert host.saved is not None
-            assert host.saved[0].position == position
-
-    save_snapshots(4, 8)
-    execute_some(host, 3)
-    forged = batch_of(msgspec.structs.replace(envelope((1, 0), 12, [b"forged"]), signature=bytes(64)))
-    host.hear(1, msgspec.structs.replace(forged, flaw=Flaw.IN_SESSION))
-    host.do(Broadcast(Vote(0, 19, forged.ref.digest)))
-    if restarts:
-        host = ExaminingHost(host.settings, records=host.records, snapshot=host.saved)
-        host.start()
-        assert not host.uncommitted
-    save_snapshots(12, 16, 20, 24)
-    assert host.replica.bodies.holds(forged.ref), "position 19 may name it, and is within a window of the snapshot"
-    save_snapshots(28)
-    assert not host.replica.bodies.holds(forged.ref)

@@ -38,7 +38,7 @@ def parts(
     executor = Executor(Journal(), first, verify)
     executor.height = snapshot.checkpoint.height
     executor.changes = ChangeStateMachine(ChangeState(len(links)))
-    return recovered.replica, executor
+    return recovered, executor
 
 
 def problem_of(first: Genesis, replica: Replica, executor: Executor) -> str | None:
@@ -66,8 +66,8 @@ def test_a_member_that_joined_later_has_its_own_first_epoch():
 def test_every_prefix_of_a_log_fits_an_empty_state():
     host = Host(settings_of())
     host.start()
-    for _ in range(3):
-        body = batch_of(open_session())
+    for number in (1, 2, 3):
+        body = batch_of(open_session(), number=number)
         host.hear(1, body)
         host.commit(body)
     for length in range(len(host.records) + 1):

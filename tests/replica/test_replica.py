@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import (
     BatchesAvailable,
@@ -35,7 +36,6 @@ from bftkit.execution.requests import OVERLOADED, Reply, SessionOpened
 from bftkit.replica.inputs import Executed, Submission
 from bftkit.replica.messages import (
     CheckpointVote,
-    Commits,
     FetchBodies,
     OfferBodies,
     SnapshotAvailable,
@@ -46,7 +46,6 @@ from bftkit.replica.records import RecordKind, StepRecord
 from bftkit.replica.reports import (
     AccusedReport,
     DivergedReport,
-    QuotaFullReport,
     RejectedReport,
     UnsignedReport,
     ViewReport,
@@ -206,34 +205,12 @@ def test_a_body_is_available_at_once_and_what_the_engine_says_of_it_waits_for_th
     assert host.engine.told(BatchesAvailable) == [BatchesAvailable(0, (body.ref,))]
 
 
-def test_a_body_comes_from_its_origin_or_is_wanted():
-    host = fresh()
-    foreign = body_of("foreign", origin=2)
-    host.hear(1, foreign)
-    assert not host.replica.bodies.is_known(foreign.ref.digest)
-    host.do(FetchBatches((foreign.ref,), (3,)))
-    host.hear(1, foreign)
-    assert host.replica.bodies.holds(foreign.ref)
-
-
 def test_a_body_twice_is_stored_once():
     host = fresh()
     body = body_of("one")
     host.hear(1, body)
     host.hear(1, body)
     assert [record.kind for record in host.records] == [RecordKind.BODY]
-
-
-def test_an_origin_beyond_its_quota_is_refused_but_what_is_wanted_is_taken():
-    host = fresh(origin_batches=2)
-    bodies = [body_of(f"batch {number}") for number in range(4)]
-    for body in bodies[:3]:
-        host.hear(1, body)
-    assert not host.replica.bodies.is_known(bodies[2].ref.digest)
-    assert len(host.of(QuotaFullReport)) == 1
-    host.do(FetchBatches((bodies[3].ref,), (1,)))
-    host.hear(1, bodies[3])
-    assert host.replica.bodies.holds(bodies[3].ref)
 
 
 def test_what_is_held_already_is_available_at_once():
@@ -284,7 +261,7 @@ def test_who_asks_for_what_is_gone_is_offered_the_snapshot():
 
 def test_a_decided_position_waits_for_its_body_and_those_behind_it_wait_too():
     host = fresh()
-    late, early = batch_of(open_session()), batch_of(open_session(nonce=b"2" * 16))
+    late, early = batch_of(open_session()), batch_of(open_session(nonce=b"2" * 16), number=2)
     proof = CommitProof(QuorumCertificate.of(Statement("v", 0, 1, A), {2: SIGNATURE, 3: SIGNATURE}, 4))
     host.hear(1, early)
     host.commit(late, proof=proof)
@@ -327,35 +304,21 @@ def test_the_engine_offers_to_others_only():
 def test_an_offered_batch_that_is_unknown_is_fetched_from_who_offers():
     host = fresh()
     body = body_of("one", origin=2)
-    host.hear(3, OfferBodies((body.ref,), 0))
+    host.hear(3, OfferBodies((body.ref,)))
     assert [to for to, _ in host.messages(FetchBodies)] == [3]
     host.hear(3, body)
     assert host.replica.bodies.holds(body.ref)
-    host.hear(3, OfferBodies((body.ref,), 0))
+    host.hear(3, OfferBodies((body.ref,)))
     assert len(host.messages(FetchBodies)) == 1
 
 
-def test_an_offered_batch_that_was_decided_is_answered_with_the_proof():
-    host = fresh()
-    body = body_of("one")
-    host.hear(1, body)
-    host.commit()
-    proof = CommitProof(None, b"links")
-    host.commit(body, proof=proof)
-    host.hear(3, OfferBodies((body.ref,), 0))
-    ((to, answer),) = host.messages(Commits)
-    assert to == 3
-    assert [(entry.position, entry.refs, entry.proof) for entry in answer.entries] == [(2, (body.ref,), proof)]
-    assert host.messages(FetchBodies) == []
-
-
 def test_a_byzantine_member_cannot_fill_memory_with_offers():
-    host = fresh(origin_batches=1000)
+    host = fresh()
     for start in range(0, 2000, 200):
         digests = [number.to_bytes(32, "big") for number in range(start, start + 200)]
         refs = [msgspec.structs.replace(body_of("x").ref, digest=digest) for digest in digests]
-        host.hear(3, OfferBodies(tuple(refs), 0))
-    assert len(host.replica.bodies.missing) <= 64
+        host.hear(3, OfferBodies(tuple(refs)))
+    assert not host.replica.bodies.missing
 
 
 # --- Clients ---------------------------------------------------------------------------------------------------------
@@ -380,7 +343,7 @@ def test_commands_run_from_submission_to_reply():
         host.commit(*host.engine.told(BatchesAvailable)[-1].refs)
     assert isinstance(host.answers[-1].reply, Reply)
     assert host.answers[-1].reply.results == (b"1:a", b"2:b")
-    assert host.replica.mempool.idle
+    assert not (host.replica.mempool.known_requests or host.replica.tracks.pending)
 
 
 def test_too_much_is_refused_with_a_time_and_too_large_without():
@@ -449,10 +412,9 @@ def test_a_certificate_for_what_is_not_executed_yet_waits():
     for _ in range(4):
         host.commit()
     roots = host.executor.roots()
-    checkpoint = checkpoint_at(4, 0)
     own = host.replica.commits.roots_at(4)
     assert own is not None
-    good = certified(msgspec.structs.replace(checkpoint, log_root=own[1], state_root=roots[0], sessions_root=roots[1]))
+    good = certified(Checkpoint(4, 0, own[1], *roots, own[2]))
     host.hear(1, StableCheckpoint(good))
     assert host.replica.checkpoints.stable.position == 0
     host.step(Executed(0, 4, *roots))

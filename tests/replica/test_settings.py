@@ -3,11 +3,10 @@
 import msgspec
 import pytest
 
-from bftkit.config.loader import LONGEST_BATCH_BYTES
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Genesis
 from bftkit.core.leader_schedule import schedule_of
-from bftkit.replica.settings import InstalledApplication, ReplicaSettings, ReplicaTuning
+from bftkit.replica.settings import InstalledApplication, ReplicaSettings
 from tests.replica.parts import Options, genesis_of, scripted_spec
 
 
@@ -50,9 +49,3 @@ def test_the_application_leaves_the_rest_of_the_settings_as_it_is():
     settings.context = msgspec.structs.replace(settings.context, leaders=schedule_of([1, 2, 1, 1]))
     assert vars(settings.running(installed)) == vars(settings) | {"application": installed}
     assert settings.application is None
-
-
-def test_all_that_a_correct_member_has_on_its_way_fits_into_its_quota():
-    tuning = ReplicaTuning()
-    assert tuning.max_batches_in_flight < tuning.origin_batches
-    assert tuning.max_batches_in_flight * LONGEST_BATCH_BYTES < tuning.origin_bytes

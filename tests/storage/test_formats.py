@@ -52,12 +52,14 @@ def start(folder: Path) -> Expected:
     with open_log(storage, LOG_DIRECTORY, identity_of(genesis, MEMBER), None) as log:
         records = [LoggedRecord(item.index, item.kind, item.epoch, item.payload) for item in log.records()]
         state = open_state(executor, storage, SystemClock())
-        replica = recover_replica(settings, executor, state, records, log.next_index, load_engine).replica
+        replica = recover_replica(settings, executor, state, records, log.next_index, load_engine)
         payloads = BodyCache(log)
         for digest, index in replica.bodies.indices():
             payloads.recovered(digest, index)
         stage = ApplyLoop(executor, payloads, state, SystemClock(), lambda outcome: None)
-        stage.work([output for output in replica.start(0) if type(output) is Execute])
+        stage.work(
+            [output for output in replica.start(0, lambda settings, statement: bytes(64)) if type(output) is Execute]
+        )
     config = replica.settings.genesis.config
     roots = [root.hex() for root in executor.roots()]
     return Expected(config.epoch, config.engine, executor.height, application.total, *roots)

@@ -53,6 +53,8 @@ class AuditAction(Enum):
     """An epoch with another configuration has begun: engine, members, keys or operators."""
     MEMBER_ACCUSED = "member.accused"
     """A member has signed two contradicting statements (equivocation); both are in the entry."""
+    BATCH_INVALID = "batch.invalid"
+    """A member has signed a batch with a malformed or forged request; its signature is in the entry."""
     DISK_ROLLED_BACK = "disk.set_back"
     """The disk of this node was restored from a backup: a peer holds a newer signature. The node stops voting."""
     ACCESS_REFUSED = "access.refused"
@@ -80,6 +82,7 @@ CONTROLS: dict[AuditAction, str] = {
     AuditAction.CHANGE_EXPIRED: "A.8.32",
     AuditAction.EPOCH_BEGUN: "A.8.32",
     AuditAction.MEMBER_ACCUSED: "A.5.28",
+    AuditAction.BATCH_INVALID: "A.5.28",
     AuditAction.DISK_ROLLED_BACK: "A.8.13",
     AuditAction.ACCESS_REFUSED: "A.8.5",
     AuditAction.LOG_CUT: "A.8.15",

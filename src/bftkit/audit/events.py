@@ -1,11 +1,13 @@
 """Turn reconfigurations and evidence of Byzantine behaviour into audit events: who, what, and with which outcome."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import sha256
 from typing import Any
 
 import msgspec
 
 from bftkit.audit.entry import Actor, Anchor, AuditAction, Event
+from bftkit.core.batch import BatchBody, batch_statement, decode_header
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import sorted_by_name
@@ -169,6 +171,32 @@ def member_accused(config: EpochConfig, evidence: Evidence) -> Event:
     }
     actor = Actor("member", member.name, member.public_key.hex())
     return Event(AuditAction.MEMBER_ACCUSED, f"{kind} at position {position}", (actor,), details=details)
+
+
+def batch_invalid(config: EpochConfig, height: int, body: BatchBody) -> Event:
+    """Return the event of an invalid batch, with what its origin has signed. The log has the batch at this height."""
+    member = config.membership().replicas[body.ref.origin]
+    details = {"height": height, "header": body.header.hex(), "blob": sha256(body.blob).hexdigest()}
+    actor = Actor("member", member.name, member.public_key.hex())
+    return Event(
+        AuditAction.BATCH_INVALID, f"batch {body.ref.number} of epoch {config.epoch}", (actor,), details=details
+    )
+
+
+def batch_problem(chain: Sequence[Genesis], actor: Actor, details: Mapping[str, Any]) -> str | None:
+    """Return why an audit entry does not prove that a member has signed a batch in one of these epochs, or None."""
+    try:
+        header, blob_digest = decode_header(bytes.fromhex(details["header"])), bytes.fromhex(details["blob"])
+        member = chain[header.epoch].config.membership().replicas[header.origin]
+    except (LookupError, TypeError, ValueError, msgspec.DecodeError):
+        return "the batch cannot be read"
+    statement = batch_statement(chain[header.epoch].domain(), header, blob_digest)
+    is_signed = verify(member.public_key, statement, header.signature)
+    return (
+        None
+        if is_signed and (member.name, member.public_key.hex()) == (actor.name, actor.key)
+        else f"{actor.name} has not signed the batch"
+    )
 
 
 def evidence_problem(genesis: Genesis, actor: Actor, details: Mapping[str, Any]) -> str | None:

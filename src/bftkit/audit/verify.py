@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from bftkit.audit.entry import Anchor, AuditAction, AuditChain, AuditEntry, BrokenLine, anchors_problem
-from bftkit.audit.events import evidence_problem, start_anchor
+from bftkit.audit.events import batch_problem, evidence_problem, start_anchor
 from bftkit.core.epoch import Genesis
 from bftkit.reconfig.epoch_chain import EpochTransition
 
@@ -67,7 +67,7 @@ class History:
         self._note(anchor, log)
         if anchor.epoch >= len(self._chain):
             return None
-        return self._range_problem(anchor) or self._equivocation_problem(entry)
+        return self._range_problem(anchor) or self._evidence_problem(entry)
 
     def _note(self, anchor: Anchor, source: str) -> None:
         for place in _places(anchor):
@@ -82,11 +82,13 @@ class History:
             return f"epoch {anchor.epoch} ended with height {begins[-1]}, and did not reach height {anchor.height}"
         return None
 
-    def _equivocation_problem(self, entry: AuditEntry) -> str | None:
-        if entry.action is not AuditAction.MEMBER_ACCUSED:
+    def _evidence_problem(self, entry: AuditEntry) -> str | None:
+        if entry.action not in (AuditAction.MEMBER_ACCUSED, AuditAction.BATCH_INVALID):
             return None
         if len(entry.actors) != 1:
-            return "the evidence of equivocation names no member"
+            return "the evidence names no member"
+        if entry.action is AuditAction.BATCH_INVALID:
+            return batch_problem(self._chain, entry.actors[0], entry.details)
         problem = evidence_problem(self._chain[entry.anchor.epoch], entry.actors[0], entry.details)
         return None if problem is None else f"the evidence of equivocation is not valid: {problem}"
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Container, Iterable
 
 import msgspec
 
+from bftkit.core.batch import MAX_ENVELOPE_COMMANDS
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ClientError, NotReady, Overloaded
@@ -27,7 +28,7 @@ class SessionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Bounds and delays of a client session; clients of one group may use different ones."""
 
     run_commands: int = 256
-    """Most commands in one envelope."""
+    """Most commands in one envelope; more than 4,096 count as that."""
     run_bytes: int = 262_144
     """Most bytes of commands in one envelope; a longer command is sent alone."""
     window: int = 65_536
@@ -42,7 +43,7 @@ class SessionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     def fitting(self, limits: Limits) -> "SessionPolicy":
         """Return this policy within a group's limits: an envelope must fit into a batch and the session's window."""
         window = min(self.window, limits.session_window)
-        commands = min(self.run_commands, window)
+        commands = min(self.run_commands, window, MAX_ENVELOPE_COMMANDS)
         room = max(1, limits.max_batch_bytes - ENVELOPE_BYTES - COMMAND_HEADER_BYTES * commands)
         return msgspec.structs.replace(self, run_commands=commands, run_bytes=min(self.run_bytes, room), window=window)
 

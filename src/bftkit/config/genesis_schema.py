@@ -134,6 +134,10 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
             le=1 << 30,
         ),
     ] = _LIMITS.session_reply_bytes
+    open_batches: Annotated[
+        int,
+        key("Batches of one member that may be under way. Long links need more.", CLUSTER_CHANGE, ge=1, le=16),
+    ] = _LIMITS.open_batches
 
     def limits(self) -> Limits:
         """Return these limits as the replica takes them."""

@@ -3,7 +3,7 @@
 Everything in this package is pure: no I/O, no clock, no randomness, no logging.
 """
 
-from bftkit.core.batch import BatchRef, CommittedBatch, batch_digest
+from bftkit.core.batch import BatchRef, CommittedBatch
 from bftkit.core.batch_queue import PendingBatches
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
@@ -40,7 +40,6 @@ __all__ = [
     "SigningRule",
     "Statement",
     "VoteTally",
-    "batch_digest",
     "certificate_problem",
     "statement_bytes",
 ]

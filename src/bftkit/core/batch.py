@@ -1,28 +1,52 @@
-"""Batches of client commands, and the references by which engines order them.
+"""Batches of client commands, the references by which engines order them, and their prices.
 
-A batch body is a header followed by a blob. The header names the replica that made the batch and the number of
-commands; the blob is a msgpack array of client requests, which is not decoded before execution. The digest covers both,
-so a reference whose digest matches a body describes that body correctly.
+A batch body is a header followed by a blob. The header says which member made the batch in which epoch, gives it a
+number, and has that member's signature. The blob is a msgpack array of client requests, which is not decoded before
+execution.
 """
 
-from collections.abc import Sequence
-from enum import Enum, auto
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 
 import msgspec
 
-from bftkit.core.ids import DIGEST_BYTES, ReplicaIndex, canonical
+from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
+
+REF_BYTES = 101
+"""Upper limit for the encoded size of a reference that `ref_problem` accepts."""
+
+BATCH_US = 150
+"""Microseconds to store, to order and to execute a batch, without its requests. Estimated from a profile of a flood of
+batches with one request."""
+
+REQUEST_US = 80
+"""Microseconds to verify, execute and answer one request, without its commands. Measured with reads that fail."""
+
+STORED_BYTES_PER_US = 64
+"""Bytes of a batch that are received, logged, decoded, executed and later deleted in one microsecond."""
+
+COMMAND_BYTES = 128
+"""A shorter command costs as much as one of this length: about what the simplest state machine needs for it."""
+
+FULL_US = 10_000
+"""Price of a full batch: about 120 requests, or 4,800 short commands, or 512 KiB."""
+
+MAX_ENVELOPE_COMMANDS = 4_096
+"""Most commands that a client may sign together. So many fit into a full batch."""
+
+_MAX_NUMBER = 2**63
+_MAX_COUNT = 2**32
 
 
 # `gc=False` here and in the messages: these objects cannot be part of a reference cycle, so the garbage collector need
 # not track the many thousands of them that a loaded replica holds.
 class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The digest and size of a batch. Engines order these references, never the commands."""
+    """The identity and size of a batch. Engines order these references, never the commands."""
 
     digest: bytes
-    """SHA-256 over header and blob, 32 bytes."""
+    """SHA-256 over the other fields, 32 bytes."""
     origin: ReplicaIndex
-    """The member that made the batch. The batch counts against the quota of this member."""
+    """The member that made the batch."""
     count: int
     """Number of commands in the batch, as its header states it; 0 in a batch that only fills a position."""
     size: int
@@ -30,28 +54,25 @@ class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     control: bool = False
     """Whether the batch holds one reconfiguration command, which the replica itself interprets, and no client
     requests."""
+    epoch: int = 0
+    """The epoch in which it was made. No other one orders it."""
+    number: int = 0
+    """Its place among the batches of its origin in that epoch, from 1. Each number takes effect once."""
+    content: bytes = b""
+    """SHA-256 over header and blob."""
 
 
 class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """First part of a batch body."""
+    """First part of a batch body; `BatchRef` explains the fields."""
 
     epoch: int
-    """The epoch whose membership `origin` refers to."""
     origin: ReplicaIndex
     count: int
     control: bool = False
     number: int = 0
-    """Counter of the origin, different for each of its batches, so that the same commands sent again form another
-    batch."""
-
-
-class Flaw(Enum):
-    """Why the requests in a batch are invalid."""
-
-    EVIDENT = auto()
-    """Every member sees it: the batch is malformed, or a request is not signed by the key that it names."""
-    IN_SESSION = auto()
-    """Commands are not signed by the owner of their session. Only members that know the session see that."""
+    # The digest covers it, so no member can pass on a batch with another signature than its origin gave it.
+    signature: bytes = b""
+    """The origin's signature of `batch_statement`; empty in an epoch that tolerates no Byzantine member."""
 
 
 # Replica and engine only handle references. The node keeps the bodies, in memory or in its log.
@@ -63,8 +84,6 @@ class BatchBody(msgspec.Struct, frozen=True, gc=False):
     """Canonical encoding of `BatchHeader`."""
     blob: bytes | memoryview
     """Msgpack array of encoded client requests."""
-    flaw: Flaw | None = None
-    """What its receiver has found wrong with its requests. This is neither sent nor stored."""
 
 
 class CommittedBatch(msgspec.Struct, frozen=True, gc=False):
@@ -88,24 +107,35 @@ _SHORTEST_COMMAND_BYTES = 2
 _header_decoder = msgspec.msgpack.Decoder(BatchHeader)
 
 
-def batch_digest(header: bytes, blob: bytes | memoryview) -> bytes:
-    """Return the digest of a batch body, without copying its blob."""
-    # No length separates the two parts. The header is one msgpack array, which ends at a defined place, and
-    # `parse_body` rejects any byte behind it. So no other header and blob have the same bytes when joined.
-    state = sha256(header)
-    state.update(blob)
-    return state.digest()
+def batch_statement(domain: bytes, header: BatchHeader, blob_digest: bytes) -> bytes:
+    """Return the bytes that an origin signs; `domain` is `Genesis.domain()` of the epoch, `blob_digest` a SHA-256."""
+    # No `Statement`: two of those for one slot prove a fault, but after a crash a correct origin may reuse a number.
+    fields = header.origin, header.count, header.control, header.number, blob_digest
+    return b"bftkit/batch\x00" + domain + canonical(fields)
 
 
 def make_batch(
-    epoch: int, origin: ReplicaIndex, envelopes: Sequence[bytes], count: int, *, control: bool = False, number: int = 0
+    epoch: int,
+    origin: ReplicaIndex,
+    envelopes: Sequence[bytes],
+    count: int,
+    *,
+    control: bool = False,
+    number: int = 1,
+    signer: tuple[bytes, Callable[[bytes], bytes]] | None = None,
 ) -> BatchBody:
-    """Build a batch body from encoded client requests that hold `count` commands in all."""
-    header = canonical(BatchHeader(epoch, origin, count, control, number))
+    """Build a batch body from encoded client requests that hold `count` commands in all.
+
+    `signer` is the epoch's domain, and the function that signs with the origin's key.
+    """
+    fields = BatchHeader(epoch, origin, count, control, number)
     # The requests arrive encoded. An array header before them gives the same bytes as encoding the list, without
     # decoding what each client has signed.
     blob = array_header(len(envelopes)) + b"".join(envelopes)
-    return BatchBody(BatchRef(batch_digest(header, blob), origin, count, len(blob), control), header, blob)
+    if signer is not None:
+        domain, sign = signer
+        fields = msgspec.structs.replace(fields, signature=sign(batch_statement(domain, fields, sha256(blob).digest())))
+    return _body(fields, canonical(fields), blob)
 
 
 def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
@@ -121,10 +151,24 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     # same header always has the same digest.
     if canonical(parsed) != header:
         raise ValueError("batch header is not in canonical form")
-    if parsed.origin < 0 or parsed.count < 0 or parsed.epoch < 0 or parsed.number < 0:
+    is_negative = min(parsed.origin, parsed.count, parsed.epoch, parsed.number) < 0
+    if is_negative or len(parsed.signature) not in (0, SIGNATURE_BYTES):
         raise ValueError("batch header is out of range")
-    ref = BatchRef(batch_digest(header, blob), parsed.origin, parsed.count, len(blob), parsed.control)
-    return BatchBody(ref, header, blob)
+    return _body(parsed, header, blob)
+
+
+def _body(fields: BatchHeader, header: bytes, blob: bytes | memoryview) -> BatchBody:
+    # No length separates the two parts. The header is one msgpack array, which ends at a defined place, and
+    # `parse_body` rejects any byte behind it. So no other header and blob have the same bytes when joined.
+    content = sha256(header)
+    content.update(blob)
+    rest = fields.origin, fields.count, len(blob), fields.control, fields.epoch, fields.number, content.digest()
+    return BatchBody(BatchRef(sha256(canonical(rest)).digest(), *rest), header, blob)
+
+
+def matches_digest(ref: BatchRef) -> bool:
+    """Return whether the digest of a reference is that of its other fields. No body is needed to see that."""
+    return ref.digest == sha256(canonical(msgspec.structs.astuple(ref)[1:])).digest()
 
 
 def decode_header(header: bytes | memoryview) -> BatchHeader:
@@ -160,16 +204,28 @@ def most_commands(ref: BatchRef) -> int:
     return min(ref.count, ref.size // _SHORTEST_COMMAND_BYTES)
 
 
+def price_us(requests: int, commands: int, size: int) -> int:
+    """Return the microseconds that a batch of `size` bytes costs each member, at the prices of this file."""
+    return BATCH_US + requests * REQUEST_US + max(size, commands * COMMAND_BYTES) // STORED_BYTES_PER_US
+
+
+def full_us(max_bytes: int) -> int:
+    """Return the highest price of a batch where batches may have `max_bytes`: one request of that length must fit."""
+    return max(FULL_US, price_us(1, 0, max_bytes))
+
+
 def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
     """Return why a batch reference from a peer is malformed, or None."""
-    if len(ref.digest) != DIGEST_BYTES:
+    if len(ref.digest) != DIGEST_BYTES or len(ref.content) > DIGEST_BYTES:
         return "a batch digest has the wrong length"
     # Engines use the origin as an index, see `PendingBatches.add`. There a large number from a Byzantine peer would
     # raise, and a negative one would put the batch into the queue of another member.
     if not 0 <= ref.origin < members:
         return "a batch names an origin that is no member"
-    if ref.count < 0 or not 0 < ref.size <= max_bytes:
+    if not (0 <= ref.count < _MAX_COUNT and 0 < ref.size <= max_bytes):
         return "a batch is empty or too large"
+    if not (0 <= ref.epoch < _MAX_COUNT and 0 <= ref.number < _MAX_NUMBER):
+        return "the epoch or the number of a batch is out of range"
     return None
 
 

@@ -12,7 +12,7 @@ LITTLE_BYTES = 8_192
 class PendingBatches:
     """Batches that wait to be ordered: first in, first out for each origin, round robin among origins.
 
-    Nothing is dropped here. The replica's mempool limits how many batches of one origin it passes to the engine.
+    Nothing is dropped here. The replica limits how many batches of one origin it passes to the engine.
     """
 
     __slots__ = ("_by_digest", "_next_origin", "_queues")

@@ -24,12 +24,14 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Digest of the application's state."""
     sessions_root: bytes
     """Digest of the client sessions and of pending reconfigurations, which are part of the replicated state too."""
+    tracks: bytes = b""
+    """The numbers of each origin's batches that are used in this epoch, see `bftkit.replica.batching.used_numbers`."""
 
     @property
     def content(self) -> bytes:
         """Return the digest that stands in the statement of a checkpoint vote."""
         # The position is missing here because the statement itself contains it.
-        return digest_of("checkpoint", (self.height, self.log_root, self.state_root, self.sessions_root))
+        return digest_of("checkpoint", (self.height, self.log_root, self.state_root, self.sessions_root, self.tracks))
 
     def statement(self) -> Statement:
         """Return the statement that a replica signs once it has executed everything up to this position."""

@@ -272,7 +272,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
     """Whether the other members go on when the leader fails. If not, the conformance kit lists `without-leader` as not
     applicable. `min_faults` and `cluster status` still count only the members."""
     suspects_leaders: bool = False
-    """Whether the engine gets `SuspectLeader`. If not, only its timeouts replace a leader that costs too much."""
+    """Whether the engine gets `SuspectLeader`. If not, only its timeouts replace a leader that is slow."""
 
     def __post_init__(self) -> None:
         # With these defaults, a replica would accept forged votes and decisions.

@@ -25,6 +25,8 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How far the sequence numbers of a session may run ahead of the last result that the client acknowledged."""
     session_reply_bytes: int = 4_194_304
     """Bytes of results stored for one session until its client acknowledges them."""
+    open_batches: int = 6
+    """Batches of one member that may wait for their decision or their execution."""
 
 
 class Operators(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

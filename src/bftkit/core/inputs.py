@@ -37,8 +37,8 @@ class BatchesAvailable(msgspec.Struct, frozen=True, gc=False):
     refs: tuple[BatchRef, ...]
     # Only the replica knows for how long it keeps its decisions, so an engine could take such a batch for a new one.
     decided: bool = False
-    """True if the engine requested these batches with `FetchBatches` and they are decided already, or invalid. A
-    proposal may name them, but the engine must neither propose them nor watch that they are ordered."""
+    """True if these batches need no decision: they have one, or another batch has taken their number. A proposal may
+    name them, but the engine must not propose them or watch that they are ordered, and stops that if it has begun."""
 
 
 class TimerFired(msgspec.Struct, frozen=True, gc=False):
@@ -100,7 +100,7 @@ class TransferLeadership(msgspec.Struct, frozen=True, gc=False):
 
 
 class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
-    """Do not wait for this leader: it has caused too much work, and the node delays its proposals or batches."""
+    """Do not wait for this leader: it is too slow, or has named batches that no correct leader would name."""
 
     now: int
     member: ReplicaIndex

@@ -95,9 +95,8 @@ class FetchBatches(msgspec.Struct, frozen=True, gc=False):
     sources: tuple[ReplicaIndex, ...]
     """Members that may have them, in the order in which they are asked."""
     proposer: ReplicaIndex | None = None
-    """The member whose new proposal names them. It pays for missing ones; without a proposer the first source does. It
-    also pays for decided ones, which would be executed again: beyond its allowance, they must be requested again later.
-    No member pays if this is the replica itself."""
+    """The member whose new proposal names them. A Byzantine fault-tolerant engine must give it: the replica then
+    answers only once the batches have their turn, and takes one batch for each number from each proposer."""
 
 
 # PBFT §4.1: a replica that is not the primary relays requests to it. If the primary does not order them, the replica

@@ -5,14 +5,14 @@ correct replicas return the same results and reach the same state roots.
 """
 
 from bisect import bisect_right, insort
-from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
+from itertools import starmap
 from typing import Protocol
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, BatchRef, CommittedBatch
+from bftkit.core.batch import BatchRef, CommittedBatch
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
@@ -23,7 +23,6 @@ from bftkit.execution.library_rows import LibraryRows, library_changes
 from bftkit.execution.ordered_queries import BatchReads, is_well_formed
 from bftkit.execution.requests import (
     AnyReply,
-    AnyRequest,
     OpenSession,
     ReadRequest,
     Reason,
@@ -51,9 +50,6 @@ from bftkit.execution.user_code import CommandRunner, ReportFailure, call
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, decode_control
 from bftkit.state.rows import Rows
 from bftkit.state.stream import Trees
-
-VERDICTS_KEPT = 256
-"""Newest batches with valid signatures that are not hashed again when they are executed."""
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
@@ -95,8 +91,8 @@ class _CurrentBatch(msgspec.Struct):
 class Executor:
     """The replicated state: the application, the client sessions, and pending reconfigurations.
 
-    The node calls one method at a time. Other threads may only use `height`, `is_unverified`, `sessions.owner_of`,
-    `claims_in` and `is_signed`.
+    The node calls one method at a time. Other threads may only use `height`, `is_unverified`, `sessions.owner_of`
+    and `claims_in`.
     """
 
     def __init__(
@@ -124,8 +120,8 @@ class Executor:
         self.domain: bytes = client_domain(first or genesis)
         """What the signatures of clients are bound to."""
         self._verify = verify
-        self._signed_by: OrderedDict[bytes, tuple[bytes | None, ...]] = OrderedDict()
-        """Batches with valid signatures, by digest: the owners of their sessions when they were verified."""
+        self.invalid_height: int = 0
+        """Height of the last batch that was malformed or had an invalid signature: its origin is faulty."""
         self.sessions: SessionTable = SessionTable(self._limits)
         self.changes: ChangeStateMachine = ChangeStateMachine(ChangeState.at_start(genesis.config))
         """Pending reconfigurations, as the log defines them. The replica runs the same state machine over the same
@@ -196,50 +192,14 @@ class Executor:
         """Return the signatures to verify in a batch; raise msgspec.DecodeError if it is malformed."""
         return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
 
-    def is_signed(self, body: BatchBody, verify: VerifySignature, *, in_sessions: bool = True) -> bool:
-        """Return whether a received batch is well formed, and the signatures of its clients are valid.
-
-        Without `in_sessions`, those of commands are left out: the rest does not depend on the state.
-        """
-        try:
-            requests = decode_batch(body.blob)
-        except (msgspec.DecodeError, RecursionError):
-            return False
-        return self._verify_all(body.ref, requests, self._owners(requests) if in_sessions else {}, verify)
-
-    def _are_signed(self, ref: BatchRef, requests: list[AnyRequest]) -> bool:
-        return self._verify_all(ref, requests, self._owners(requests), self._verify)
-
-    def _owners(self, requests: list[AnyRequest]) -> dict[SessionId, bytes | None]:
-        """Return the owner of each session that the requests name, in their order; None if it is not open."""
-        return {one.session: self.sessions.owner_of(one.session) for one in requests if isinstance(one, SignedCommands)}
-
-    def _verify_all(
-        self, ref: BatchRef, requests: list[AnyRequest], owners: dict[SessionId, bytes | None], verify: VerifySignature
-    ) -> bool:
-        """Verify the signatures in a batch up to the first invalid one; return whether there is none."""
-        # The verdict depends on the batch and on these owners alone. So a replica that finds it here has the same one
-        # as a replica that verifies, whichever sessions were open when the batch arrived.
-        signers = tuple(owners.values())
-        if self._signed_by.get(ref.digest) == signers:
-            return True
-        # Begin at a place that jumps with each height, so that a forger can hardly make its signature the last one.
-        start = int.from_bytes(sha256(b"%d" % self.height).digest()[:4]) % max(1, len(requests))
-        claims = request_claims(requests[start:] + requests[:start], self.domain, owners.get)
-        if not all(verify(*claim) for claim in claims):
-            return False
-        self._signed_by[ref.digest] = signers
-        if len(self._signed_by) > VERDICTS_KEPT:
-            self._signed_by.popitem(last=False)
-        return True
-
     def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
         requests = open_batch(blob, ref.count)
-        if not requests:
-            return []  # it is malformed, and must not get the verdict of a batch without signatures
-        # All signatures come before the first command, and the first invalid one ends this. So a faulty member cannot
-        # make replicas verify more than they execute for long.
-        if not is_verified and not self._are_signed(ref, [request for request, _ in requests]):
+        # All signatures come before the first command. Those of sessions that are not open cannot be verified.
+        claims = (
+            () if is_verified else request_claims([one for one, _ in requests], self.domain, self.sessions.owner_of)
+        )
+        if (ref.count and not requests) or not all(starmap(self._verify, claims)):
+            self.invalid_height = height
             return []
         # One place for each request, so that the replies have the order of the requests although they are known at
         # different times.
@@ -340,32 +300,6 @@ class Executor:
         if self._observer is not None:
             self._observer.executed(batch, results)
         return results
-
-    def has_executed(self, ref: BatchRef, blob: bytes | memoryview, is_verified: bool = False) -> bool:
-        """Return whether the state contains the effect of a batch, so that executing it again would change nothing.
-
-        A replica that takes over a state has not seen which batches led to it. The sessions show which requests did.
-        Reads leave no trace and count as executed: clients repeat them until they have an answer. A batch with an
-        invalid signature also counts as executed; with `is_verified`, signatures are not verified.
-        """
-        if ref.control:
-            return self.changes.is_obsolete(self.height, decode_control(blob))
-        try:
-            requests = decode_batch(blob)
-        except (msgspec.DecodeError, RecursionError):
-            return True  # a malformed batch never has an effect
-        return all(map(self._is_obsolete, requests)) or not (is_verified or self._are_signed(ref, requests))
-
-    def _is_obsolete(self, request: AnyRequest) -> bool:
-        """Return whether a request was executed, or can never be executed any more."""
-        if isinstance(request, OpenSession):
-            return self.sessions.was_opened(request.public_key, request.nonce)
-        if isinstance(request, ReadRequest):
-            return True
-        session = self.sessions.get(request.session)
-        if session is None:
-            return request.session[0] <= self.height  # closed, else not open yet
-        return self.sessions.admit(session, request.first, request.count, request.acknowledged) is not None
 
     def roots(self) -> tuple[bytes, bytes]:
         """Return the state root at the current height, and the common root of sessions and pending reconfigurations."""

@@ -176,10 +176,6 @@ class SessionTable:
         """Return an open session, or None."""
         return self._sessions.get(session)
 
-    def was_opened(self, public_key: bytes, nonce: bytes) -> bool:
-        """Return whether a session is open that this key and nonce have opened."""
-        return (public_key, nonce) in self._by_key
-
     def owner_of(self, session: SessionId) -> bytes | None:
         """Return the key that opened a session, or None if it is not open here. Other threads may call this."""
         # A single look-up, because the executor's thread may close the session at any time.

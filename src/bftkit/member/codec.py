@@ -5,7 +5,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, decode_header, parse_body
+from bftkit.core.batch import BatchBody, parse_body
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import VerifySignature
 from bftkit.errors import MalformedMessage
@@ -126,7 +126,8 @@ class PeerCodec:
         """
         settings = self.settings
         if frame.type is FrameType.BODY:
-            return open_body(settings, verify, *decode_body(frame.payload))
+            body = received_body(*decode_body(frame.payload))
+            return Opened(validate_body(settings, verify, sender, body, is_redundant), None)
         envelope = decode_envelope(frame.payload)
         if envelope.group != self._group:
             return None
@@ -153,11 +154,9 @@ def body_frame(header: bytes, blob: bytes | memoryview) -> Encoded:
     return Encoded(PROPOSALS, (frame_header(FrameType.BODY, len(start) + len(blob)) + start, blob))
 
 
-def open_body(settings: ReplicaSettings, verify: VerifySignature, header: bytes, blob: bytes | memoryview) -> Opened:
-    """Return a batch body; no message if it was made in an epoch that has not begun here. Raises MalformedMessage."""
+def received_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
+    """Return a batch body with its reference. Raises MalformedMessage."""
     try:
-        body = parse_body(header, blob)
+        return parse_body(header, blob)
     except ValueError as error:
         raise MalformedMessage(str(error)) from error
-    epoch = decode_header(header).epoch
-    return Opened(validate_body(settings, verify, body, epoch) if epoch <= settings.epoch else None, None)

@@ -28,14 +28,6 @@ class Verifier(Protocol):
         ...
 
 
-class MonotonicClock(Protocol):
-    """A source of monotonic time."""
-
-    def now_ms(self) -> int:
-        """Return milliseconds since an arbitrary point."""
-        ...
-
-
 class Environment(msgspec.Struct, frozen=True, kw_only=True):
     """What a member computes with and cannot have itself: keys and randomness. None of these functions waits."""
 
@@ -66,7 +58,7 @@ class Counters(msgspec.Struct):
     foreign: int = 0
     surplus: int = 0
     verified: int = 0
-    unheard: int = 0
+    throttled: int = 0
 
 
 class MemberContext:
@@ -86,10 +78,6 @@ class MemberContext:
         self.timers: TimerHeap[str | Callable[[], None]] = TimerHeap()
         """The replica's timers by name, and those of the member's parts by the method that they call."""
         self.counters: Counters = Counters()
-
-    def now_ms(self) -> int:
-        """Return the time of the present turn."""
-        return self.now
 
     def call_later(self, delay_ms: int, method: Callable[[], None]) -> None:
         """Call a method after a delay, unless that is planned already."""

@@ -15,13 +15,13 @@ from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.statement import SignedMessage, statement_bytes
 from bftkit.errors import FrameTooLarge
+from bftkit.member.accounts import Accounts
 from bftkit.member.codec import Encoded
 from bftkit.member.context import Environment, MemberContext
 from bftkit.member.effects import TransmitBody, TransmitFrame
-from bftkit.member.limits.rate_limiter import RateLimiter
 from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.message_cost import LONE_MESSAGE_US, SHORT_BYTES, data_length, processing_us
-from bftkit.replica.messages import FetchBodies, OfferBodies, PeerStatus
+from bftkit.replica.message_cost import LONE_MESSAGE_US, data_length, processing_us
+from bftkit.replica.messages import PeerStatus
 from bftkit.replica.outputs import SendBody
 from bftkit.replica.reports import OversizedReport
 from bftkit.replica.rollback.incarnation import with_signed_mark
@@ -59,11 +59,11 @@ def with_signature(message: Any, settings: ReplicaSettings, sign: Callable[[byte
 class Egress:
     """Turns the replica's messages into effects."""
 
-    def __init__(self, context: MemberContext, world: Environment, bodies: BodyIndex, limits: RateLimiter) -> None:
+    def __init__(self, context: MemberContext, world: Environment, bodies: BodyIndex, accounts: Accounts) -> None:
         self._context = context
         self._world = world
         self._bodies = bodies
-        self._limits = limits
+        self._accounts = accounts
         self._delays_votes = False
         self._votes: deque[tuple[int, TransmitFrame]] = deque()
         """Delayed votes, each with the time at which it leaves."""
@@ -88,11 +88,7 @@ class Egress:
         if output.to == settings.own:
             context.inputs.append(Received(context.now, settings.own, message, settings.epoch, settings.epoch))
             return
-        peer, signatures = self._names[output.to], int(message is not output.message)
-        if type(message) in (FetchBodies, OfferBodies):
-            message = self._limits.batches.before_send(peer, message)
-        if message is not None:
-            self.answer(peer, message, signatures)
+        self.answer(self._names[output.to], message, int(message is not output.message))
 
     def broadcast(self, output: Broadcast) -> None:
         """Send a message to all replicas that need it, also to this one."""
@@ -102,17 +98,19 @@ class Egress:
         if type(message) is not BatchBody:
             # With its epoch: another one may begin before it is handled.
             context.inputs.append(Received(context.now, settings.own, message, settings.epoch, settings.epoch))
-        elif self._limits.applies:
-            self._limits.batches.on_own_batch(message)
 
     def answer(self, peer: str, message: Any, signatures: int = 0) -> None:
         """Send a message to one member, and charge it for the work, also for the signatures that were made for it."""
         encoded = self._transmit((peer,), message)
         # Also if the driver drops it because the peer does not read: most of the work was to encode it.
-        if encoded is not None and self._limits.applies:
+        if encoded is not None and self._context.settings.distrusts:
             size, data = sum(map(len, encoded.buffers)), data_length(message)
-            us = LONE_MESSAGE_US + processing_us(size - data, signatures, data=data)
-            self._limits.charge(peer, us, size <= SHORT_BYTES)
+            self._accounts.charge(peer, LONE_MESSAGE_US + processing_us(size - data, signatures, data=data))
+
+    def sign_batch(self, settings: ReplicaSettings, statement: bytes) -> bytes:
+        """Sign a batch in the replica's epoch, which may be ahead of this one."""
+        self._context.counters.signatures += 1
+        return (self._signer if settings is self._context.settings else self._world.signer_in(settings))(statement)
 
     def _sign(self, statement: bytes) -> bytes:
         self._context.counters.signatures += 1
@@ -159,28 +157,34 @@ class Egress:
 
     def send_body(self, output: SendBody) -> None:
         """Send a stored body: at once if a vote may wait for it, else in portions that members take turns in."""
-        context, peer, ref = self._context, self._names[output.to], output.ref
-        self._limits.charge(peer, LONE_MESSAGE_US + processing_us(0, data=ref.size))
-        if not self._bodies.is_committed(ref.digest):
-            context.effects.append(TransmitBody(peer, output))
-        elif not self._old_bodies and self._sent_bytes < PORTION_BYTES:
-            self._sent_bytes += ref.size
-            context.effects.append(TransmitBody(peer, output))
+        peer, digest = self._names[output.to], output.ref.digest
+        if not self._bodies.is_committed(digest):
+            self._transmit_body(peer, output)
+        elif peer not in self._old_bodies and self._may_send_old_body(peer):
+            self._sent_bytes += output.ref.size
+            self._transmit_body(peer, output)
         else:
             waiting = self._old_bodies.setdefault(peer, {})
             if len(waiting) < MOST_BODIES:
-                waiting.setdefault(ref.digest, output)
-            context.call_later(PORTION_PAUSE_MS, self._send_portion)
+                waiting.setdefault(digest, output)
+            self._context.call_later(PORTION_PAUSE_MS, self._send_portion)
+
+    def _may_send_old_body(self, peer: str) -> bool:
+        is_in_debt = self._context.settings.distrusts and self._accounts.is_in_debt(peer)
+        return self._sent_bytes < PORTION_BYTES and not is_in_debt
 
     def _send_portion(self) -> None:
         self._sent_bytes = 0
-        while self._old_bodies and self._sent_bytes < PORTION_BYTES:
-            peer = next(iter(self._old_bodies))
+        while (peer := next(filter(self._may_send_old_body, self._old_bodies), None)) is not None:
             waiting = self._old_bodies.pop(peer)
             output = waiting.pop(next(iter(waiting)))
             if waiting:
                 self._old_bodies[peer] = waiting
             self._sent_bytes += output.ref.size
-            self._context.effects.append(TransmitBody(peer, output))
+            self._transmit_body(peer, output)
         if self._old_bodies:
             self._context.call_later(PORTION_PAUSE_MS, self._send_portion)
+
+    def _transmit_body(self, peer: str, output: SendBody) -> None:
+        self._accounts.charge(peer, LONE_MESSAGE_US + processing_us(0, data=output.ref.size))
+        self._context.effects.append(TransmitBody(peer, output))

@@ -1,46 +1,49 @@
 """The way from the frames of other members to inputs of the replica.
 
 1. The frames of one read wait in their peer's inbox, and the peer is not read while some are left after a turn.
-2. Peers take turns with portions of their frames, as far as the rate limiter lets them.
+2. Peers take turns with portions of their frames, unless their account is in debt.
 3. If many frames wait and the member has worker processes, lanes verify their signatures first.
-4. A frame is decoded, checked and verified; a redundant vote is dropped before that costs a signature. A batch may have
-   to wait: see `bftkit.member.limits.batch_limiter`.
-5. The replica handles the message, and the sender is charged for the work.
+4. A frame is decoded, checked and verified; a redundant vote or batch is dropped before that costs a signature.
+5. The replica handles the message, and the sender is charged for the work, unless the replica needed what it sent.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, decode_header
+from bftkit.core.batch import FULL_US, BatchBody, decode_header, price_us, request_count
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, SuspectLeader
 from bftkit.core.membership import Membership
 from bftkit.errors import WireError
 from bftkit.execution.executor import Executor
+from bftkit.member.accounts import PERIOD_MS, Accounts
 from bftkit.member.codec import PRIORITIES, Opened
 from bftkit.member.context import MemberContext, Verifier
 from bftkit.member.effects import PausePeer, PeerFrame
 from bftkit.member.lanes import Item, Lanes, Ticket
-from bftkit.member.limits.allowance import PAUSE_MS
-from bftkit.member.limits.rate_limiter import RateLimiter
 from bftkit.member.next_epoch_buffer import NextEpochBuffer
-from bftkit.replica.inputs import PauseBatches
-from bftkit.replica.message_cost import LONE_MESSAGE_US, SHORT_BYTES, data_length, listed_us, processing_us
-from bftkit.replica.message_validation import REDUNDANT, validate_requests
-from bftkit.replica.messages import Commits, FetchBodies, SnapshotChunk
+from bftkit.replica.message_cost import LONE_MESSAGE_US, data_length, listed_us, processing_us
+from bftkit.replica.message_validation import REDUNDANT
+from bftkit.replica.messages import Commits
 from bftkit.replica.replica import Replica
+from bftkit.replica.settings import ReplicaSettings
 from bftkit.wire.envelope import decode_body, decode_envelope
 from bftkit.wire.framing import Frame, FrameType
 from bftkit.wire.priority_channel import PROPOSALS
 
 TRUSTED_PORTION = 256
-"""Frames of a peer that pass together in an epoch without limits."""
+"""Frames of a peer that pass together where members trust each other."""
+
+PORTION_FRAMES, PORTION_BYTES = 32, 32_768
+"""Frames and bytes after which a portion ends elsewhere, and the account is looked at again."""
 
 PORTIONS_PER_TURN = 4
 """Most portions of one peer in a turn. One read may bring hundreds of requests that take a millisecond each."""
+
+SUSPECTED_PAUSES = 8
+"""Pauses for the same frames after which their sender is suspected as a leader."""
 
 LONG_BODY_BYTES = 1_024
 """A shorter batch holds too few signatures to be worth an exchange with a lane."""
@@ -57,7 +60,7 @@ class _Inbox:
         """Whether the driver does not read from the peer."""
         self.is_in_debt = False
         self.pauses = 0
-        """How often these frames have waited for that debt."""
+        """How often these frames have waited for a debt."""
         self.verifying: list[Frame] = []
         """The portion that lanes verify, until `ticket` has nothing left."""
         self.ticket: Ticket | None = None
@@ -72,7 +75,7 @@ class Ingress:
         replica: Replica,
         executor: Executor,
         verifier: Verifier,
-        limits: RateLimiter,
+        accounts: Accounts,
         lanes: Lanes | None,
         deliver: Callable[[Received], None],
     ) -> None:
@@ -81,15 +84,17 @@ class Ingress:
         self._replica = replica
         self._executor = executor
         self._verifier = verifier
-        self._limits = limits
+        self._accounts = accounts
         self._lanes = lanes
         self._deliver = deliver
         self.waiting: dict[str, _Inbox] = {}
         """The peers that have frames here."""
         self.last_rejection: str = ""
         """Sender and reason of the newest invalid message."""
-        self._proved = 0
-        """Last position of the decisions that were passed on; the replica may have dropped them."""
+        self._newest_batch: dict[ReplicaIndex, int] = {}
+        """The highest number of its own batches that each member has sent."""
+        self._is_free = False
+        """Whether the sender is not charged for the present frame."""
         self._early: NextEpochBuffer[Frame] = NextEpochBuffer()
 
     @property
@@ -119,7 +124,7 @@ class Ingress:
 
     def enter_epoch(self, before: Membership) -> None:
         """Queue the frames that came too early for the new epoch."""
-        self._proved = 0
+        self._newest_batch.clear()
         for sender, frame in self._early.release():
             self.receive(before.name(sender), (frame,))  # by name: the sender may have another index now
 
@@ -144,14 +149,14 @@ class Ingress:
         if inbox.is_in_debt:
             return
         if inbox.ticket is None and inbox.frames:
-            count = self._limits.portion(peer, inbox.frames) if self._limits.applies else TRUSTED_PORTION
-            if not count:
-                inbox.is_in_debt = True
-                self._context.call_later(PAUSE_MS, self._end_pauses)
+            distrusts = self._context.settings.distrusts
+            if distrusts and self._accounts.is_in_debt(peer):
+                self._pause(peer, inbox)
                 return
+            count = _portion(inbox.frames) if distrusts else TRUSTED_PORTION
             inbox.verifying, inbox.frames = inbox.frames[:count], inbox.frames[count:]
             # Only the members of a Byzantine epoch sign much.
-            if lanes is not None and self._limits.applies:
+            if lanes is not None and distrusts:
                 inbox.ticket = lanes.submit(self._items(peer, inbox.verifying))
         if inbox.ticket is not None and inbox.ticket.left:
             return
@@ -163,12 +168,19 @@ class Ingress:
             if inbox.is_paused:
                 self._context.effects.append(PausePeer(peer, False))
 
+    def _pause(self, peer: str, inbox: _Inbox) -> None:
+        """Let a member wait for its account. As a leader it would keep the group waiting, so suspect it in the end."""
+        context, settings = self._context, self._replica.settings
+        inbox.is_in_debt, inbox.pauses = True, inbox.pauses + 1
+        context.counters.throttled += 1
+        context.call_later(PERIOD_MS, self._end_pauses)
+        member = settings.membership.voter(peer)
+        if inbox.pauses % SUSPECTED_PAUSES == 0 and member is not None and settings.spec.suspects_leaders:
+            context.inputs.append(SuspectLeader(context.now, member))
+
     def _end_pauses(self) -> None:
-        for peer, inbox in self.waiting.items():
-            if inbox.is_in_debt:
-                inbox.is_in_debt, inbox.pauses, before = False, inbox.pauses + 1, len(inbox.frames)
-                inbox.frames = self._limits.after_pause(peer, inbox.frames, inbox.pauses)
-                self._context.counters.unheard += before - len(inbox.frames)
+        for inbox in self.waiting.values():
+            inbox.is_in_debt = False
 
     # -- one frame --------------------------------------------------------------------------------
 
@@ -179,26 +191,44 @@ class Ingress:
         sender = context.settings.membership.index(peer)
         if sender is None:
             return
-        verified, misses = counters.verified, self._verifier.misses
+        verified, misses, self._is_free = counters.verified, self._verifier.misses, False
+        is_body, position, extra_us = frame.type is FrameType.BODY, self._replica.commits.position, 0
         try:
-            opened = context.codec.open(sender, frame, self._verify, self._replica.is_redundant)
+            is_redundant = self._is_redundant_body if is_body else self._replica.is_redundant
+            opened = context.codec.open(sender, frame, self._verify, is_redundant)
         except WireError as error:
-            event = None
-            self._reject(peer, error)
+            counters.rejected += 1
+            self.last_rejection = f"{peer}: {error}"
+            event, self._is_free, extra_us = None, False, FULL_US * is_body  # a lane may have verified its requests
         else:
             if opened is not None and opened.message is not None and opened.message is not REDUNDANT:
                 event = Received(context.now, sender, opened.message, opened.epoch, context.settings.epoch)
             else:
                 event = self._without_message(sender, frame, opened)
-        message = None if event is None else event.message
-        if self._limits.applies:
-            new = self._verifier.misses - misses
-            self._charge(peer, frame, message, new, counters.verified - verified - new)
-        if type(message) is BatchBody:
-            if not self._limits.applies or self._limits.batches.admit(peer, message):
-                self._take_batch(peer, sender, message)
-        elif event is not None:
+        new = self._verifier.misses - misses
+        if event is not None:
             self._deliver(event)
+        if context.settings.distrusts and not self._is_free:
+            message = None if event is None else event.message
+            data = len(frame.payload) if is_body else data_length(message)
+            us = processing_us(len(frame.payload) - data, new, counters.verified - verified - new, data=data)
+            if frame.type is FrameType.CONTROL:  # each request passes alone
+                us += LONE_MESSAGE_US + listed_us(message)
+            elif type(message) is Commits and message.entries:
+                # A member that helps this one to catch up sends hundreds of new signatures.
+                us -= us * min(len(message.entries), self._replica.commits.position - position) // len(message.entries)
+            self._accounts.charge(peer, us + extra_us)
+
+    def _is_redundant_body(self, settings: ReplicaSettings, sender: ReplicaIndex, body: BatchBody) -> bool:
+        """Return whether a batch is of no use. Its sender pays only then, and only if it could know that."""
+        if not settings.distrusts:
+            return False  # nothing is verified or charged, and the replica drops what it does not need
+        ref, replica = body.ref, self._replica
+        is_needed = self._is_free = replica.dissemination.needs(ref)
+        if (ref.origin, ref.epoch) == (sender, settings.epoch) and ref.number > self._newest_batch.get(sender, 0):
+            self._newest_batch[sender] = ref.number
+            self._is_free = is_needed or replica.tracks.is_in_range(sender, ref.number)
+        return not is_needed
 
     def _without_message(self, sender: ReplicaIndex, frame: Frame, opened: Opened | None) -> Received | None:
         """Count a frame that is redundant or of another epoch; one of a later epoch is kept until that begins."""
@@ -214,74 +244,9 @@ class Ingress:
         # The epoch alone is of use: the replica sends its transitions to a peer that lags, and asks one that is ahead.
         return None if opened.epoch is None else Received(context.now, sender, None, opened.epoch, epoch)
 
-    def _take_batch(self, peer: str, sender: ReplicaIndex, body: BatchBody) -> None:
-        """Verify the requests in a batch, and pass it on unless it is dropped."""
-        settings, bodies, is_signed = self._context.settings, self._replica.bodies, self._executor.is_signed
-        try:
-            checked = validate_requests(settings, self._verify, sender, body, bodies=bodies, is_signed=is_signed)
-        except WireError as error:
-            self._reject(peer, error)
-            return
-        if checked is not None:
-            self._deliver(Received(self._context.now, sender, checked, None, settings.epoch))
-
     def _verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
         self._context.counters.verified += 1
         return self._verifier.verify(public_key, statement, signature)
-
-    def _reject(self, peer: str, error: WireError) -> None:
-        self._context.counters.rejected += 1
-        self.last_rejection = f"{peer}: {error}"
-
-    # -- what members pay -------------------------------------------------------------------------
-
-    def _charge(self, peer: str, frame: Frame, message: Any, new: int, known: int) -> None:
-        """Charge for a frame with so many new and known signatures, also if it was invalid or redundant."""
-        batches, kind = self._limits.batches, type(message)
-        discount: int | None = None
-        if kind is BatchBody:
-            discount = batches.transfer_discount(peer, message.ref)
-        elif kind is SnapshotChunk and self._replica.state_transfer.download is not None:
-            discount = 1
-        elif kind is FetchBodies:
-            batches.on_fetch(peer, message)
-        elif kind is Commits:
-            # A member that helps this one to catch up sends hundreds of new signatures.
-            part = self._useless_part(message)
-            new, known = round(new * part), round(known * part)
-        # Raw data of no use costs as much as fields, so that a flood of it gets less than a member that catches up.
-        data = 0 if discount is None else data_length(message)
-        us = processing_us(len(frame.payload) - data, new, known, data=data // (discount or 1))
-        if frame.type is FrameType.CONTROL:  # the rate limiter passes each request alone
-            us += LONE_MESSAGE_US + listed_us(message)
-        self._limits.charge(peer, us, frame.type is not FrameType.BODY and len(frame.payload) <= SHORT_BYTES)
-
-    def _useless_part(self, message: Commits) -> float:
-        """Return the part of some decisions that does not continue those known here; each one does so only once."""
-        if not message.entries:
-            return 1
-        first, last = message.entries[0].position, message.entries[-1].position
-        known = max(self._replica.commits.position, self._proved)
-        if not first <= known + 1 <= last:
-            return 1
-        self._proved = last
-        return sum(entry.position <= known for entry in message.entries) / len(message.entries)
-
-    def release_batches(self) -> None:
-        """Pass on the batches that have waited for their admission, and what else their limiter has decided."""
-        context, batches = self._context, self._limits.batches
-        released, costly, pauses_batches = batches.poll()
-        if pauses_batches is not None:
-            context.inputs.append(PauseBatches(context.now, pauses_batches))
-        for peer, body in released:
-            if (sender := context.settings.membership.index(peer)) is not None:
-                self._take_batch(peer, sender, body)
-        settings = self._replica.settings
-        for member in map(settings.membership.voter, costly):
-            if member is not None and settings.spec.suspects_leaders:
-                context.inputs.append(SuspectLeader(context.now, member))
-        if batches.is_waiting:
-            context.call_later(PAUSE_MS, self.release_batches)
 
     # -- lanes ------------------------------------------------------------------------------------
 
@@ -299,13 +264,20 @@ class Ingress:
                 if frame.type is FrameType.BODY:
                     header, blob = decode_body(frame.payload)
                     made = decode_header(header)
-                    # The sender pays for these. Others may be dropped, and would have been verified for free.
-                    if (
-                        made.origin == sender
-                        and made.epoch <= settings.epoch
-                        and self._limits.batches.would_admit(peer)
-                    ):
+                    # Others are dropped, and would have been verified for free.
+                    is_new = made.origin == sender and self._replica.tracks.takes(made.epoch, sender, made.number)
+                    if is_new and blob and price_us(request_count(blob), 0, 0) <= FULL_US:
                         yield from ((claim[2][:4], PROPOSALS, claim) for claim in self._executor.claims_in(blob))
                 elif frame.type in (FrameType.VOTE, FrameType.PROPOSAL) and sender is not None:
                     item = PeerFrame(sender, frame.type, bytes(frame.payload))
                     yield decode_envelope(frame.payload).lane_key, PRIORITIES[frame.type], item
+
+
+def _portion(frames: Sequence[Frame]) -> int:
+    """Return how many frames from the first on may pass. A request ends them: its answer may cost far more."""
+    size = 0
+    for count, frame in enumerate(frames, 1):
+        size += len(frame.payload)
+        if frame.type is FrameType.CONTROL or count == PORTION_FRAMES or size > PORTION_BYTES:
+            break
+    return count

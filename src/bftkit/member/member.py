@@ -19,11 +19,11 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from bftkit.core.batch import BatchRef
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
 from bftkit.execution.executor import Executor
 from bftkit.member import effects
+from bftkit.member.accounts import Accounts
 from bftkit.member.context import Counters, Environment, MemberContext
 from bftkit.member.disk import FULL_DISK_RETRY_MS, MOST_CHUNKS, Disk
 from bftkit.member.egress import Egress
@@ -31,7 +31,6 @@ from bftkit.member.handover import Handover
 from bftkit.member.health import Health
 from bftkit.member.ingress import Ingress
 from bftkit.member.lanes import FEWEST, Lanes
-from bftkit.member.limits.rate_limiter import RateLimiter
 from bftkit.member.reads import Readers
 from bftkit.member.requests import Requests
 from bftkit.replica import outputs
@@ -80,9 +79,11 @@ class MemberMachine:
         self.counters: Counters = context.counters
         self.disk: Disk = Disk(context, durable_index)
         self.lanes: Lanes | None = Lanes(context, world.verifier, lanes, fewest_for_lanes) if lanes else None
-        self.limits: RateLimiter = RateLimiter.of(replica, context, world.verifier)
-        self.ingress: Ingress = Ingress(context, replica, executor, world.verifier, self.limits, self.lanes, self._take)
-        self.egress: Egress = Egress(context, world, replica.bodies, self.limits)
+        self.accounts: Accounts = Accounts(context, world.verifier)
+        self.ingress: Ingress = Ingress(
+            context, replica, executor, world.verifier, self.accounts, self.lanes, self._take
+        )
+        self.egress: Egress = Egress(context, world, replica.bodies, self.accounts)
         self.requests: Requests = Requests(context, replica, executor, world.verifier, self.disk, self.lanes)
         self.reads: Readers = Readers(context, replica, world.first_read_token)
         self.handover: Handover = Handover(context, replica, self.disk)
@@ -121,11 +122,11 @@ class MemberMachine:
 
     # -- what has happened ------------------------------------------------------------------------
 
-    def start(self, uncommitted: tuple[BatchRef, ...], run: bytes) -> None:
+    def start(self, run: bytes) -> None:
         """Let the next turn start the replica; see `Replica.start`."""
 
         def start() -> None:
-            produced = self.replica.start(self.context.now, uncommitted, run)
+            produced = self.replica.start(self.context.now, self.egress.sign_batch, run)
             if self._observer is not None:
                 produced = self._observer.stepped(None, produced)
             self._perform(self.disk.gate.submit(produced))
@@ -179,6 +180,8 @@ class MemberMachine:
         if not only_results:
             if self.ingress.waiting:
                 self.ingress.take()
+                if context.inputs:
+                    self._step()
             if self.requests.waiting:
                 self.requests.take()
                 self._step()
@@ -190,9 +193,6 @@ class MemberMachine:
         return produced
 
     def _end_turn(self) -> None:
-        while self.limits.batches.has_news:
-            self.ingress.release_batches()
-            self._step()
         if self.lanes is not None:
             self.lanes.end_turn()
         if self.reads.has_readers:
@@ -273,8 +273,6 @@ class MemberMachine:
     def _on_link(self, peer: str, is_up: bool) -> None:
         # The replica's own epoch, which it may have entered before the context.
         index = self.replica.settings.membership.index(peer)
-        if not is_up:
-            self.limits.batches.on_disconnected(peer)
         if index is not None:
             self.context.inputs.append((LinkUp if is_up else LinkDown)(self.context.now, index))
 
@@ -309,7 +307,6 @@ class MemberMachine:
             if isinstance(timer, str) and timer.startswith(ENGINE_TIMER):
                 context.timers.cancel(timer)
         context.effects.append(output)
-        self.limits.enter_epoch()
         self.egress.enter_epoch()
         self.ingress.enter_epoch(before)
         self.reads.enter_epoch()

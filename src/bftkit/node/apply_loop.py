@@ -14,7 +14,7 @@ import anyio
 import anyio.to_thread
 
 from bftkit.clock import Clock
-from bftkit.core.batch import BatchRef, decode_header, most_commands
+from bftkit.core.batch import BatchBody, most_commands
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import StorageError, StorageFull
@@ -323,11 +323,11 @@ class ApplyLoop:
             self._hit("application.before_apply")
             self.executor.enter_epoch(job.epoch)
             before = self.executor.changes.state
-            # A batch of an earlier epoch may have waited unverified: only a proposal's batches are fetched like that.
-            is_verified = job.trusts_members and decode_header(body[0]).epoch == job.epoch
-            answers = self.executor.execute(ref, body[1], height, is_verified=is_verified)
+            answers = self.executor.execute(ref, body[1], height, is_verified=job.trusts_members)
             if answers:
-                result.batches.append(BatchAnswers(answers, ref.origin if is_verified else None, job.epoch))
+                result.batches.append(BatchAnswers(answers, ref.origin if job.trusts_members else None, job.epoch))
+            elif self.executor.invalid_height == height:
+                result.invalid.append((height, BatchBody(ref, *body)))
             self.state.after_batch()
             after = self.executor.changes.state
             if ref.control or after is not before:
@@ -379,12 +379,7 @@ class ApplyLoop:
             return SnapshotInstalled(now, certificate, head, problem)
         self._roots = None
         self._hit("application.after_install")
-        executed = tuple(ref for ref in job.waiting if self._has_executed(ref, job.trusts_members))
-        return SnapshotInstalled(now, certificate, head, "", self.executor.changes.state, executed)
-
-    def _has_executed(self, ref: BatchRef, is_verified: bool) -> bool:
-        body = self._payloads.get(ref.digest)
-        return body is not None and self.executor.has_executed(ref, body[1], is_verified)
+        return SnapshotInstalled(now, certificate, head, "", self.executor.changes.state)
 
     async def roots(self) -> tuple[int, bytes, bytes]:
         """Return height, state root and sessions root of the present state; waits for the current job."""

@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.batch import BatchBody
 from bftkit.execution.executor import Answer
 from bftkit.member.effects import BatchAnswers
 from bftkit.reconfig.commands import Followed
@@ -25,6 +26,8 @@ class ApplyResult(msgspec.Struct):
     """The position, if any, whose last batches are not executed yet."""
     followed: list[Followed] = []
     """Reconfiguration commands, and other changes of the reconfiguration state."""
+    invalid: list[tuple[int, BatchBody]] = []
+    """Batches with a malformed or forged request, each with its height."""
     undone: list[Any] = []
     """Jobs that are left for the next call; a part of the first may be done."""
     is_full: bool = False

@@ -27,7 +27,7 @@ class ReplicaDisk:
         if ref is None:
             return self.log.append(output.kind, output.epoch, output.payload)
         payload = output.payload or self.bodies.held(ref)
-        index = self.log.append(output.kind, output.epoch, payload, ref.digest)
+        index = self.log.append(output.kind, output.epoch, payload, ref.content)
         self.bodies.add(ref, index, bytes(payload[0]), payload[1])
         return index
 

@@ -15,8 +15,9 @@ from bftkit.node.state.in_files import StateInFiles
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.state.program_file import ProgramCheck
 from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.recovery import LoggedRecord, RecoveredReplica, recover
+from bftkit.replica.recovery import LoggedRecord, recover
 from bftkit.replica.recovery_check import lost_height, start_problem
+from bftkit.replica.replica import Replica
 from bftkit.replica.settings import InstalledApplication, ReplicaSettings
 from bftkit.replica.sync.state_transfer import PartialDownload
 from bftkit.storage.interface import Storage
@@ -51,7 +52,7 @@ def recover_replica(
     find_engine: Callable[[str], EngineSpec],
     links: tuple[EpochTransition, ...] = (),
     start_file: Path | None = None,
-) -> RecoveredReplica:
+) -> Replica:
     """Recover executor and replica from the newest snapshot and the log.
 
     `settings` are those of the first epoch that has this replica as a member, and `links` the transitions to it. Raises
@@ -71,7 +72,7 @@ def recover_replica(
     if restored is None and start_file is not None and settings.genesis.is_restored and not state.snapshots.damaged:
         restored = install_start(executor, state, settings.genesis, start_file)
     is_lost = restored is not None and restored.head is None
-    recovered = recover(
+    replica = recover(
         settings,
         (restored.certificate, restored.head) if restored is not None else None,
         records,
@@ -79,9 +80,8 @@ def recover_replica(
         changes=executor.changes.state,
         links=restored.links if restored is not None else links,
         find_engine=find_engine,
-        has_executed=executor.has_executed if restored is not None and not is_lost else None,
     )
-    replica, arrived = recovered.replica, state.snapshots.arrived()
+    arrived = state.snapshots.arrived()
     if arrived is not None:
         replica.state_transfer.partial = PartialDownload(*arrived)
     snapshot = restored.certificate if restored is not None and not is_lost else None
@@ -93,4 +93,4 @@ def recover_replica(
     lost = lost_height(replica.settings, replica.commits, replica.bodies, executor.height)
     if lost is not None:
         raise CorruptLog(f"the batch at height {lost} is damaged, and no other member has it: restore a backup")
-    return recovered
+    return replica

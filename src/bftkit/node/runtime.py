@@ -171,11 +171,9 @@ class NodeRuntime:
         )
         payloads = BodyCache(log)
         records = (LoggedRecord(record.index, record.kind, record.epoch, record.payload) for record in log.records())
-        recovered = recover_replica(
+        self.replica: Replica = recover_replica(
             settings, executor, state, records, log.next_index, parts.find_engine, parts.links, parts.start_file
         )
-        self.replica: Replica = recovered.replica
-        self._uncommitted = recovered.uncommitted
         refuse_rolled_back(self.replica)
         for digest, index in self.replica.bodies.indices():
             payloads.recovered(digest, index)
@@ -273,7 +271,7 @@ class NodeRuntime:
             tasks.start_soon(self._guarded, run)
         tasks.start_soon(self._guarded, self.freezer.run, self._events.publish)
         tasks.start_soon(self._guarded, watch_certificate, parts.certificate, self._events.publish)
-        self.member.start(self._uncommitted, secrets.token_bytes(RUN_BYTES))
+        self.member.start(secrets.token_bytes(RUN_BYTES))
         self.driver.turn()
         tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.driver, parts.clock)
         if loop.state.must_replay_first:
@@ -395,6 +393,9 @@ class NodeRuntime:
     def _on_applied(self, result: ApplyResult) -> None:
         """Reply to clients and inform the replica after batches were executed."""
         self.audit.executed(result)
+        for height, body in result.invalid:
+            if body.ref.epoch == self.settings.epoch:
+                self._on_report(reports.RejectedReport(f"its batch at height {height} is invalid", body.ref.origin))
         executed = result.executed + result.begun
         self.local.executed(executed)
         self._events.committed(self.apply_loop.executor.height, result.commands)

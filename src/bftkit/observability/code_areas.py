@@ -42,7 +42,7 @@ FILES = {
     "bftkit/node/frontend/client_listener.py": CLIENTS,
     "bftkit/node/frontend/admin_handler.py": CLIENTS,
     "bftkit/node/frontend/local_reads.py": CLIENTS,
-    "bftkit/member/limits/": PIPELINE,
+    "bftkit/member/accounts.py": PIPELINE,
     "bftkit/member/ingress.py": PIPELINE,
     "bftkit/member/lanes.py": PIPELINE,
     "bftkit/replica/message_validation.py": PIPELINE,

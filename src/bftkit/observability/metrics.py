@@ -137,24 +137,6 @@ class LogLinearHistogram:
                 return min(self._greatest_of(index), self.greatest)
         return self.greatest
 
-    def merge(self, other: "LogLinearHistogram") -> None:
-        """Add the counts of another histogram of the same precision.
-
-        Raises:
-            ConfigurationError: the precisions differ.
-        """
-        if other.precision_bits != self.precision_bits:
-            raise ConfigurationError("histograms of different precision cannot be merged")
-        if not other.count:
-            return
-        self._counts.extend([0] * (len(other._counts) - len(self._counts)))
-        for index, count in enumerate(other._counts):
-            self._counts[index] += count
-        self.least = min(self.least, other.least) if self.count else other.least
-        self.greatest = max(self.greatest, other.greatest)
-        self.count += other.count
-        self.total += other.total
-
     def buckets(self) -> list[tuple[int, int]]:
         """Return the buckets in use as (greatest value, count), in rising order."""
         return [(self._greatest_of(index), count) for index, count in enumerate(self._counts) if count]

@@ -258,14 +258,6 @@ class ChangeStateMachine:
             self._close(height)
         return False
 
-    def is_obsolete(self, height: int, command: AnyControl | None) -> bool:
-        """Return whether a command would change nothing after this height: it was applied, or came too late."""
-        if command is None or command.epoch != self.state.epoch:
-            return command is None or command.epoch < self.state.epoch
-        ahead = ChangeStateMachine(self.state)
-        ahead._apply(height + 1, command)
-        return ahead.state == self.state
-
     def _apply(self, height: int, command: AnyControl) -> None:
         state = self.state
         match command:

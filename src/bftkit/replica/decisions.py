@@ -6,6 +6,7 @@ from bftkit.core.log import CommitEntry
 from bftkit.reconfig.epoch_chain import epoch_at
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.dissemination import Dissemination
+from bftkit.replica.batching.mempool import Mempool
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.records import RecordKind
@@ -21,6 +22,7 @@ class Decisions:
     _context: ReplicaContext
     _commits: CommitLog
     _bodies: BodyIndex
+    _mempool: Mempool
     _dissemination: Dissemination
     _epoch_end: EpochEnd
     _pending_snapshots: PendingSnapshots
@@ -29,9 +31,9 @@ class Decisions:
 
     def decide(self, entry: CommitEntry) -> None:
         """Log the next decided position, whether the engine decided it or a peer proved it, and execute it."""
-        self._commits.add(entry, self._context.append(RecordKind.COMMIT, entry, barrier=False))
-        self._budget.on_decided(entry)
-        self._dissemination.on_decided(entry)
+        refs = self._commits.add(entry, self._context.append(RecordKind.COMMIT, entry, barrier=False))
+        self._budget.on_decided(refs)
+        self._dissemination.on_decided(entry, refs)
         self.execute_ready()
 
     def execute_ready(self) -> None:
@@ -51,4 +53,5 @@ class Decisions:
             execute = commits.execute_next(self._budget.schedule(), epoch, trusted, self._checkpoints.stable.position)
             if execute.snapshot:
                 self._pending_snapshots.add(execute.position)
+            self._mempool.on_executing(execute.refs)
             self._context.emit(execute)

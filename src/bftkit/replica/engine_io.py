@@ -19,7 +19,6 @@ from bftkit.core.outputs import (
     Broadcast,
     CancelTimer,
     EngineOutput,
-    ForwardBatches,
     Persist,
     ReadIndexReady,
     Reject,
@@ -28,10 +27,10 @@ from bftkit.core.outputs import (
     SetTimer,
 )
 from bftkit.core.statement import SignedMessage, Statement
-from bftkit.replica.batching.body_index import BodyIndex
+from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.epochs.stall_detector import StallDetector
-from bftkit.replica.messages import VOTER_ONLY_MESSAGES, OfferBodies
+from bftkit.replica.messages import VOTER_ONLY_MESSAGES
 from bftkit.replica.records import RecordKind, StepRecord
 from bftkit.replica.reports import (
     AccusedReport,
@@ -69,9 +68,8 @@ class EngineHost:
     _incarnations: IncarnationTracker
     _stall: StallDetector
     _commits: CommitLog
-    _bodies: BodyIndex
     _requests: Mapping[type, Callable[[Any], None]]
-    """Handlers of `Commit`, `FetchBatches` and `StartCatchUp`."""
+    """Handlers of `Commit`, `FetchBatches`, `ForwardBatches` and `StartCatchUp`."""
 
     def __post_init__(self) -> None:
         self.inputs: deque[EngineInput] = deque()
@@ -88,7 +86,6 @@ class EngineHost:
             ReadIndexReady: emit,
             SetTimer: lambda output: emit(replace(output, timer=ENGINE_TIMER + output.timer)),
             CancelTimer: lambda output: emit(CancelTimer(ENGINE_TIMER + output.timer)),
-            ForwardBatches: self._offer_bodies,
             Reject: self.report_misbehaviour,
             ReportEquivocation: self.report_misbehaviour,
             **self._requests,
@@ -144,7 +141,7 @@ class EngineHost:
             late = tuple(queue)
             queue.clear()
             # They count as having arrived now, because an engine's clock never goes back.
-            queue.extend(replace(event, now=context.now) for event in _decisions_first(late, self._bodies))
+            queue.extend(replace(event, now=context.now) for event in _decisions_first(late, self._commits.used))
         while queue and not context.halted:
             if self.is_pending or self._stall.voting_paused:
                 self._was_paused = True
@@ -264,19 +261,14 @@ class EngineHost:
             replaces_earlier=replaces,
         )
 
-    def _offer_bodies(self, output: ForwardBatches) -> None:
-        # Engines forward batches to the leader, which may be this replica itself.
-        if output.to != self._context.settings.own and output.refs:
-            self._context.emit(Send(output.to, OfferBodies(output.refs, self._commits.complete_through)))
 
-
-def _decisions_first(late: Iterable[EngineInput], payloads: BodyIndex) -> Iterator[EngineInput]:
+def _decisions_first(late: Iterable[EngineInput], used: UsedNumbers) -> Iterator[EngineInput]:
     yield from (event for event in late if isinstance(event, _ABOUT_DECISIONS))
     for event in late:
         if isinstance(event, BatchesAvailable) and not event.decided:
             # Some of these batches may have been decided during the pause.
             for decided in (False, True):
-                refs = tuple(ref for ref in event.refs if payloads.is_committed(ref.digest) == decided)
+                refs = tuple(ref for ref in event.refs if (ref in used) == decided)
                 if refs:
                     yield BatchesAvailable(event.now, refs, decided=decided)
         elif not isinstance(event, _ABOUT_DECISIONS):

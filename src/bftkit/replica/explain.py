@@ -7,6 +7,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.mempool import Mempool
+from bftkit.replica.batching.tracks import Tracks
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.rollback.tracker import IncarnationTracker
 from bftkit.replica.settings import ReplicaSettings
@@ -26,6 +27,7 @@ class ExplainedParts(NamedTuple):
     peers: Peers
     state_transfer: StateTransfer
     mempool: Mempool
+    tracks: Tracks
 
 
 def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts) -> list[str]:
@@ -73,7 +75,7 @@ def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts
     waiting = parts.mempool.waiting_commands
     if waiting:
         lines.append(f"{waiting} commands wait for a batch.")
-    if parts.mempool.idle and len(lines) == 1:
+    if not parts.tracks.pending and len(lines) == 1:
         lines.append("Nothing is pending.")
     return lines
 

@@ -5,7 +5,6 @@ Each has `now`: the monotonic clock in milliseconds.
 
 import msgspec
 
-from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
@@ -19,7 +18,7 @@ class Submission(msgspec.Struct, frozen=True, gc=False):
     """One client request. The node has verified its signature."""
 
     token: int
-    """The runtime's number for this request, which `Refuse` repeats."""
+    """The runtime's number for this request, which `Refuse` repeats; 0 if it must not be refused any more."""
     key: bytes
     """Identifies the request, so that this replica does not put it into two batches."""
     data: bytes
@@ -87,8 +86,6 @@ class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
     """Why it was rejected; empty if it was installed."""
     changes: ChangeState | None = None
     """Pending reconfigurations in the installed state."""
-    executed: tuple[BatchRef, ...] = ()
-    """Those of the waiting batches in `InstallSnapshot` whose effect is part of the installed state."""
     is_outdated: bool = False
     """Whether it was rejected only because the application has executed beyond it."""
 
@@ -129,13 +126,6 @@ class TimeReached(msgspec.Struct, frozen=True):
     """Milliseconds since 1970, UTC."""
 
 
-class PauseBatches(msgspec.Struct, frozen=True, gc=False):
-    """Make no batches from requests, or do so again: this member has far more ordered than the others."""
-
-    now: int
-    is_paused: bool
-
-
 class DiskMeasured(msgspec.Struct, frozen=True, gc=False):
     """The free space on this replica's disk, and what its log and snapshots take there."""
 
@@ -174,7 +164,6 @@ ReplicaInput = (
     | ChainProvided
     | TimeReached
     | DiskMeasured
-    | PauseBatches
     | LinkUp
     | LinkDown
     | ReadIndexRequest

@@ -5,21 +5,20 @@ The runtime and the simulator both call this code, so they accept the same messa
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Protocol
+from hashlib import sha256
+from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, Flaw, ref_problem
+from bftkit.core.batch import BatchBody, batch_statement, decode_header, full_us, price_us, ref_problem, request_count
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
-from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import MemberSignature, VerifySignature, statement_bytes
 from bftkit.errors import MalformedMessage
 from bftkit.reconfig.commands import control_claims, control_problem, decode_control
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
-from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.messages import (
     MAX_LINKS,
     VOTER_ONLY_MESSAGES,
@@ -170,67 +169,51 @@ def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature,
     return message
 
 
-class IsSigned(Protocol):
-    """See `bftkit.execution.executor.Executor.is_signed`."""
-
-    def __call__(self, body: BatchBody, verify: VerifySignature, *, in_sessions: bool = True) -> bool:
-        """Return whether a batch is well formed, and the signatures of its clients are valid."""
-        ...
-
-
-def validate_requests(
+def validate_body(
     settings: ReplicaSettings,
     verify: VerifySignature,
     sender: ReplicaIndex,
     body: BatchBody,
-    *,
-    bodies: BodyIndex,
-    is_signed: IsSigned,
-) -> BatchBody | None:
-    """Verify the clients' signatures in a batch; return it, None if it is of no use, or raise MalformedMessage.
+    is_redundant: IsRedundant = nothing_is_redundant,
+) -> BatchBody | Redundant | None:
+    """Return a valid batch body; raise MalformedMessage if it must not be ordered.
 
-    An invalid batch that a proposal names is returned with its `flaw`: the replica needs it, but does not relay it.
-    Other invalid ones are refused, with one exception. An offered batch with `Flaw.IN_SESSION` counts as valid, and is
-    ordered without effect: a correct member that took it before it knew the session would otherwise blame every
-    leader. The members of a crash-tolerant epoch trust each other.
+    Return None for one of a later epoch, and `REDUNDANT`, before any signature is verified, for one that the replica
+    would not take. It takes one of an earlier epoch only if its log names the digest, so that one is not checked. The
+    signatures of clients are verified when the batch is executed.
     """
-    digest, is_wanted = body.ref.digest, bodies.is_wanted(body.ref.digest)
-    if settings.spec.fault_model is FaultModel.CRASH or body.ref.control:
-        return body
-    if bodies.is_known(digest) or not (is_wanted or sender == body.ref.origin):
-        # Drop it here: a proposal or an offer earlier in the queue could make the replica store it unverified.
+    ref = body.ref
+    if ref.epoch > settings.epoch:
         return None
-    if bodies.is_committed(digest):
-        return body  # it is verified when it is executed
-    if is_signed(body, verify):
-        return body
-    if is_wanted:
-        is_evident = not is_signed(body, verify, in_sessions=False)
-        if bodies.offered_by(digest) is None:
-            return msgspec.structs.replace(body, flaw=Flaw.EVIDENT if is_evident else Flaw.IN_SESSION)
-        if not is_evident:
-            return body
-    raise MalformedMessage("a batch with a malformed request or an invalid signature of a client")
-
-
-def validate_body(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody, epoch: int) -> BatchBody:
-    """Return a batch body of this epoch or an earlier one; raise MalformedMessage if it must not be ordered.
-
-    The origin of an earlier epoch's batch may have left the group. Replicas still need the body to execute the log.
-
-    A reconfiguration command counts only in its own epoch. In an older batch it has no effect, so it is not verified.
-    """
-    # The number of members in an earlier epoch is not known here, so accept any origin.
-    members = len(settings.membership) if epoch == settings.epoch else body.ref.origin + 1
-    problem = ref_problem(body.ref, members, settings.limits.max_batch_bytes)
-    if problem is None and body.ref.control:
-        command = decode_control(body.blob)
-        if command is None or body.ref.count != 1 or command.epoch != epoch:
-            problem = "a control batch does not hold one command of its epoch"
-        elif epoch == settings.epoch:
-            problem = control_problem(settings.genesis, command)
-            if problem is None and not all(verify(*claim) for claim in control_claims(settings.genesis, command)):
-                problem = "a signature in a control command is not valid"
+    is_current = ref.epoch == settings.epoch
+    problem = ref_problem(ref, len(settings.membership), settings.limits.max_batch_bytes) if is_current else None
+    if problem is None and is_redundant(settings, sender, body):
+        return REDUNDANT
+    if problem is None and is_current and settings.distrusts:
+        problem = _origin_problem(settings, verify, body)
+    if problem is None and is_current and ref.control:
+        problem = _control_problem(settings.genesis, verify, body)
     if problem is not None:
         raise MalformedMessage(problem)
     return body
+
+
+def _origin_problem(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody) -> str | None:
+    ref, header = body.ref, decode_header(body.header)
+    if price_us(request_count(body.blob), ref.count, ref.size) > full_us(settings.limits.max_batch_bytes):
+        return "a batch costs more than a full one"
+    # Also if the origin itself has sent it: else it could have a correct leader propose what no other member takes.
+    statement = batch_statement(settings.domain, header, sha256(body.blob).digest())
+    if not verify(settings.membership.public_key(ref.origin), statement, header.signature):
+        return "a batch without the signature of its origin"
+    return None
+
+
+def _control_problem(genesis: Genesis, verify: VerifySignature, body: BatchBody) -> str | None:
+    command = decode_control(body.blob)
+    if command is None or body.ref.count != 1 or command.epoch != body.ref.epoch:
+        return "a control batch does not hold one command of its epoch"
+    problem = control_problem(genesis, command)
+    if problem is None and not all(verify(*claim) for claim in control_claims(genesis, command)):
+        return "a signature in a control command is not valid"
+    return problem

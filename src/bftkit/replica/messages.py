@@ -45,8 +45,14 @@ class OfferBodies(ReplicaMessage, frozen=True, tag="offer-bodies"):
     """The sender has these bodies, and they wait to be ordered. The receiver may fetch them."""
 
     refs: tuple[BatchRef, ...]
-    position: int
-    """The sender knows what is committed up to here. Its batches may be committed behind this position."""
+
+
+class Probe(ReplicaMessage, frozen=True, tag="probe"):
+    """Measures the round trip to a member, which sends it back. It waits behind batches, as a proposal does."""
+
+    sent_ms: int
+    """The monotonic clock of the member that measures."""
+    is_echo: bool = False
 
 
 class CheckpointVote(
@@ -212,6 +218,7 @@ def first_links(links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]
 AnyReplicaMessage = (
     FetchBodies
     | OfferBodies
+    | Probe
     | CheckpointVote
     | StableCheckpoint
     | PeerStatus
@@ -246,11 +253,11 @@ inside names its epoch."""
 LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions, PeerStatus)
 """Broadcasts that learners receive too."""
 
-VOTER_ONLY_MESSAGES = (CheckpointVote, TimeReachedVote, OfferBodies, NoProgress)
+VOTER_ONLY_MESSAGES = (CheckpointVote, TimeReachedVote, OfferBodies, Probe, NoProgress)
 """Messages that only members may send, because they count as votes."""
 
-BULK_MESSAGES = (Commits, SnapshotChunk)
-"""Large messages, which wait behind all others."""
+BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
+"""Messages that wait behind all others."""
 
 
 def message_claims(spec: EngineSpec, sender: ReplicaIndex, message: Any) -> Iterator[MemberSignature]:
@@ -325,7 +332,7 @@ def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> s
             if not 0 < len(message.digests) <= MAX_LISTED or any(len(d) != DIGEST_BYTES for d in message.digests):
                 return "a malformed list of digests"
         case OfferBodies():
-            if not 0 < len(message.refs) <= MAX_LISTED or message.position < 0:
+            if not 0 < len(message.refs) <= MAX_LISTED:
                 return "a malformed list of batches"
             for ref in message.refs:
                 problem = ref_problem(ref, len(context.membership), context.limits.max_batch_bytes)

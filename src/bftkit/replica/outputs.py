@@ -29,7 +29,7 @@ class Append(msgspec.Struct, frozen=True, gc=False):
     """The record. Empty for a batch body that is stored already and must be written to the log once more."""
     barrier: bool
     ref: BatchRef | None = None
-    """The batch, if the record is a body. Its digest is the SHA-256 of the payload."""
+    """The batch, if the record is a body. Its `content` is the SHA-256 of the payload."""
     epoch: int = 0
     """Epoch to which the record belongs."""
 
@@ -56,7 +56,7 @@ class Execute(msgspec.Struct, frozen=True, gc=False):
     epoch: int = 0
     """Epoch to which the position belongs."""
     trusts_members: bool = False
-    """Whether the members of this epoch trust each other. Then batches that one of them made in it are verified."""
+    """Whether the members of this epoch trust each other. Then the signatures of clients are not verified again."""
     stable: int = 0
     """Position of the stable checkpoint. The states of earlier ones are needed only for snapshots."""
 
@@ -107,12 +107,8 @@ class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
     head: MerkleRoot
     links: tuple[EpochTransition, ...] = ()
     """The transitions to the epoch of the certificate, to be saved with it."""
-    waiting: tuple[BatchRef, ...] = ()
-    """Batches here that are not known to be committed. `SnapshotInstalled` names those that the state contains."""
     replaces_log: bool = False
     """Whether the replica continues from this state only. Its own may be further, but of a log that does not count."""
-    trusts_members: bool = False
-    """Whether the epoch tolerates crashes only, so that the signatures in `waiting` are not verified here."""
 
 
 class LoadEngine(msgspec.Struct, frozen=True):

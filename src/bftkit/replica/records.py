@@ -81,19 +81,19 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 def split_body(payload: bytes) -> tuple[bytes, memoryview]:
     """Split a stored batch body into header and blob. Raise ValueError if the payload is too short."""
-    end = 1  # the header is a msgpack array of five scalars, behind one byte for its length
-    for _ in range(5):
+    end = 1  # the header is a msgpack array of six scalars, behind one byte for its length
+    for _ in range(6):
         end = _skip_scalar(payload, end)
     return payload[:end], memoryview(payload)[end:]
 
 
 def _skip_scalar(payload: bytes, at: int) -> int:
-    """Return the index behind a msgpack integer or boolean."""
-    if at >= len(payload):
+    """Return the index behind a msgpack integer, boolean or short byte string."""
+    if at + 1 >= len(payload):
         raise ValueError("a stored body is cut short")
     first = payload[at]
-    # The msgpack formats uint 8 to uint 64: a type byte, then the value.
-    widths = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
+    # The msgpack formats uint 8 to uint 64, and bin 8: a type byte, then the value, or its length and the value.
+    widths = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xC4: 1 + payload[at + 1]}
     # A positive fixint, or false or true: the value is in the type byte.
     if first <= 0x7F or first in (0xC2, 0xC3):
         return at + 1

@@ -1,16 +1,16 @@
 """Build a replica from its newest snapshot and the log records behind it."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from operator import itemgetter
+from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchRef, parse_body
+from bftkit.core.batch import BatchBody, BatchRef, parse_body
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
-from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError, CorruptLog
 from bftkit.reconfig.change import keeps_final_state
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine
@@ -26,9 +26,6 @@ from bftkit.replica.signing_guard import SigningGuard
 from bftkit.replica.sync.checkpoints import Checkpoints
 from bftkit.replica.sync.commit_log import CommitLog
 
-HasExecuted = Callable[[BatchRef, bytes | memoryview, bool], bool]
-"""See `bftkit.execution.executor.Executor.has_executed`."""
-
 
 class LoggedRecord(msgspec.Struct, frozen=True, gc=False):
     """One record of the log."""
@@ -37,14 +34,6 @@ class LoggedRecord(msgspec.Struct, frozen=True, gc=False):
     kind: int
     epoch: int
     payload: bytes
-
-
-class RecoveredReplica(NamedTuple):
-    """A replica on which `start` can be called."""
-
-    replica: Replica
-    uncommitted: tuple[BatchRef, ...]
-    """Batches that are stored here and not decided. Pass them to `Replica.start`."""
 
 
 _steps = msgspec.msgpack.Decoder(StepRecord)
@@ -66,8 +55,7 @@ def recover(
     changes: ChangeState | None = None,
     links: tuple[EpochTransition, ...] = (),
     find_engine: Callable[[str], EngineSpec] | None = None,
-    has_executed: HasExecuted | None = None,
-) -> RecoveredReplica:
+) -> Replica:
     """Build the replica that a log describes; an empty log describes a new replica.
 
     - `settings` are those of this replica's first epoch. For a new member of a group that was reconfigured before, they
@@ -79,7 +67,6 @@ def recover(
     - `links` are the epoch transitions that lead to the epoch of the snapshot, or to that of `settings` for a new
       member.
     - `find_engine` returns an installed engine by name, in case the log leads to a later epoch.
-    - `has_executed` returns whether the snapshot, if there is one, contains the effect of a batch.
 
     Raise CorruptLog if the records do not fit together, and ConfigurationError if this replica cannot run in the epoch
     to which they lead.
@@ -93,9 +80,6 @@ def recover(
         history.take(record)
     first = settings.genesis.config
     settings = _settings_behind(settings, history.links, find_engine)
-    # The log may have led to a later epoch, in which the members have other indices.
-    history.payloads.renumber(len(settings.membership))
-    history.payloads.enter(settings.own, len(settings.membership))
     stable = history.stable(settings)
     if snapshot is not None and snapshot[1] is None:
         history.commits.lose_state(stable.position)
@@ -103,11 +87,6 @@ def recover(
     guard = history.guard(settings.spec)
     # The previous run discarded the slots below this checkpoint, so nothing there may be signed again.
     guard.stable(stable.position)
-    uncommitted = history.uncommitted(settings, has_executed)
-    # A decided or invalid body may be in a proposal for which the previous run voted.
-    history.payloads.keep_decided(history.commits.position + settings.window)
-    # Bodies that were deleted must not count as decided just because their records are still in the log.
-    history.payloads.discard_through(history.base.position - settings.window)
     # These changes are from the snapshot. If the log has led to a later epoch, they are over.
     if changes is None or changes.epoch != settings.epoch:
         changes = ChangeState.at_start(settings.genesis.config)
@@ -120,13 +99,15 @@ def recover(
         engine,
         guard,
         history.commits,
-        history.payloads,
+        history.bodies(settings),
         Checkpoints(settings, stable),
         ChangeStateMachine(changes),
     )
     if snapshot is not None and snapshot[1] is not None:
         replica.checkpointing.note_snapshot(snapshot[0], snapshot[1])
-    return RecoveredReplica(replica, uncommitted)
+    for ref in history.undecided(settings):
+        replica.tracks.add(ref)
+    return replica
 
 
 def _settings_behind(
@@ -157,7 +138,6 @@ class _History:
         self._skipped: list[EpochTransition] = []
         """Transitions after `links`, to epochs in which this replica has no place."""
         self.commits = CommitLog(base.checkpoint, settings.limits.checkpoint_interval)
-        self.payloads = BodyIndex(settings.own, len(settings.membership))
         self.step_index: int | None = None
         self.lives: tuple[IncarnationsRecord | None, int | None] = (None, None)
         """The newest `IncarnationsRecord` and its index."""
@@ -167,21 +147,16 @@ class _History:
         """Step records of the current epoch that were not replaced, by log index."""
         self._stables: list[CheckpointCertificate] = [base] if base.certificate is not None else []
         """Stable checkpoints of the current epoch."""
-        self._bodies: dict[bytes, BatchRef] = {}
-        self._undecided: dict[bytes, bytes | memoryview] = {}
-        """Blobs of the batches without a commit."""
-        self._epochs_of_controls: dict[bytes, int] = {}
-        """The epoch in which each control batch was logged last."""
+        self._bodies: dict[bytes, tuple[BatchBody, int]] = {}
+        """Each batch with its last index. Only control batches keep their blob."""
 
     def take(self, record: LoggedRecord) -> None:
-        """Apply one record. Of epochs before the snapshot's, only bodies, decisions, and marks of runs matter."""
+        """Apply one record. Of epochs before the snapshot's, only bodies and marks of runs matter."""
         if record.epoch > self._epoch:
             raise CorruptLog(f"record {record.index} is of epoch {record.epoch}, but the log has no transition to it")
         try:
             if record.epoch == self._epoch or record.kind in _CROSS_EPOCH_KINDS:
                 self._take(record)
-            elif record.kind == RecordKind.COMMIT:
-                self._take_earlier(_commits.decode(record.payload), self.links[record.epoch])
         except (msgspec.DecodeError, ValueError) as error:
             raise CorruptLog(f"record {record.index} of the log cannot be read: {error}") from error
 
@@ -196,21 +171,15 @@ class _History:
                     self._steps.clear()
                 self._steps[record.index] = step
             case RecordKind.BODY:
-                header, blob = split_body(record.payload)
-                body = parse_body(header, blob)
-                self._bodies[body.ref.digest] = body.ref
-                self._undecided[body.ref.digest] = blob
-                self.payloads.recovered(body.ref, record.index)
-                if body.ref.control:
-                    self.payloads.store_command(body)
-                    self._epochs_of_controls[body.ref.digest] = record.epoch
+                body = parse_body(*split_body(record.payload))
+                self._bodies[body.ref.digest] = (
+                    body if body.ref.control else BatchBody(body.ref, b"", b""),
+                    record.index,
+                )
             case RecordKind.COMMIT:
                 entry = _commits.decode(record.payload)
-                # Positions up to the snapshot are executed, so `commits` does not need them. But their batches must
-                # count as committed, or the engine would be offered them again.
-                if entry.position > self.commits.position:
+                if entry.position > self.commits.position:  # the snapshot has the effect of the others
                     self.commits.add(entry, record.index)
-                self._note_decided(entry)
             case RecordKind.STABLE:
                 stable = _stables.decode(record.payload)
                 self._stables.append(stable)
@@ -223,19 +192,6 @@ class _History:
                 self.lives = (_lives.decode(record.payload), record.index)
             case _:
                 raise ValueError(f"unknown kind {record.kind}: a newer version of the library may have written it")
-
-    def _take_earlier(self, entry: CommitEntry, end: EpochTransition) -> None:
-        """Note the decided batches of an epoch before the snapshot's, whose effect is part of the snapshot.
-
-        Batches after the cut at the end of that epoch are not decided, even if its engine decided them.
-        """
-        if entry.position < end.start.position:
-            self._note_decided(entry)
-
-    def _note_decided(self, entry: CommitEntry) -> None:
-        for ref in entry.refs:
-            self.payloads.record_commit(ref, entry.position)
-            self._undecided.pop(ref.digest, None)
 
     def _follow(self, link: EpochTransition, index: int) -> None:
         """Follow a transition to the next epoch in which this replica has a place.
@@ -255,15 +211,14 @@ class _History:
             return  # the snapshot is of that epoch or a later one
         start = link.start
         if start.position <= self.commits.position:
-            for ref in self.commits.truncate_at_epoch_end(start.position, start.height):
-                self.payloads.forget_commit(ref)
-            self.payloads.clamp_to_epoch_end(start.position)
+            self.commits.truncate_at_epoch_end(start.position, start.height)
         if not self.commits.ends_at(start):
             # The replica had skipped here without the state.
             self.commits.skip_to_checkpoint(start)
         self.commits.keep_final_state = keeps_final_state(self._config, link.config) or (
             link.fell_back and self.commits.keep_final_state
         )
+        self.commits.enter_epoch()
         self._config = link.config
         self.links += (link,)
         # The engine of the new epoch needs no record from before this one.
@@ -296,27 +251,17 @@ class _History:
             guard.restore(step)
         return guard
 
-    def _find_executed(self, has_executed: HasExecuted, is_verified: bool) -> None:
-        """Note the batches that were decided below the snapshot, although the log does not say so any more.
+    def undecided(self, settings: ReplicaSettings) -> list[BatchRef]:
+        """Return the batches that can still get a height, in the order of their arrival."""
+        refs = (body.ref for body, _ in self._bodies.values())
+        return [ref for ref in refs if ref.epoch == settings.epoch and ref not in self.commits.used]
 
-        Their commits were trimmed, or the replica took over a state instead of them.
-        """
-        for digest, blob in self._undecided.items():
-            ref = self._bodies[digest]
-            if not self.payloads.is_committed(digest) and has_executed(ref, blob, is_verified):
-                self.payloads.record_commit(ref, self.base.position)
-
-    def uncommitted(self, settings: ReplicaSettings, has_executed: HasExecuted | None) -> tuple[BatchRef, ...]:
-        """Return the bodies that are not decided, oldest first, and discard those that can no longer be ordered.
-
-        Those are reconfiguration commands of earlier epochs, and batches whose origin's index does not exist any more.
-        The replica discarded them when it entered the epoch. Other batches of earlier epochs stay, because a leader may
-        have proposed them.
-        """
-        if has_executed is not None:
-            self._find_executed(has_executed, settings.spec.fault_model is FaultModel.CRASH)
-        old = {digest for digest, epoch in self._epochs_of_controls.items() if epoch < settings.epoch}
-        waiting = [ref for digest, ref in self._bodies.items() if not self.payloads.is_committed(digest)]
-        obsolete = {ref.digest for ref in waiting if ref.digest in old or ref.origin >= len(settings.membership)}
-        self.payloads.discard(ref for ref in waiting if ref.digest in obsolete)
-        return tuple(ref for ref in waiting if ref.digest not in obsolete)
+    def bodies(self, settings: ReplicaSettings) -> BodyIndex:
+        """Return those batches, and the ones that have a height behind the snapshot."""
+        bodies, undecided = BodyIndex(settings), set(self.undecided(settings))
+        for position, ref in self.commits.batches():
+            bodies.record_commits((ref,), position)
+        for body, index in sorted(self._bodies.values(), key=itemgetter(1)):
+            if body.ref in undecided or bodies.is_committed(body.ref.digest):
+                bodies.store(body, index)
+        return bodies

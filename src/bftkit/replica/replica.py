@@ -11,12 +11,10 @@ from typing import Any
 
 from msgspec import structs
 
-from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineStatus
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import (
-    BatchesAvailable,
     CaughtUp,
     ReadIndexRequest,
     Received,
@@ -25,13 +23,14 @@ from bftkit.core.inputs import (
     TransferLeadership,
 )
 from bftkit.core.log import CommitEntry
-from bftkit.core.outputs import Broadcast, Commit, FetchBatches, StartCatchUp
+from bftkit.core.outputs import Broadcast, Commit, FetchBatches, ForwardBatches, StartCatchUp
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica import inputs
 from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.batching.dissemination import FETCH_TIMER, Dissemination
+from bftkit.replica.batching.dissemination import FETCH_TIMER, Dissemination, SignBatch
 from bftkit.replica.batching.mempool import Mempool
+from bftkit.replica.batching.tracks import Tracks
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.decisions import Decisions
 from bftkit.replica.engine_io import ENGINE_TIMER, EngineHost
@@ -106,36 +105,43 @@ class Replica:
         self.changes = changes
         """Pending reconfigurations, up to the last position that was given to the application."""
         self.mempool: Mempool = Mempool(settings)
+        self.tracks: Tracks = Tracks(context, commits)
         self.pending_snapshots: PendingSnapshots = PendingSnapshots()
         self.stall: StallDetector = StallDetector(len(settings.membership), settings.tuning.progress_ms)
         self._places: list[ReplicaIndex | None] = []
         """For each replica of the previous epoch its index in this one, or None."""
         requests = self._request_handlers()
         # Each part uses only parts that are built before it.
-        host = EngineHost(context, engine, guard, incarnations, self.stall, commits, bodies, requests)
+        host = EngineHost(context, engine, guard, incarnations, self.stall, commits, requests)
         self.host: EngineHost = host
         budget = LogBudget(context, commits)
         self.log_budget: LogBudget = budget
         self.peers: Peers = Peers(context, host, commits, checkpoints, incarnations)
-        self.serving: SyncServer = SyncServer(context, commits, bodies, self.peers)
+        self.serving: SyncServer = SyncServer(context, commits, self.peers)
         self.dissemination: Dissemination = Dissemination(
-            context, host, commits, bodies, self.mempool, self.serving, budget
+            context, host, commits, bodies, self.tracks, self.mempool, self.serving, budget
         )
-        self.readiness: Readiness = Readiness(context, host, changes, bodies, self.mempool, self.dissemination)
-        self.epoch_end: EpochEnd = EpochEnd(
-            context, host, commits, bodies, changes, self.readiness, self.dissemination, self.serving
-        )
+        self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination)
+        self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
         self.decisions: Decisions = Decisions(
-            context, commits, bodies, self.dissemination, self.epoch_end, self.pending_snapshots, budget, checkpoints
+            context,
+            commits,
+            bodies,
+            self.mempool,
+            self.dissemination,
+            self.epoch_end,
+            self.pending_snapshots,
+            budget,
+            checkpoints,
         )
         self.checkpointing: Checkpointing = Checkpointing(
             context, host, commits, checkpoints, self.pending_snapshots, self.peers, self.serving, self.dissemination
         )
-        self.state_transfer: StateTransfer = StateTransfer(context, self.peers, commits, bodies, self.mempool)
+        self.state_transfer: StateTransfer = StateTransfer(context, self.peers, commits, bodies)
         self.catch_up: CatchUp = CatchUp(
-            context, host, commits, self.peers, self.dissemination, self.state_transfer, self.epoch_end, self.decisions
+            context, host, commits, self.peers, self.state_transfer, self.epoch_end, self.decisions
         )
-        self.fallback: EpochFallback = EpochFallback(context, host, commits, self.mempool, self.stall)
+        self.fallback: EpochFallback = EpochFallback(context, host, commits, self.tracks, self.stall)
         self.next_epoch: NextEpoch = NextEpoch(
             context, host, commits, checkpoints, self.epoch_end, self.readiness, self.fallback, self._start_epoch
         )
@@ -196,6 +202,7 @@ class Replica:
             self.peers,
             self.state_transfer,
             self.mempool,
+            self.tracks,
         )
         return explain(self.context, self.status(), parts)
 
@@ -227,19 +234,17 @@ class Replica:
 
     # -- start and step -------------------------------------------------------------------------------------------
 
-    def start(self, now: int, uncommitted: tuple[BatchRef, ...] = (), run: bytes = b"") -> list[ReplicaOutput]:
+    def start(self, now: int, sign: SignBatch, run: bytes = b"") -> list[ReplicaOutput]:
         """Continue where the log ends: execute what the snapshot lacks, start the engine, offer it waiting batches.
 
-        `now` is the monotonic clock in milliseconds, `uncommitted` comes from `recover`. `run` is `RUN_BYTES` random
+        `now` is the monotonic clock in milliseconds, `sign` signs this member's batches. `run` is `RUN_BYTES` random
         bytes that identify this run of the process; without them, a rolled back disk is not detected.
         """
         settings = self.settings
         self.context.begin_step(now)
         self.incarnations.begin(run, self.context.next_index, settings)
+        self.dissemination.start(sign)
         self.decisions.execute_ready()
-        # A position may have been logged while one of its bodies was still on its way.
-        missing = (ref for entry in self.commits for ref in entry.refs if not self.bodies.is_known(ref.digest))
-        self.dissemination.fetch(tuple(missing), ())
         if self.guard.epoch_closed:
             # The previous run signed the end of this epoch, so nothing else may be signed in it.
             self.host.close_epoch()
@@ -254,11 +259,6 @@ class Replica:
         self.next_epoch.resume()
         if self.commits.lacks_state:
             arm_sync(self.context)
-        for ref in uncommitted:
-            # The log does not contain the sender of a body, so it counts against the quota of its origin.
-            self.mempool.add(ref, ref.origin)
-        if uncommitted:
-            self.host.queue(BatchesAvailable(now, uncommitted))
         self.detector.resume()
         return self._finish()
 
@@ -288,7 +288,6 @@ class Replica:
             inputs.DiskMeasured: self.log_budget.on_measured,
             # clients and operators
             inputs.Submitted: lambda event: self.dissemination.on_submitted(event, self.checkpoints.divergence),
-            inputs.PauseBatches: self.dissemination.on_pause,
             ReadIndexRequest: self.host.queue,
             TransferLeadership: self.host.queue,
             SuspectLeader: self.host.queue,
@@ -369,13 +368,13 @@ class Replica:
     def _finish(self) -> list[ReplicaOutput]:
         """Propose batches and run the engine until nothing is left to do; return all outputs of the step."""
         while not self.context.halted:
-            if self.mempool.waiting_requests:
-                # Every decision, and every proof of one, may have freed room for another batch of this replica.
-                self.dissemination.close_batches()
-            if self.bodies.arrived:
-                self.dissemination.use_bodies()
+            if self.dissemination.has_news:
+                self.dissemination.inform_engine()
                 self.decisions.execute_ready()
-            if not (self.host.inputs and self.host.deliver()):
+            if self.mempool.waiting_requests:
+                # Every decision, and every execution, may have freed a place for another batch of this replica.
+                self.dissemination.close_batches()
+            if not (self.dissemination.has_news or (self.host.inputs and self.host.deliver())):
                 break
         self.checkpointing.end_step()
         return self.context.take_outputs()
@@ -386,11 +385,15 @@ class Replica:
         return {
             Commit: self._on_commit,
             FetchBatches: self._on_fetch_batches,
+            ForwardBatches: self._on_forward_batches,
             StartCatchUp: self._on_start_catch_up,
         }
 
     def _on_fetch_batches(self, output: FetchBatches) -> None:
         self.dissemination.want(output)
+
+    def _on_forward_batches(self, output: ForwardBatches) -> None:
+        self.dissemination.offer(output)
 
     def _on_commit(self, output: Commit) -> None:
         """Handle a decision of the engine. Decisions behind the end of the epoch have no effect."""
@@ -409,6 +412,7 @@ class Replica:
         if event.position <= self.commits.executed or event.position > self.commits.executing:
             return
         self.commits.note_executed(event.position)
+        self.dissemination.on_executed()
         self.mempool.adapt_to_execution(event.quick_commands)
         self.pending_snapshots.executed(event.position)
         if event.state_root is not None and event.sessions_root is not None:
@@ -431,8 +435,8 @@ class Replica:
             commits.skip_execution_to(certificate.position)
             self.decisions.execute_ready()
         elif not event.problem:
-            checkpoint = certificate.checkpoint
-            if commits.roots_at(certificate.position) in (None, (checkpoint.height, checkpoint.log_root)):
+            checkpoint, roots = certificate.checkpoint, commits.roots_at(certificate.position)
+            if roots is None or roots[:2] == (checkpoint.height, checkpoint.log_root):
                 self._continue_from(event, source)
             else:
                 self.context.stop(
@@ -459,23 +463,20 @@ class Replica:
     # -- epochs ---------------------------------------------------------------------------------------------------
 
     def _start_epoch(self, settings: ReplicaSettings, transition: EpochTransition) -> None:
-        """Move every part to the next epoch, and start its engine with the pending batches of the last one."""
+        """Move every part to the next epoch, and start its engine."""
         before, members = self.settings.membership, settings.membership
-        self.dissemination.discard_stale(len(members))
         self._places = [members.index(replica.name) for replica in before.replicas]
         if (before.members, before.replicas) != (members.members, members.replicas):
             self.peers.renumber(self._places, len(members.replicas))
             self.catch_up.restart_turns()
-            self.mempool.renumber([members.voter(member.name) for member in before.members], len(members))
-            self.bodies.renumber(len(members))
             self.incarnations.enter(before, members)
         self.context.enter_epoch(settings)
         self.checkpoints.enter_epoch(settings, CheckpointCertificate(settings.genesis.start, None))
         self.changes.restart(ChangeState.at_start(settings.genesis.config))
         self.mempool.enter(settings)
-        self.bodies.enter(settings.own, len(members))
         self.stall.enter_epoch(len(members))
         for part in (
+            self.commits,
             self.serving,
             self.dissemination,
             self.readiness,
@@ -493,9 +494,6 @@ class Replica:
         self.checkpointing.save_stable_state()
         start = f"{settings.epoch}, {settings.spec.name}, from height {transition.start.height + 1}"
         self.context.emit(EpochReport(start, transition))
-        pending = tuple(ref for ref in self.mempool.uncommitted if self.bodies.holds(ref))
-        if pending:
-            self.host.queue(BatchesAvailable(self.context.now, pending))
         # Peers that lack votes can enter with this certificate at once.
         self.context.emit(Broadcast(EpochTransitions((transition,))))
         self.catch_up.resume_in_next_epoch()

@@ -66,12 +66,6 @@ class EpochReport(Report, frozen=True, tag="epoch"):
 # -- limits ---------------------------------------------------------------------------------------
 
 
-class QuotaFullReport(Report, frozen=True, tag="quota full"):
-    """A batch was dropped because its origin has too many uncommitted ones. That proves no misbehaviour."""
-
-    origin: ReplicaIndex
-
-
 class OversizedReport(Report, frozen=True, tag="oversized"):
     """An own message was dropped because no frame can hold it."""
 

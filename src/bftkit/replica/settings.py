@@ -11,6 +11,7 @@ from bftkit.core.engine import ConsensusEngine, EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
+from bftkit.core.quorum import FaultModel
 from bftkit.replica.epochs.learner import LearnerEngine
 from bftkit.replica.messages import LEARNER_MESSAGES
 
@@ -18,22 +19,10 @@ from bftkit.replica.messages import LEARNER_MESSAGES
 class ReplicaTuning(msgspec.Struct, frozen=True):
     """Local limits and delays. Replicas need not agree on them."""
 
-    batches_in_flight: int = 4
+    batches_in_flight: int = 2
     """While fewer batches of this replica are undecided, it closes the next one at once, however small."""
-    max_batches_in_flight: int = 6
-    """Maximum number of undecided batches of this replica. Further commands wait."""
     collect_bytes: int = 2_097_152
     """Maximum size of the commands that wait for a batch. Beyond it, clients are refused."""
-    origin_batches: int = 64
-    """Maximum number of batches of one origin that wait to be ordered."""
-    origin_bytes: int = 8_388_608
-    """The same in bytes. A Byzantine origin may send this much to the primary alone. It must be small enough for the
-    other members to fetch it from the primary within a view timeout."""
-    unexecuted_commands: int = 16_384
-    """Maximum number of decided commands that wait for execution. Beyond it, a member has one undecided batch at a
-    time."""
-    unexecuted_bytes: int = 12_582_912
-    """The same in bytes."""
     execution_lag: int = 192
     """Maximum number of decided positions that wait for execution. Beyond it, clients are refused."""
     fetch_retry_ms: int = 150
@@ -123,6 +112,8 @@ class ReplicaSettings:
         """Indices of the other replicas that have a vote."""
         self.has_vote: bool = self.membership.has_vote(own)
         """Whether this replica is a member, not a learner."""
+        self.distrusts: bool = spec.fault_model is FaultModel.BYZANTINE and self.membership.quorum.faults > 0
+        """Whether the epoch tolerates a Byzantine member. Only then are batches signed, and members limited."""
 
     @property
     def name(self) -> str:

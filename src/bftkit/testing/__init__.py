@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from bftkit.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
+    from bftkit.testing.byzantine.attacks import ATTACKS
     from bftkit.testing.byzantine.behaviours import BEHAVIOURS, Behaviour, Said, make_behaviour
     from bftkit.testing.campaign.campaign import CampaignError, CampaignProgress, CampaignResult, run_campaign
     from bftkit.testing.campaign.chart import write_chart
@@ -63,6 +64,7 @@ else:
     __getattr__, __dir__ = lazy_exports()
 
 __all__ = [
+    "ATTACKS",
     "BEHAVIOURS",
     "CALM",
     "COUNTER",

@@ -226,7 +226,7 @@ MUTANTS = (
         "Leaders with nothing to order propose no empty blocks, though others wait for them.",
         "bftkit_hotstuff.request_timers:is_unfinished",
         _never_ending,
-        (calm(),),
+        (calm(first=7),),
     ),
     Mutant(
         "hotstuff: empty blocks for ever",

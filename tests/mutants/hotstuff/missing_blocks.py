@@ -7,8 +7,10 @@ from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Certificates
 from bftkit_hotstuff.validation import window_length
 from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
-from tests.mutants.runner import GroupTest, Mutant, doing_nothing
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, doing_nothing
 from tests.plugins.hotstuff import test_schedules
+from tests.plugins.hotstuff.lone import Lone, receivers
+from tests.plugins.hotstuff.parts import chain_of
 
 
 def with_a_cut_link(group: EngineGroup) -> str | None:
@@ -42,6 +44,16 @@ def _only_proposals(original: Any) -> Any:
 
 OFTEN_IDLE = GroupTest(test_schedules.test_a_cut_link_costs_few_rounds_if_the_group_is_often_idle, ((2, 3),))
 
+
+def _look_at_the_last_qc() -> str | None:
+    """A leader's last QC is passed on to a member that this leader does not reach."""
+    voter, (first, second) = Lone(own=0), chain_of(2)
+    voter.see(first)
+    voter.state.relays[second.author, 3] = voter.now + 1_000
+    out = voter.hear(second.author, Certificates(second.justify, None))
+    return None if 3 in receivers(out, Certificates) else "that member waits for a proposal"
+
+
 MUTANTS = (
     Mutant(
         "hotstuff: proposals are not relayed",
@@ -69,7 +81,7 @@ MUTANTS = (
         "A member that a leader does not reach learns that no proposal follows (decision 0052).",
         "bftkit_hotstuff.block_sync:relay",
         _only_proposals,
-        (OFTEN_IDLE,),
+        (DirectCheck(_look_at_the_last_qc),),
     ),
     Mutant(
         "hotstuff: batches wait at a cut link",

@@ -155,14 +155,14 @@ MUTANTS = (
     ),
     Mutant(
         "hotstuff: a skipped leader is offered all batches",
-        "It can fetch them in each of its turns, and correct origins pay for that (decision 0064).",
+        "It can fetch them in each of its turns, and correct members have to send them.",
         "bftkit_hotstuff.pacemaker:forward_to_all",
         lambda original: lambda state, out, but=None: original(state, out),
         (UnderLoad(with_offers_to_a_silent_leader),),
     ),
     Mutant(
         "hotstuff: a costly leader is waited for",
-        "A leader that cannot pay for its proposals is skipped (decision 0064).",
+        "A leader that the replica finds faulty is skipped (decision 0068).",
         "bftkit_hotstuff.engine:on_suspect_leader",
         lambda original: lambda state, event: [],
         (UnderLoad(beside_a_costly_leader),),

@@ -16,9 +16,9 @@ from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Block, Proposal
 from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING, MAX_LINKS, State, initial_state
 from bftkit_hotstuff.voting import may_vote
-from tests.mutants.hotstuff.schedules import UnderLoad, rough
-from tests.mutants.runner import DirectCheck, GroupTest, Mutant
-from tests.replica.batching import test_repetitions
+from tests.mutants.hotstuff.schedules import UnderLoad
+from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
+from tests.plugins.hotstuff import test_voting
 
 
 def _certify(block: Block) -> QuorumCertificate:
@@ -116,7 +116,7 @@ MUTANTS = (
         "A block high above what is committed is refused though its parent is here.",
         "bftkit_hotstuff.block_sync:is_in_reach",
         _by_height_alone,
-        (rough(), DirectCheck(_what_stands_on_blocks_that_are_here_is_near)),
+        (DirectCheck(_what_stands_on_blocks_that_are_here_is_near),),
     ),
     Mutant(
         "hotstuff: the newest branch is cut",
@@ -141,10 +141,17 @@ MUTANTS = (
     ),
     Mutant(
         "hotstuff: a block may repeat the batches of its branch",
-        "A leader cannot have batches executed again for free (decision 0064).",
+        "A leader cannot fill its blocks with batches that will be void.",
         "bftkit_hotstuff.proposing:repeats_a_batch",
         lambda original: lambda state, block: False,
-        (GroupTest(test_repetitions.test_a_hotstuff_leader_cannot_repeat_the_batches_of_the_block_before),),
+        fails(test_voting.test_a_block_that_repeats_a_batch_of_its_uncommitted_parent_gets_no_vote),
+    ),
+    Mutant(
+        "hotstuff: a void batch is still watched",
+        "A replica neither proposes nor waits for a batch whose number another version has used.",
+        "bftkit_hotstuff.proposing:on_available",
+        rewriting("note_ordered(state, ref)", "pass"),
+        fails(test_voting.test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed),
     ),
 )
 """All of them."""

@@ -1,7 +1,6 @@
 """Quorums, certificates, digests and the right to sign, broken on purpose."""
 
 from collections.abc import Callable
-from hashlib import sha256
 from typing import Any
 
 import msgspec
@@ -20,9 +19,9 @@ from bftkit.replica.records import StepRecord
 from bftkit.replica.signing_guard import SigningGuard
 from bftkit.replica.sync.checkpoints import Checkpoints
 from bftkit.testing.solo import solo_spec
-from tests.mutants.library.schedules import AWAY, BUSY, CHANGING, REPEATING, SPLIT
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
-from tests.replica.parts import checkpoint_at, settings_of
+from tests.mutants.library.schedules import AWAY, BUSY, CHANGING, SPLIT
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, rewriting
+from tests.replica.parts import body_of, checkpoint_at, settings_of
 
 
 def _thresholds(change: Callable[[Quorum], Quorum]) -> Any:
@@ -119,8 +118,9 @@ def _without_roots(original: Any) -> Any:
     return property(lambda checkpoint: digest_of("checkpoint", (checkpoint.height, checkpoint.log_root)))
 
 
-def _header_only(original: Any) -> Any:
-    return lambda header, blob: sha256(header).digest()
+def _look_at_two_blobs() -> str | None:
+    """Two batches that differ only in their commands have different digests."""
+    return "they have one digest" if body_of("a").ref.digest == body_of("b").ref.digest else None
 
 
 def _any_weights(original: Any) -> Any:
@@ -244,9 +244,9 @@ MUTANTS = (
     Mutant(
         "batch: the commands are not in the digest",
         "A batch's name says nothing of its commands, so that one name can stand for two bodies.",
-        "bftkit.core.batch:batch_digest",
-        _header_only,
-        (Schedules(profile=REPEATING, behaviour="wrong bodies"),),
+        "bftkit.core.batch:_body",
+        rewriting("content.update(blob)", "pass"),
+        (DirectCheck(_look_at_two_blobs),),
     ),
     Mutant(
         "any weights are good",

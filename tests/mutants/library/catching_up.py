@@ -8,7 +8,7 @@ import msgspec
 from bftkit.replica.sync import peers
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import BUSY, CHANGING, CRASHES
-from tests.mutants.runner import Mutant, Schedules
+from tests.mutants.runner import Mutant, Schedules, rewriting
 
 RESTARTING = msgspec.structs.replace(
     CHANGING, power_cuts=8, down_ms=(1, 50), aimed=True, checkpoint_interval=2, snapshot_positions=2
@@ -16,37 +16,19 @@ RESTARTING = msgspec.structs.replace(
 """Members that restart while a reconfiguration is under way."""
 
 
-def _all_uncommitted(original: Any) -> Any:
-    def note_decided(self: Any, entry: Any) -> None:
-        original(self, entry)
-        for ref in entry.refs:
-            self.payloads.forget_commit(ref)
-
-    return note_decided
-
-
-def _in_the_mempool_only(original: Any) -> Any:
-    def start(self: Any, now: int, uncommitted: Any = (), run: bytes = b"") -> Any:
-        outputs = original(self, now, (), run)
-        for ref in uncommitted:
-            self.mempool.add(ref, ref.origin)
-        return outputs
-
-    return start
-
-
 def _without_commands(original: Any) -> Any:
-    def take(self: Any, record: Any) -> None:
-        original(self, record)
-        self.payloads.commands.clear()
+    def bodies(self: Any, settings: Any) -> Any:
+        index = original(self, settings)
+        index.commands.clear()
+        return index
 
-    return take
+    return bodies
 
 
 def _without_changes(original: Any) -> Any:
     def recover(*arguments: Any, **options: Any) -> Any:
         recovered = original(*arguments, **options)
-        changes = recovered.replica.changes
+        changes = recovered.changes
         changes.restart(msgspec.structs.replace(changes.state, open=None))
         return recovered
 
@@ -68,22 +50,22 @@ def _by_bytes_only(original: Any) -> Any:
 MUTANTS = (
     Mutant(
         "recovery: committed batches wait again",
-        "A restarted replica takes committed batches for waiting ones: they use up quotas, and are never discarded.",
-        "bftkit.replica.recovery:_History._note_decided",
-        _all_uncommitted,
+        "A restarted replica takes committed batches for undecided ones, and never discards them from their tracks.",
+        "bftkit.replica.recovery:_History.undecided",
+        rewriting(" and ref not in self.commits.used", ""),
         (Schedules(profile=CRASHES),),
     ),
     Mutant(
         "recovery: the engine does not learn of waiting batches",
         "Batches that were stored and not committed before a restart are never proposed or offered again.",
-        "bftkit.replica.replica:Replica.start",
-        _in_the_mempool_only,
+        "bftkit.replica.batching.dissemination:Dissemination.start",
+        rewriting("self.has_news = True", "self._tracks.closed.clear()"),
         (Schedules(profile=CRASHES),),
     ),
     Mutant(
         "recovery: reconfiguration commands in the log are overlooked",
         "A restarted replica misses a change that is ordered behind its snapshot, and runs past the end of the epoch.",
-        "bftkit.replica.recovery:_History.take",
+        "bftkit.replica.recovery:_History.bodies",
         _without_commands,
         (Schedules("raft", 3, RESTARTING),),
     ),

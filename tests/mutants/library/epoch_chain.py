@@ -73,16 +73,18 @@ def _look_at_a_learner_that_votes() -> str | None:
 
 def _with_an_uninvited_change(seed: int) -> World:
     """One member proposes a change that no operator has signed."""
-    told: list[BatchBody] = []
 
     def speak(to: int, message: Any) -> list[tuple[int, Any]]:
-        return [(to, message), *((to, body) for body in told)] if isinstance(message, BatchBody) else [(to, message)]
+        if not isinstance(message, BatchBody) or message.ref.origin or message.ref.epoch:
+            return [(to, message)]
+        number, signer = message.ref.number + 1, world.nodes[0].batch_signer()
+        return [(to, message), (to, make_batch(0, 0, [command], 1, control=True, number=number, signer=signer))]
 
     world = seeded_world(seed, profile=msgspec.structs.replace(CHANGING, swaps=0), byzantine={0: speak})
     genesis = world.settings.genesis
     change = Change(_next_config(genesis.config, "hotstuff"), expires=1_000)
     request = ChangeRequest(change, QuorumCertificate.of(change.statement(), {}, 1))
-    told.append(make_batch(0, 0, [encode_control(ProposeChange(0, request))], 1, control=True, number=1 << 40))
+    command = encode_control(ProposeChange(0, request))
     return world
 
 
@@ -323,7 +325,7 @@ MUTANTS = (
         "A liar alone says that the time has come which a change waits for.",
         "bftkit.reconfig.commands:due_needed",
         lambda original: lambda config: 1,
-        (Schedules(profile=CHANGING, speak=_as_it_is),),
+        (Schedules(profile=CHANGING, first=28, speak=_as_it_is),),
     ),
     Mutant(
         "change: what was cancelled comes back",

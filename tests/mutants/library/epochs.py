@@ -122,13 +122,13 @@ def _forgetting_what_is_behind(original: Any) -> Any:
 
 
 def _look_behind_an_end() -> str | None:
-    """What was decided behind the end of an epoch waits for the next one, whether or not clients ask again."""
+    """The log names the batches that were decided behind the end of an epoch, so that they can be discarded."""
     log = CommitLog(EMPTY_CHECKPOINT, 4)
-    batches = [BatchRef(bytes([position]) * DIGEST_BYTES, 0, 1, 1) for position in range(1, 5)]
+    batches = [BatchRef(bytes([position]) * DIGEST_BYTES, 0, 1, 1, number=position) for position in range(1, 5)]
     for position, ref in enumerate(batches, 1):
         log.add(CommitEntry(position, (ref,), CommitProof()), position)
     behind = log.truncate_at_epoch_end(2, 2)
-    return None if behind == tuple(batches[2:]) else f"{len(behind)} of 2 batches wait for the next epoch"
+    return None if behind == tuple(batches[2:]) else f"{len(behind)} of 2 batches are named"
 
 
 def _newest_first(original: Any) -> Any:
@@ -165,6 +165,7 @@ class _Uncut:
 
     def __init__(self, commits: Any) -> None:
         self.position, self.skip_to_checkpoint = commits.position, commits.skip_to_checkpoint
+        self.enter_epoch, self.keep_final_state = commits.enter_epoch, commits.keep_final_state
 
     def truncate_at_epoch_end(self, position: int, height: int) -> tuple[Any, ...]:
         return ()
@@ -272,8 +273,8 @@ MUTANTS = (
         (CALM,),
     ),
     Mutant(
-        "epochs: what was cut off is lost",
-        "Batches that were decided behind the end of an epoch do not wait for the next one.",
+        "epochs: what was cut off stays committed",
+        "Batches that were decided behind the end of an epoch are kept as if they had a height.",
         "bftkit.replica.sync.commit_log:CommitLog.truncate_at_epoch_end",
         _forgetting_what_is_behind,
         (DirectCheck(_look_behind_an_end),),
@@ -311,21 +312,7 @@ MUTANTS = (
         "The state at the cut is not kept for those who come without one.",
         "bftkit.replica.sync.checkpointing:Checkpointing.save_stable_state",
         doing_nothing,
-        (FIVE,),
-    ),
-    Mutant(
-        "epochs: what waits is forgotten",
-        "The next engine is not told of batches that wait to be ordered.",
-        "bftkit.replica.batching.mempool:Mempool.uncommitted",
-        lambda original: property(lambda self: ()),
-        (CALM,),
-    ),
-    Mutant(
-        "epochs: batches of those who left wait on",
-        "The next engine is offered what names a maker that is no member.",
-        "bftkit.replica.batching.dissemination:Dissemination.discard_stale",
-        doing_nothing,
-        (FIVE,),
+        (msgspec.structs.replace(FIVE, first=29),),
     ),
     Mutant(
         "epochs: everything is said once",

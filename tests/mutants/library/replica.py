@@ -27,7 +27,9 @@ from bftkit.testing.sim.workload import Sum
 from bftkit.testing.simulation import finish, seeded_world
 from bftkit.wire.auth import verify
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, SPLIT
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.replica import test_recovery
+from tests.replica.batching import test_mempool
 
 
 def _no_barrier(original: Any) -> Any:
@@ -56,16 +58,6 @@ def _admitting(original: Any) -> Any:
             self._collecting.size += held
 
     return admit
-
-
-def _without_end(original: Any) -> Any:
-    def close_batches(self: Any, number: int, most: int, most_bytes: int) -> list[Any]:
-        made: list[Any] = []
-        while self._collecting:
-            made.append(self._make_batch(number + len(made), most_bytes, 0))
-        return made
-
-    return close_batches
 
 
 def _without(kind: RecordKind) -> Any:
@@ -180,7 +172,7 @@ MUTANTS = (
         "The log is trimmed beyond the oldest body that is still needed.",
         "bftkit.replica.batching.body_index:BodyIndex.oldest_index",
         _no_oldest,
-        (Schedules(profile=CRASHES), Schedules(profile=AWAY)),
+        fails(test_recovery.test_after_two_snapshots_the_log_is_trimmed_and_what_is_left_suffices_for_either),
     ),
     Mutant(
         "replica: the log is trimmed before the snapshot is durable",
@@ -192,10 +184,8 @@ MUTANTS = (
     Mutant(
         "replica: batches wait for ever",
         "Requests that wait are put into a batch only when others come.",
-        "bftkit.replica.batching.mempool:Mempool.close_batches",
-        lambda original: (
-            lambda self, number, most, size: original(self, number, most * (len(self._collecting) > 1), size)
-        ),
+        "bftkit.replica.batching.dissemination:Dissemination.close_batches",
+        rewriting("waiting_requests and", "waiting_requests > 1 and"),
         (Schedules(profile="calm"),),
     ),
     Mutant(
@@ -203,12 +193,12 @@ MUTANTS = (
         "A body that did not come at the first request is never asked for again.",
         "bftkit.replica.batching.body_index:BodyIndex.ask_again",
         lambda original: lambda self, executed, asked=(): [],
-        (Schedules(profile=SPLIT), Schedules(profile="network")),
+        (Schedules(profile=SPLIT, first=12), Schedules(profile="network")),
     ),
     Mutant(
         "replica: what is missing is waited for",
         "A decided position waits for a body without a timer that would ask for it once more.",
-        "bftkit.replica.batching.dissemination:Dissemination._arm_fetch",
+        "bftkit.replica.batching.dissemination:Dissemination._arm",
         doing_nothing,
         (Schedules(profile=SPLIT), Schedules(profile="network")),
     ),
@@ -241,18 +231,11 @@ MUTANTS = (
         (Schedules(profile=BUSY),),
     ),
     Mutant(
-        "replica: no quota of an origin",
-        "One member may have as many batches on their way as it likes.",
-        "bftkit.replica.batching.mempool:Mempool.has_room",
-        lambda original: lambda self, member, size: True,
-        (Schedules(profile=msgspec.structs.replace(BUSY, origin_batches=4), behaviour="flooding bodies"),),
-    ),
-    Mutant(
         "replica: requests are never refused",
         "Requests wait for a batch, however many, in place of being refused.",
         "bftkit.replica.batching.mempool:Mempool.admit",
         _admitting,
-        (Schedules(profile=msgspec.structs.replace(BUSY, collect_requests=1, partitions=6, clients=16)),),
+        fails(test_mempool.test_requests_that_are_too_large_or_too_many_are_refused),
     ),
     Mutant(
         "replica: requests leave silently",
@@ -264,8 +247,8 @@ MUTANTS = (
     Mutant(
         "replica: any number of own batches",
         "A replica makes batches at once, without a limit on those in flight.",
-        "bftkit.replica.batching.mempool:Mempool.close_batches",
-        _without_end,
+        "bftkit.replica.batching.dissemination:Dissemination.next_number",
+        rewriting("self._tracks.free_number() if is_due else 0", "self._tracks.free_number(is_control=True)"),
         (Schedules(profile=msgspec.structs.replace(BUSY, partitions=6)),),
     ),
     Mutant(

@@ -217,7 +217,7 @@ MUTANTS = (
         "The origin of a batch may invent requests of any client.",
         "bftkit.execution.executor:request_claims",
         _unverified(SignedCommands),
-        (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
+        (Schedules(profile=REPEATING, behaviour="inventing requests"),),
     ),
     Mutant(
         "sessions: opening needs no signature",
@@ -231,7 +231,7 @@ MUTANTS = (
         "An envelope that was refused for good executes once the low mark of its session has risen.",
         "bftkit.execution.sessions:SessionTable.admit",
         _by_the_low_mark,
-        (Schedules(profile=msgspec.structs.replace(REPEATING, session_window=5)),),
+        (Schedules(profile=msgspec.structs.replace(REPEATING, session_window=5), first=25),),
     ),
     Mutant(
         "sessions: none is ever closed",

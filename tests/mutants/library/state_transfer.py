@@ -19,10 +19,8 @@ from bftkit.replica.sync.state_transfer import MAX_SNAPSHOT_BYTES
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
-from tests.mutants.library.batches import fails
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
-from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing
-from tests.replica import test_recovery
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replica.epochs import test_unproven_log
 from tests.replica.sync import test_withheld_chunks
 
@@ -161,8 +159,8 @@ def _waiting_on(original: Any) -> Any:
 def _look_at_work_behind_a_leap() -> str | None:
     """A replica that skipped epochs and then executed up to there by itself continues with the commits behind it."""
     settings = seeded_world(0, engine="raft", replicas=3, profile=Profile()).settings
-    replica = recover(settings, None, (), 0).replica
-    replica.start(0)
+    replica = recover(settings, None, (), 0)
+    replica.start(0, lambda settings, statement: b"")
     replica.commits.skip_to_checkpoint(Checkpoint(4, 0, *[ZERO_DIGEST] * 3))
     # Set after the skip, which lowers it to the position before the checkpoint.
     replica.commits.executing = 4
@@ -176,8 +174,8 @@ def _look_at_work_behind_a_leap() -> str | None:
 def _check_a_batch_of_a_removed_member() -> str | None:
     """A committed batch of a removed member is taken from a peer."""
     settings = seeded_world(0, engine="raft", replicas=3, profile=Profile()).settings
-    replica = recover(settings, None, (), 0).replica
-    replica.start(0)
+    replica = recover(settings, None, (), 0)
+    replica.start(0, lambda settings, statement: b"")
     body = make_batch(0, 3, [b"x"], 1)
     replica.decisions.decide(CommitEntry(1, (body.ref,), CommitProof()))
     replica.dissemination.on_body(1, body)
@@ -242,10 +240,10 @@ MUTANTS = (
         fails(test_withheld_chunks.test_a_replica_gets_a_snapshot_although_a_member_sends_only_one_chunk_of_each),
     ),
     Mutant(
-        "states: waiting batches in them are ordered again",
-        "A replica that installs a snapshot has batches ordered again that the snapshot contains.",
-        "bftkit.replica.batching.dissemination:Dissemination.on_executed_before",
-        doing_nothing,
+        "states: waiting batches in them wait on",
+        "A replica that installs a snapshot keeps batches whose numbers are used in it, and waits for their decision.",
+        "bftkit.replica.batching.tracks:Tracks.on_snapshot_installed",
+        rewriting("if self._commits.used.is_used(*slot)", "if False"),
         (Schedules(profile=FETCHING),),
     ),
     Mutant(
@@ -282,13 +280,6 @@ MUTANTS = (
         "bftkit.replica.sync.commit_log:CommitLog.keep_state_at_end",
         doing_nothing,
         (GroupTest(test_unproven_log.test_the_certified_state_replaces_the_commits_that_a_replica_missed),),
-    ),
-    Mutant(
-        "states: batches without effect come back at a restart",
-        "A replica does not have a batch ordered that can no longer change its state.",
-        "bftkit.replica.recovery:_History._find_executed",
-        doing_nothing,
-        fails(test_recovery.test_a_restart_does_not_shorten_how_long_an_invalid_batch_is_kept, True),
     ),
 )
 """All of them."""

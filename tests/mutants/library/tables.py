@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -280,7 +281,7 @@ MUTANTS = (
         "Changes in place are not in the root, and a restart loses them.",
         "typed.transaction:ObjectState.run",
         _keeping_objects,
-        CRASHING,
+        msgspec.structs.replace(CRASHING, first=14),
     ),
     _mutant(
         "a failed command keeps its keys",

@@ -12,7 +12,7 @@ import msgspec
 from bftkit.clock import SystemClock
 from bftkit.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
 from tests.mutants.library.schedules import AWAY, BUSY, SPLIT
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, rewriting
 
 
 def _without(timer: str) -> Callable[[Any], Any]:
@@ -22,13 +22,6 @@ def _without(timer: str) -> Callable[[Any], Any]:
         return lambda context, name, delay_ms: None if name == timer else original(context, name, delay_ms)
 
     return make
-
-
-def _once(original: Any) -> Any:
-    def on_fetch_timeout(self: Any) -> None:
-        self._context.emit(*self._bodies.ask_again(self._commits.executed))
-
-    return on_fetch_timeout
 
 
 class _ClockThatIsSet(SystemClock):
@@ -61,8 +54,8 @@ MUTANTS = (
         "timers: missing bodies are asked for twice",
         "The timer that asks for missing bodies again is not set again.",
         "bftkit.replica.batching.dissemination:Dissemination.on_fetch_timeout",
-        _once,
-        (Schedules(profile=SPLIT), Schedules(profile="network")),
+        rewriting("self._arm()", "pass"),
+        (Schedules(profile=SPLIT, first=12), Schedules(profile="network")),
     ),
     Mutant(
         "timers: no second source is asked",

@@ -7,8 +7,9 @@ import msgspec
 from bftkit.core.outputs import ReadIndexReady
 from bftkit.member.effects import PausePeer
 from bftkit.testing.faults.profile import Profile
+from tests.member import test_ingress, test_reads, test_requests
 from tests.mutants.library.schedules import BUSY, POWER_CUTS, READING
-from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.testing.sim import test_node
 
 FULL_DISKS = Profile(full_disks=3, duration_ms=1_000, think_ms=50)
@@ -153,6 +154,41 @@ MUTANTS = (
         "bftkit.member.requests:Requests._overload_ms",
         lambda original: lambda self, *request: 0 if self._disk.is_full else original(self, *request),
         (GroupTest(test_node.test_a_member_with_a_full_disk_refuses_requests_and_continues_when_there_is_room),),
+    ),
+    Mutant(
+        "member: readers pile up behind slow queries",
+        "Readers stay in the bounded queue while many wait for the state machine.",
+        "bftkit.member.reads:Readers.end_turn",
+        rewriting("self._running < MAX_READERS and ", ""),
+        fails(test_reads.test_readers_do_not_pile_up_behind_slow_queries),
+    ),
+    Mutant(
+        "member: finished queries are not counted",
+        "Waiting readers are released when earlier ones have left the state machine.",
+        "bftkit.member.reads:Readers.on_queried",
+        doing_nothing,
+        fails(test_reads.test_readers_do_not_pile_up_behind_slow_queries),
+    ),
+    Mutant(
+        "member: the last frames of a connection are dropped",
+        "The last frames of a correct peer may hold the end of an epoch.",
+        "bftkit.member.ingress:Ingress.drop",
+        rewriting(" and (self.waiting[peer].is_in_debt or not only_in_debt)", ""),
+        fails(test_ingress.test_the_last_frames_of_a_connection_are_handled_until_the_next_one_begins),
+    ),
+    Mutant(
+        "member: old frames delay the next connection",
+        "The frames of a connection that has ended do not keep the next one from being read.",
+        "bftkit.member.ingress:Ingress.drop",
+        rewriting(" or not only_in_debt", ""),
+        fails(test_ingress.test_the_last_frames_of_a_connection_are_handled_until_the_next_one_begins),
+    ),
+    Mutant(
+        "member: the origin of a batch is trusted in another epoch",
+        "Every member answers a batch of another epoch, because the index of its origin may have changed.",
+        "bftkit.member.requests:Requests.answer",
+        rewriting(" if batch.epoch == replica.settings.epoch else None", ""),
+        fails(test_requests.test_every_member_answers_a_batch_of_another_epoch_because_indices_may_have_shifted),
     ),
 )
 """All of them."""

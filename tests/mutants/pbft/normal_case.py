@@ -15,18 +15,16 @@ from bftkit_pbft.messages import (
 from bftkit_pbft.window import window_length
 from tests.mutants.library.schedules import BUSY
 from tests.mutants.pbft.schedules import CALM, VIEWS
-from tests.mutants.runner import ConformanceHunt, GroupTest, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import (
+    ConformanceHunt,
+    GroupTest,
+    Mutant,
+    Schedules,
+    doing_nothing,
+    fails,
+    rewriting,
+)
 from tests.plugins.pbft import test_normal_case
-from tests.plugins.pbft import test_view_change as view_changes
-from tests.replica.batching import test_repetitions as repetitions
-
-
-def _without_own_name(original: Any) -> Any:
-    def request_bodies(state: Any, slot: Any) -> Any:
-        request = original(state, slot)
-        return msgspec.structs.replace(request, proposer=None) if request.proposer == state.own else request
-
-    return request_bodies
 
 
 def _without(kind: type) -> Any:
@@ -282,17 +280,38 @@ MUTANTS = (
     ),
     Mutant(
         "pbft: a batch may have many positions",
-        "A primary cannot have a batch executed again and again for free (decision 0064).",
+        "A primary cannot fill its proposals with batches that will be void.",
         "bftkit_pbft.normal_case:repeats_a_batch",
         lambda original: lambda state, message: False,
-        (GroupTest(repetitions.test_a_leader_has_a_batch_executed_only_a_few_times, ("pbft",)),),
+        fails(test_normal_case.test_a_backup_does_not_vote_for_a_batch_at_a_second_position),
     ),
     Mutant(
-        "pbft: a new primary charges the member that it asks",
-        "No other member pays for the batches that a new primary lacks (decision 0064).",
+        "pbft: a void batch is still watched",
+        "A backup does not blame the primary for a batch whose number another version has used.",
+        "bftkit_pbft.normal_case:on_available",
+        rewriting("note_committed(state, ref)", "pass"),
+        fails(test_normal_case.test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed, False),
+    ),
+    Mutant(
+        "pbft: a void batch is still proposed",
+        "A primary does not propose a batch whose number another version has used.",
+        "bftkit_pbft.normal_case:on_available",
+        rewriting("            state.pending.discard(ref.digest)\n            note", "            note"),
+        fails(test_normal_case.test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed, False),
+    ),
+    Mutant(
+        "pbft: a new proposal has no proposer",
+        "The batches of a new proposal wait for a place in their track.",
         "bftkit_pbft.normal_case:request_bodies",
-        _without_own_name,
-        (GroupTest(view_changes.test_a_new_primary_charges_no_other_member_for_the_batches_that_it_has_missed),),
+        rewriting("state.primary if is_new else None", "None"),
+        fails(test_normal_case.test_a_backup_does_not_vote_for_what_it_does_not_hold),
+    ),
+    Mutant(
+        "pbft: a proposal of an earlier view has a proposer",
+        "What a NEW-VIEW proposes again is fetched without a limit.",
+        "bftkit_pbft.normal_case:request_bodies",
+        rewriting(" if is_new else None", ""),
+        fails(test_normal_case.test_a_pre_prepare_made_from_a_prepare_for_the_new_view_costs_the_primary_nothing),
     ),
 )
 """All of them."""

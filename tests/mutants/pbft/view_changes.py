@@ -13,7 +13,7 @@ from bftkit_pbft.messages import (
     ViewChange,
 )
 from tests.mutants.pbft.schedules import CALM, VIEWS
-from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails
 from tests.plugins.pbft import test_view_change
 
 _BRIEF = msgspec.structs.replace(CALM, duration_ms=1_500, clients=1, envelopes=8, loss=0.1)
@@ -168,11 +168,14 @@ MUTANTS = (
         (Schedules(profile=CALM, behaviour="proposing nothing"),),
     ),
     Mutant(
-        "pbft: invalid batches outlive their proposal",
-        "A batch that was here for a failed proposal alone is offered to the next primary (decision 0054).",
+        "pbft: batches for votes alone outlive their proposal",
+        "A further version that was here for a failed proposal is not proposed again (decision 0068).",
         "bftkit_pbft.new_view:take_back",
         lambda original: _take_back_all,
-        (Schedules(profile=CALM, behaviour="proposing invented batches"),),
+        fails(
+            test_view_change.test_the_next_primary_proposes_the_batches_of_a_failed_proposal_unless_they_need_no_order,
+            True,
+        ),
     ),
     Mutant(
         "pbft: the next primary is waited for",
@@ -183,7 +186,7 @@ MUTANTS = (
     ),
     Mutant(
         "pbft: a costly primary stays",
-        "A primary that cannot pay for its proposals is replaced (decision 0064).",
+        "A primary that the replica finds slow or faulty is replaced (decision 0068).",
         "bftkit_pbft.view_change:on_suspect_leader",
         lambda original: lambda state, event: [],
         (GroupTest(test_view_change.test_a_group_replaces_a_primary_that_its_nodes_find_too_costly),),

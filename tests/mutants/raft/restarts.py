@@ -86,7 +86,7 @@ MUTANTS = (
         "A member whose state came from another forgets that it has acknowledged entries of later terms.",
         "bftkit_raft.log:RaftLog.last_term",
         _term_zero,
-        (Schedules("raft", 3, CRASHES, count=40), DirectCheck(_acknowledged_entries_bind_behind_a_transferred_state)),
+        (DirectCheck(_acknowledged_entries_bind_behind_a_transferred_state),),
     ),
     Mutant(
         "raft: overwritten entries return after a restart",

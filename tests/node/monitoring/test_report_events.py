@@ -5,7 +5,6 @@ from types import SimpleNamespace
 from bftkit.node.events import PeerMisbehaved, ReachedOthers
 from bftkit.node.monitoring.report_events import QUIET_MS, REASONS_PER_ADDRESS, ReportEvents
 from bftkit.replica.reports import CaughtUpReport, RejectedReport, Report
-from bftkit.replica.settings import ReplicaTuning
 from tests.node.parts import Hands
 from tests.replica.parts import Host, body_of, settings_of
 
@@ -22,18 +21,18 @@ def test_each_reason_is_logged_once_a_minute_and_an_address_cannot_flood_the_log
     assert events.refusal("host", "a client's reason") is not None
 
 
-def test_a_replica_that_lags_does_not_blame_a_member_whose_quota_is_full():
-    host = Host(settings_of(0, tuning=ReplicaTuning(origin_batches=4)))
+def test_a_replica_that_lags_does_not_blame_a_member_whose_batches_it_cannot_store():
+    host = Host(settings_of(0))
     host.start()
     # The batches of a correct member arrive, but not the decisions about them.
-    bodies = [body_of(f"batch {number}", origin=1) for number in range(5)]
+    bodies = [body_of(f"batch {number}", origin=1, number=number) for number in range(1, 100)]
     for body in bodies:
         host.hear(1, body)
     assert not host.replica.bodies.is_known(bodies[-1].ref.digest)
     events, members = ReportEvents(Hands()), host.settings.membership
     logged = [events.event(report, members, 0) for report in host.of(Report)]
     assert not any(isinstance(event, PeerMisbehaved) for event in logged)
-    # Nor does the full quota hide real misbehaviour in the same minute.
+    # Nor does that hide real misbehaviour in the same minute.
     assert events.event(RejectedReport("nonsense", 1), members, 0) == PeerMisbehaved("n1", "nonsense")
 
 

@@ -117,7 +117,7 @@ class DamagedGroup:
 def _needs(node: SimulatedNode, digest: bytes) -> bool:
     replica = node.replica
     covered = replica.serving.snapshot[0].position if replica.serving.snapshot is not None else 0
-    return replica.bodies.is_known(digest) and (replica.bodies.committed_at(digest) or 0) > covered
+    return replica.bodies.is_known(digest) and replica.bodies._decided_at.get(digest, 0) > covered
 
 
 def outcome_of(group: DamagedGroup, node: SimulatedNode) -> str:

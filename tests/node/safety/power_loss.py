@@ -89,7 +89,7 @@ class WatchedMember:
             records = self.appended[:durable_index]
             changes, find = self._executor().changes.state, self.node.find_engine
             found = recover(self.node.first, None, records, durable_index + 1, changes=changes, find_engine=find)
-            known = self._standings[durable_index] = Standing.of(found.replica)
+            known = self._standings[durable_index] = Standing.of(found)
         return known
 
     @property
@@ -113,7 +113,7 @@ class WatchedMember:
         executor = self._executor()
         state = open_state(executor, disk, node.clock, node.first.tuning.snapshot_chunk_bytes)
         find = self.node.find_engine
-        replica = recover_replica(node.first, executor, state, found, log.next_index, find).replica
+        replica = recover_replica(node.first, executor, state, found, log.next_index, find)
         assert not state.snapshots.damaged
         assert not replica.commits.lacks_state, "it can go on without the others"
         assert Standing.of(replica) == self.standing(durable)
@@ -127,7 +127,7 @@ class WatchedMember:
             payloads.recovered(digest, index)
         stage = ApplyLoop(executor, payloads, state, self.node.clock, lambda outcome: None)
         self._compare(executor)
-        for output in replica.start(self.node.clock.now_ms()):
+        for output in replica.start(self.node.clock.now_ms(), lambda settings, statement: bytes(64)):
             if type(output) is Execute:
                 stage.work([output])
                 self._compare(executor)

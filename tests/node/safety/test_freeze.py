@@ -146,7 +146,7 @@ async def test_a_frozen_member_explains_itself_and_recovers_with_the_right_appli
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"], indirect=True)
 async def test_a_divergence_is_detected_at_the_end_of_an_epoch():
-    async with group(KeyValue, KeyValue, KeyValue, Colourblind, interval=900) as cluster:
+    async with group(KeyValue, KeyValue, KeyValue, Colourblind, interval=500) as cluster:
         good, odd = cluster.nodes[0], cluster.nodes[3]
         await put(good, *NUMBERS[:3])
         await swap_engine(good, "hotstuff")

@@ -138,7 +138,7 @@ async def test_nodes_that_restart_one_by_one_with_the_corrected_program_agree_ag
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"], indirect=True)
 async def test_different_states_at_the_end_of_an_epoch_are_reported():
-    async with group([Clock], "pbft", interval=900) as cluster:
+    async with group([Clock], "pbft", interval=500) as cluster:
         await cluster.nodes[0].within(60).call(Clock.tick)
         events = cluster.nodes[1].events()
         async with anyio.create_task_group() as tasks:

@@ -229,3 +229,10 @@ def test_a_vote_is_surplus_once_its_round_is_certified():
     assert not SPEC.is_redundant(replica.engine, 3, later)
     assert not SPEC.is_redundant(replica.engine, 3, Timeout(1, GENESIS_QC, None))
     assert not SPEC.is_redundant(replica.engine, 1, proposal(block))
+
+
+def test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed():
+    replica = Lone()
+    replica.have(A, B)
+    replica.step(BatchesAvailable(0, (A,), decided=True))
+    assert (list(replica.state.pending), list(replica.state.tracked)) == ([B], [B.digest])

@@ -131,7 +131,7 @@ def test_the_new_primary_begins_with_a_quorum_of_view_changes():
     assert message.proposals == (Reproposal(1, (B,)),)
     assert index_of(out, Persist, ViewEntered) < index_of(out, Broadcast, NewView)
     fetched = [(one.refs, one.proposer) for one in out if isinstance(one, FetchBatches)]
-    assert fetched == [((B,), 1)], "it fetches what it lacks, and no other member pays"
+    assert fetched == [((B,), None)], "a batch of an earlier view must not wait for a place"
     assert not sent(out, Prepare)
     assert sent(primary.have(B), Prepare)
 

@@ -95,7 +95,8 @@ def test_a_backup_does_not_vote_for_what_it_does_not_hold():
     backup.have(A)
     out = backup.hear(0, PrePrepare(0, 1, (A, B)))
     assert not sent(out, Prepare)
-    assert [one for one in out if isinstance(one, FetchBatches)] == [FetchBatches((B,), (0, 2, 3), proposer=0)]
+    (fetch,) = [one for one in out if isinstance(one, FetchBatches)]
+    assert (fetch.refs, fetch.proposer, fetch.sources[0], set(fetch.sources)) == ((B,), 0, 0, {0, 2, 3})
     assert sent(backup.have(B), Prepare)
 
 
@@ -383,3 +384,13 @@ def test_who_repeats_a_prepare_that_was_surplus_is_helped_one_repetition_later()
     assert not SPEC.is_redundant(backup.engine, 3, P)
     assert backup.hear(3, P) == []
     assert sent(backup.hear(3, P), CommitVote) == [C]
+
+
+@pytest.mark.parametrize("is_proposed", [False, True])
+def test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed(is_proposed):
+    backup = Lone()
+    backup.have(A, B)
+    if is_proposed:
+        backup.hear(0, PrePrepare(0, 1, (A,)))
+    backup.step(BatchesAvailable(backup.now, (A,), decided=True))
+    assert (list(backup.state.pending), backup.state.tracked_count) == ([B], 1)

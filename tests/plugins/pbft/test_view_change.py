@@ -306,12 +306,12 @@ def test_a_group_replaces_a_primary_that_its_nodes_find_too_costly():
     assert [instance.engine.view for instance in group.instances] == [1] * 4
 
 
-def test_a_new_primary_charges_no_other_member_for_the_batches_that_it_has_missed():
-    group, payers = group_of(4), []
+def test_a_new_primary_names_no_proposer_for_the_batches_that_it_has_missed():
+    group, proposers = group_of(4), []
     new_primary = group.instances[1]
 
     def note(instance, event, outputs):
-        payers.extend(one.proposer for one in outputs if isinstance(one, FetchBatches) and instance is new_primary)
+        proposers.extend(one.proposer for one in outputs if isinstance(one, FetchBatches) and instance is new_primary)
 
     group.on_step = note
     group.deliverable = lambda sender, receiver, what: receiver != 1 and not isinstance(what, CommitVote)
@@ -322,4 +322,4 @@ def test_a_new_primary_charges_no_other_member_for_the_batches_that_it_has_misse
     for instance in group.instances[1:]:
         group.step(instance, SuspectLeader(group.now, 0))
     group.run_until(lambda: bool(new_primary.log), 1_000)
-    assert set(payers) == {1}
+    assert set(proposers) == {None}

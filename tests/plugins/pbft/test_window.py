@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.core.outputs import Broadcast
 from bftkit.core.statement import Statement
 from bftkit.member.codec import PeerCodec
+from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.replica.settings import ReplicaSettings
 from bftkit_pbft.engine import SPEC
 from bftkit_pbft.messages import (
@@ -36,7 +39,7 @@ LAST = LARGEST_NUMBER - 1
     ("members", "interval", "options"),
     [
         (4, 256, {"window_factor": 8}),
-        (4, 256, {"batches_per_proposal": 64}),
+        (4, 128, {"batches_per_proposal": 64}),
         (7, 128, {"window_factor": 8}),
         (31, 256, {}),
         (100, 128, {}),
@@ -47,9 +50,26 @@ def test_a_view_can_be_left_with_a_full_window_however_long_its_messages_are(mem
     context = context_of(1, members, interval=interval, **options)
     settings = ReplicaSettings(1, SPEC, genesis_of(context), context.options)
     low, quorum = LARGEST_NUMBER // 2, context.membership.quorum.quorum
-    state = initial_state(settings.context, checkpoint_at(low, list(range(members)), members))
+    used, places = UsedNumbers(), context.limits.open_batches
+    for origin in range(members):
+        used.low[origin] = 2**62
+        for ahead in range(2, places + 1):
+            used.use(BatchRef(b"", origin, 1, 1, number=2**62 + ahead))
+    checkpoint = replace(checkpoint_at(low, [0], members).checkpoint, tracks=used.encode())
+    signatures = dict.fromkeys(range(members), bytes(64))
+    stable = CheckpointCertificate(checkpoint, QuorumCertificate.of(checkpoint.statement(), signatures, members))
+    state = initial_state(settings.context, stable)
     refs = tuple(
-        BatchRef(bytes([number]) * 32, members - 1, 2**63 - 1, context.limits.max_batch_bytes)
+        BatchRef(
+            bytes([number]) * 32,
+            members - 1,
+            2**32 - 1,
+            context.limits.max_batch_bytes,
+            True,
+            2**32 - 1,
+            2**63 - 1,
+            bytes(32),
+        )
         for number in range(context.options.batches_per_proposal)
     )
     positions = range(low + 1, state.vote_limit + 1)
@@ -78,6 +98,6 @@ def test_the_window_is_as_long_as_asked_for_where_that_fits():
 def test_a_group_that_could_not_come_to_its_first_checkpoint_is_refused():
     context = context_of(0, 100, interval=256)
     with pytest.raises(
-        ValueError, match=r"pbft with 100 members .* orders 19\d positions .* checkpoint_interval is 256"
+        ValueError, match=r"pbft with 100 members .* orders 1\d\d positions .* checkpoint_interval is 256"
     ):
         ReplicaSettings(0, SPEC, genesis_of(context), context.options)

@@ -251,3 +251,12 @@ def test_a_follower_too_far_behind_asks_for_what_was_decided():
     assert sent(out, AppendAccepted) == [AppendAccepted(3, 40, 7)]
     out = lone.hear(1, SnapshotNeeded(3, 40, 8))
     assert not any(isinstance(one, StartCatchUp) for one in out)
+
+
+def test_a_pending_batch_that_has_become_void_is_neither_forwarded_nor_appended():
+    lone = Lone()
+    lone.append(0, 0)
+    lone.have(A, B)
+    lone.have(A, decided=True)
+    assert list(lone.state.pending) == [B]
+    assert A.digest not in lone.state.forward_at

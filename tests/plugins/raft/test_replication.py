@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from bftkit.core.batch import REF_BYTES
 from bftkit.core.batch_queue import LITTLE_BYTES
 from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Persist, Reject, Send
@@ -225,7 +226,7 @@ def test_only_so_much_is_on_its_way_to_one_follower():
     assert lone.state.progress[1].next == 4
     lone.accept(2, by=(1,))
     assert lone.state.progress[1].next == 6, "the rest in one message"
-    lone = leading(members=3, peer_bytes=100, batches_per_entry=1)
+    lone = leading(members=3, peer_bytes=2 * REF_BYTES, batches_per_entry=1)
     for number in range(4):
         lone.have(batch(f"m{number}"))
     assert lone.state.progress[1].next == 4

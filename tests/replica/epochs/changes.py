@@ -24,7 +24,8 @@ from bftkit.reconfig.epoch_chain import EpochTransition, same_members, transitio
 from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.inputs import EngineLoaded, LinkDown, LinkUp, OrderControlCommand
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, LoadEngine, SaveSnapshot
-from bftkit.replica.recovery import LoggedRecord, RecoveredReplica, recover
+from bftkit.replica.recovery import LoggedRecord, recover
+from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.testing.sim.codec import SimulatedCodec
 from bftkit.wire.auth import SigningKey
@@ -129,7 +130,7 @@ class Traveller(Host):
         super().__init__(settings, records=records, snapshot=snapshot)
         self._go_to(self.replica.settings)
 
-    def recover(self, base: tuple[CheckpointCertificate, MerkleRoot] | None, next_index: int) -> RecoveredReplica:
+    def recover(self, base: tuple[CheckpointCertificate, MerkleRoot] | None, next_index: int) -> Replica:
         changes = self.executor.changes.state
         return recover(
             self.first, base, self.records, next_index, changes=changes, links=self.links, find_engine=SPECS.__getitem__
@@ -250,7 +251,8 @@ class Journey(Net):
 
     def share(self, text: str, by: Sequence[int] | None = None) -> BatchBody:
         """Give a batch to members, undecided."""
-        body = body_of(text)
+        first = self[by[0] if by else 0]
+        body = body_of(text, number=first.next_number(), epoch=first.epoch)
         for own in range(len(self.travellers)) if by is None else by:
             self[own].step(Received(self[own].now, 1, body))
         self.run()
@@ -264,7 +266,7 @@ class Journey(Net):
 
     def control(self, at: int = 0) -> BatchRef:
         """The control batch that waits at a member."""
-        (ref,) = [ref for ref in self[at].replica.mempool.uncommitted if ref.control]
+        (ref,) = [ref for ref in self[at].replica.tracks.undecided if ref.control]
         return ref
 
     def ask(self, by: Sequence[int] | None = None, **terms: Any) -> Change:

@@ -26,7 +26,7 @@ def shows(net: Journey, *members: int, time_ms: int = NOON_MS) -> None:
 
 
 def is_ending(net: Journey) -> bool:
-    return any(ref.control for ref in net[0].replica.mempool.uncommitted)
+    return any(ref.control for ref in net[0].replica.tracks.undecided)
 
 
 def test_an_epoch_ends_once_f_plus_one_members_vote_that_its_time_has_come():

@@ -9,7 +9,6 @@ from bftkit.client.reconfigure import prepare, with_engine
 from bftkit.core.batch import BatchBody
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
-from bftkit.core.inputs import BatchesAvailable
 from bftkit.core.membership import Member
 from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.epoch_chain import EpochTransition
@@ -132,7 +131,7 @@ def test_a_replica_that_skips_epochs_on_the_word_of_a_byzantine_member_still_get
     assert net[1].replica.checkpoints.stable.position > links[0].start.position
 
 
-def test_a_batch_behind_the_end_stays_pending_when_the_last_position_is_synced_again():
+def test_a_batch_behind_the_end_has_no_effect_when_the_last_position_is_synced_again():
     net = Journey()
     late = net.share("late")
     net.ask()
@@ -144,7 +143,8 @@ def test_a_batch_behind_the_end_stays_pending_when_the_last_position_is_synced_a
     net.lose = lambda sender, to, message: False
     net.tick(5)
     assert net.epochs == [1] * 4
-    assert all(host.engine.told(BatchesAvailable) for host in net.travellers)
+    assert (net.agree(), net[0].executor.height) == (True, 2)
+    assert not any(host.replica.bodies.holds(late.ref) for host in net.travellers)
 
 
 def replacing(genesis: Genesis, *gone: int) -> tuple[EpochTransition, ...]:

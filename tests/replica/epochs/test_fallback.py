@@ -12,6 +12,7 @@ from bftkit.core.inputs import BatchesAvailable, EpochEnded
 from bftkit.reconfig.change import present_engine
 from bftkit.replica.messages import NoProgress, TransitionVote
 from tests.replica.epochs.changes import Journey, bare, next_config
+from tests.replica.parts import open_session
 
 PATIENCE_MS = 2_000
 MEMBERS = range(4)
@@ -33,11 +34,13 @@ def wait(net: Journey, periods: int = 12) -> None:
 def test_the_group_returns_to_the_fallback_engine():
     net = Journey()
     begin(net)
-    late = net.share("late")
+    net[1].request(open_session())
+    net.run()
     wait(net)
     assert net.epochs == [2] * 4
+    (late,) = net[1].replica.tracks.undecided
     assert [host.replica.settings.spec.name for host in net.travellers] == ["scripted"] * 4
-    assert [event.refs for host in net.travellers for event in host.engine.told(BatchesAvailable)] == [(late.ref,)] * 4
+    assert [event.refs for host in net.travellers for event in host.engine.told(BatchesAvailable)] == [(late,)] * 4
     net.decide(late)
     assert net.agree()
     assert (net[0].replica.commits.position, net[0].executor.height) == (3, 3)

@@ -14,7 +14,7 @@ from bftkit.reconfig.epoch_chain import same_members
 from bftkit.replica.batching.dissemination import NO_VOTE
 from bftkit.replica.inputs import Submission, Submitted
 from bftkit.replica.message_validation import validate_message
-from bftkit.replica.messages import FetchCommits, NoProgress, OfferBodies
+from bftkit.replica.messages import FetchCommits, NoProgress, OfferBodies, Probe
 from bftkit.replica.outputs import Refuse
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.faults.profile import Profile
@@ -116,7 +116,7 @@ def test_a_learner_keeps_no_more_than_members_do():
     let_the_last_one_learn(world)
     settle(world)
     member, learner = world.nodes[0], world.nodes[4]
-    assert len(learner.replica.mempool) == 0
+    assert not learner.replica.tracks.undecided
     assert learner.trimmed_below > 0
     assert learner.log.next_index - learner.trimmed_below < 2 * (member.log.next_index - member.trimmed_below)
 
@@ -166,7 +166,7 @@ def test_engine_messages_of_a_learner_are_ignored():
     ask = FetchCommits(0)
     assert validate_message(settings, lambda *claim: True, 4, ask) == ask
     ref = make_batch(0, 1, [b"x"], 1, number=1).ref
-    for message in (NoProgress(voting_paused=True), OfferBodies((ref,), 0)):
+    for message in (NoProgress(voting_paused=True), OfferBodies((ref,)), Probe(0)):
         assert validate_message(settings, lambda *claim: True, 3, message) == message
         with pytest.raises(MalformedMessage, match="a learner has no vote"):
             validate_message(settings, lambda *claim: True, 4, message)

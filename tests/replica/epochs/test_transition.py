@@ -8,14 +8,12 @@ from msgspec.structs import replace
 from bftkit.client.reconfigure import cancel, prepare
 from bftkit.core.batch import BatchBody
 from bftkit.core.epoch import Operators
-from bftkit.core.inputs import BatchesAvailable, EpochEnded
+from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Broadcast
-from bftkit.replica.inputs import OrderControlCommand
 from bftkit.replica.messages import (
     MAX_LINKS,
     CheckpointVote,
     EpochTransitions,
-    OfferBodies,
     ReadyVote,
     SnapshotChunk,
     TransitionVote,
@@ -70,35 +68,13 @@ def test_a_group_goes_through_all_phases_and_on():
     assert net.epochs == [2] * 4
 
 
-def test_batches_committed_behind_the_end_are_pending_in_the_next_epoch():
+def test_committed_batches_stay_for_lagging_replicas_when_their_epoch_ends():
     net = Journey()
-    late = net.share("late")
-    net.ask()
-    net.decide(net.control(), late)
-    for host in net.travellers:
-        assert host.replica.commits.height == 2
-        assert [event.refs for event in host.engine.told(BatchesAvailable)] == [(late.ref,)]
-    net.decide(late)
-    assert net.agree()
-    assert net[0].executor.height == 3
-
-
-def test_committed_batches_stay_for_lagging_replicas_although_they_are_offered_again():
-    net = Journey()
-    asked = net.order(prepare(net.genesis, change_of(net.genesis), [OPERATOR]))
-    net.decide(asked)
-    net.decide(net.control())
-    assert net.epochs == [1] * 4
-    net[0].hear(1, net[1].wrap(OfferBodies((asked,), 0)))
-    assert net[0].replica.mempool.is_pending(asked.digest)
-    genesis = net[0].replica.settings.genesis
-    net[1].step(OrderControlCommand(net[1].now, prepare(genesis, change_of(genesis), [OPERATOR])))
-    net.run()
-    net.decide(net.control(1))
-    net.decide(net.control(1))
+    early = net.fill("early")
+    net.change()
+    net.change()
     assert net.epochs == [2] * 4
-    assert not net[0].replica.mempool.is_pending(asked.digest)
-    assert net[0].replica.bodies.holds(asked)
+    assert net[0].replica.bodies.holds(early.ref)
 
 
 def test_positions_behind_the_end_are_truncated_when_the_end_becomes_known_late():
@@ -113,8 +89,8 @@ def test_positions_behind_the_end_are_truncated_when_the_end_becomes_known_late(
     net.lose = losing()
     net.tick(3)
     assert net.epochs == [1] * 4
-    assert (net[3].replica.commits.position, net[3].replica.mempool.is_pending(late.ref.digest)) == (2, True)
-    net.decide(late)
+    assert (net[3].replica.commits.position, net[3].replica.bodies.holds(late.ref)) == (2, False)
+    net.fill("next")
     assert net.agree()
 
 
@@ -287,7 +263,7 @@ def test_a_member_without_the_engine_blocks_the_change_until_it_is_cancelled():
     net.tick()
     assert [report.detail for report in host.of(UnreadyReport)] == ["other is not installed"]
     assert net[0].replica.status().waiting_on == (3,)
-    assert not [ref for ref in net[0].replica.mempool.uncommitted if ref.control]
+    assert not [ref for ref in net[0].replica.tracks.undecided if ref.control]
     net.decide(net.order(cancel(net.genesis, change.digest(), [OPERATOR])))
     assert [host.replica.changes.open for host in net.travellers] == [None] * 4
     net.fill("on")
@@ -333,7 +309,7 @@ def test_an_epoch_ends_with_the_requested_height():
     net.decide(five, six)
     assert net.epochs == [1] * 4
     assert net[0].replica.commits.height == 5
-    assert net[0].replica.mempool.is_pending(six.ref.digest)
+    assert not net[0].replica.bodies.holds(six.ref)
 
 
 def test_a_snapshot_that_was_due_at_the_end_of_an_epoch_is_taken_in_the_next():

@@ -13,7 +13,6 @@ from bftkit.replica.reports import (
     RejectedReport,
 )
 from tests.replica.epochs.changes import SPECS, Journey, bare
-from tests.replica.parts import body_of
 
 THERE = (0, 1, 2)
 """Who goes on while member 3 is away."""
@@ -35,8 +34,8 @@ def lie(net: Journey, count: int) -> None:
     known = net[3].replica.commits.position
     entries = []
     for number in range(count):
-        net.share(f"false {number}", by=(3,))
-        entries.append(CommitEntry(known + 1 + number, (body_of(f"false {number}").ref,), CommitProof()))
+        body = net.share(f"false {number}", by=(3,))
+        entries.append(CommitEntry(known + 1 + number, (body.ref,), CommitProof()))
     net[3].hear(0, net[0].wrap(Commits(tuple(entries), known + count, 0)))
 
 

@@ -228,7 +228,7 @@ def test_what_was_decided_meanwhile_goes_before_what_its_engine_has_waited_for()
     """Told in the order of arrival, a leader would propose the batch again, at a position that is taken."""
     ahead, host = voted(), again(voted())
     bodies = [batch_of(open_session())]
-    bodies += [batch_of(envelope((1, 0), number, [b"x"], number - 1)) for number in range(1, 5)]
+    bodies += [batch_of(envelope((1, 0), number, [b"x"], number - 1), number=number + 1) for number in range(1, 5)]
     for body in bodies:
         host.hear(1, body)
     for body in bodies[:4]:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable
-from bftkit.core.log import CommitEntry, CommitProof
+from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.outputs import StartCatchUp
 from bftkit.replica.inputs import LinkUp
 from bftkit.replica.messages import (
@@ -14,7 +13,6 @@ from bftkit.replica.messages import (
     Commits,
     FetchBodies,
     FetchCommits,
-    OfferBodies,
     PeerStatus,
     StableCheckpoint,
 )
@@ -25,7 +23,6 @@ from bftkit.replica.reports import (
 from bftkit.replica.rollback.incarnation import NO_MARK
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.replica.sync.timers import SYNC_TIMER
-from tests.replica.epochs.changes import Journey
 from tests.replica.parts import (
     Host,
     Net,
@@ -34,7 +31,6 @@ from tests.replica.parts import (
     checkpoint_at,
     envelope,
     open_session,
-    scripted_spec,
     settings_of,
 )
 
@@ -53,7 +49,7 @@ def decide(host: Host, positions: int, *, bodies: bool = True) -> None:
     for _ in range(positions):
         position = host.replica.commits.position + 1
         request = open_session() if position == 1 else envelope((1, 0), position, [b"%d" % position], position - 1)
-        body = batch_of(request, origin=2)
+        body = batch_of(request, origin=2, number=position)
         if bodies:
             host.hear(2, body)
         host.commit(body)
@@ -204,7 +200,7 @@ def test_a_peer_that_proves_to_be_ahead_is_asked_for_the_rest():
     assert [to for to, _ in host.messages(FetchCommits)] == [3]
 
 
-def test_commits_behind_a_gap_are_ignored_and_known_ones_update_pending_batches():
+def test_commits_behind_a_gap_are_ignored_and_so_are_known_ones():
     net, ahead, behind = pair()
     net.start()
     decide(ahead, 4)
@@ -216,8 +212,7 @@ def test_commits_behind_a_gap_are_ignored_and_known_ones_update_pending_batches(
     assert behind.replica.context.is_armed(SYNC_TIMER), "it asks for what lies between"
     behind.engine.inputs.clear()
     behind.hear(0, Commits(entries[:1], 4))
-    (synced,) = behind.engine.told(CaughtUp)
-    assert (synced.position, synced.refs) == (2, entries[0].refs)
+    assert not behind.engine.told(CaughtUp)
     assert behind.replica.commits.position == 2
 
 
@@ -282,44 +277,3 @@ def test_two_replicas_that_are_each_ahead_in_something_stop_to_reply_to_each_oth
     for _ in range(3):
         host.hear(1, PeerStatus(7, 7, 8))
     assert len(host.messages(PeerStatus)) == 1
-
-
-def test_a_batch_is_ordered_again_for_a_peer_if_its_commit_is_discarded():
-    host = Host(settings_of(0, tuning=ReplicaTuning(snapshot_positions=4), spec=scripted_spec(window=8)))
-    host.start()
-    decide(host, 4)
-    body = batch_of(open_session(nonce=b"n" * 16), origin=2)
-    host.hear(2, body)
-    host.commit(body)
-    decide(host, 3)
-    make_stable(host, 4)
-    make_stable(host, 8)
-    host.hear(1, OfferBodies((body.ref,), 99))
-    assert [message.entries[0].refs for _, message in host.messages(Commits)] == [(body.ref,)]
-    host.replica.commits.trim(8)
-    host.hear(1, OfferBodies((body.ref,), 99))
-    assert host.engine.told(BatchesAvailable)[-1].refs == (body.ref,)
-    assert host.replica.mempool.uncommitted == (body.ref,)
-
-
-def test_a_batch_of_an_earlier_epoch_is_ordered_again_for_new_members():
-    """They cannot verify the proof, and would blame each leader for a batch that a Byzantine member sent to them."""
-    net = Journey()
-    old = net.fill("old")
-    net.change()
-    net[0].hear(3, net[3].wrap(OfferBodies((old.ref,), 99)))
-    assert net[0].engine.told(BatchesAvailable)[-1].refs == (old.ref,)
-    net.decide(old)
-    assert net.agree()
-    assert not net[0].replica.mempool.uncommitted
-
-
-def test_a_proven_commit_allows_to_discard_the_body_at_the_next_snapshot():
-    host = host_of(1)
-    host.start()
-    decide(host, 3)
-    stale = batch_of(open_session(nonce=b"n" * 16), origin=2)
-    host.hear(2, stale)
-    host.hear(0, Commits((CommitEntry(2, (stale.ref,), CommitProof()),), 3))
-    assert host.replica.bodies.committed_at(stale.ref.digest) == 2
-    assert host.replica.mempool.uncommitted == ()

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from zlib import crc32
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.log import CommitEntry, CommitProof, extend_log_root
 from bftkit.replica.sync.commit_log import POSITION_BYTES, CommitLog, SnapshotSchedule
@@ -18,8 +21,13 @@ def log_at(position: int = 0, height: int = 0) -> CommitLog:
     return CommitLog(Checkpoint(position, height, ROOT, ROOT, ROOT), 4)
 
 
+def ref_of(text: str) -> BatchRef:
+    """Return a batch whose number no other text has."""
+    return body_of(text, number=crc32(text.encode())).ref
+
+
 def entry(position: int, *texts: str) -> CommitEntry:
-    return CommitEntry(position, tuple(body_of(text).ref for text in texts), CommitProof())
+    return CommitEntry(position, tuple(ref_of(text) for text in texts), CommitProof())
 
 
 def filled(positions: int, start: int = 0) -> CommitLog:
@@ -36,7 +44,7 @@ def test_heights_count_batches_and_skip_empty_positions():
     assert (log.position, log.height) == (11, 23)
     root = ROOT
     for height, text in enumerate("abc", 21):
-        root = extend_log_root(root, height, body_of(text).ref.digest)
+        root = extend_log_root(root, height, ref_of(text).digest)
     assert log.log_root == root
     executes = [log.execute_next(SnapshotSchedule(100, 10**9)) for _ in range(3)]
     places = [(each.position, each.first_height, len(each.refs)) for each in executes]
@@ -57,11 +65,11 @@ def test_roots_are_remembered_at_checkpoints():
     seen = {}
     for position in range(1, 10):
         log.add(entry(position, str(position)), position)
-        seen[position] = (log.height, log.log_root)
+        seen[position] = (log.height, log.log_root, log.used.encode())
     assert log.roots_at(4) == seen[4]
     assert log.roots_at(8) == seen[8]
     assert log.roots_at(5) is None
-    assert log.roots_at(0) == (0, ROOT)
+    assert log.roots_at(0) == (0, ROOT, b"")
     log.trim(8)
     assert log.roots_at(4) is None
     assert log.roots_at(8) == seen[8]
@@ -135,7 +143,7 @@ def test_an_installed_snapshot_restarts_the_log():
     assert (log.base, log.position, log.executing, log.executed, log.height) == (20, 20, 20, 20, 50)
     assert log.log_root == b"x" * 32
     assert (log.next_refs, log.oldest_record, log.waiting) == (None, None, 0)
-    assert log.roots_at(20) == (50, b"x" * 32)
+    assert log.roots_at(20) == (50, b"x" * 32, b"")
     log.add(entry(21, "a"), 1)
     assert log.execute_next(SnapshotSchedule(99, 10**9)).first_height == 51
 
@@ -174,7 +182,7 @@ def test_a_truncated_log_equals_one_that_never_went_further(sizes, data):
     behind = [ref for each in entries for ref in each.refs][height:]
     assert whole.truncate_at_epoch_end(position, height) == tuple(behind)
     assert (whole.position, whole.height, whole.log_root) == (short.position, short.height, short.log_root)
-    assert whole.roots_at(position) == (short.height, short.log_root)
+    assert whole.roots_at(position) == (short.height, short.log_root, b"")
     assert whole.after(position - 1, 9) == (entries[position - 1],), "its proof speaks of all batches"
     while short.next_refs is not None:
         executed, expected = (
@@ -186,11 +194,12 @@ def test_a_truncated_log_equals_one_that_never_went_further(sizes, data):
     assert whole.next_refs is None
 
 
-def test_a_batch_committed_before_the_end_of_the_epoch_as_well_is_not_ordered_again():
+def test_void_references_count_neither_before_the_end_of_the_epoch_nor_behind_it():
     log = log_at()
-    for added in (entry(1, "a", "b"), entry(2, "c", "d", "a"), entry(3, "b", "c", "e")):
+    for added in (entry(1, "a", "b"), entry(2, "b", "c", "d", "a"), entry(3, "b", "c", "e")):
         log.add(added, added.position)
     assert log.truncate_at_epoch_end(2, 3) == entry(2, "d", "e").refs
+    assert tuple(ref for _, ref in log.batches()) == entry(0, "a", "b", "c").refs
 
 
 def test_a_log_that_skipped_epochs_executes_nothing_until_a_snapshot_is_installed():

@@ -28,11 +28,11 @@ def test_no_decided_batch_is_ordered_again_after_a_state_transfer_and_a_restart(
     lagging.deliver = lambda sender, message: deliver(sender, message) if isinstance(message, BatchBody) else None
     assert world.events.run(5_000_000, lambda: all(node.replica.commits.base > missed for node in others))
     lagging.deliver = deliver
-    assert len(lagging.replica.mempool) > 5
+    assert len(lagging.replica.tracks.undecided) > 5
     assert world.events.run(10_000_000, lambda: world.counters["state transfers"] > 0)
     world.members.switch_off(lagging)
     world.members.switch_on(lagging)
     assert world.events.run(20_000_000, lambda: all(client.done for client in world.clients))
     world.events.run(world.events.now_us + 1_000_000)
     assert len(ordered) == len(set(ordered))
-    assert not lagging.replica.mempool.uncommitted
+    assert not lagging.replica.tracks.undecided

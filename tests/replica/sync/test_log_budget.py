@@ -22,7 +22,7 @@ MIB = 1 << 20
 
 
 def member(own: int = 0, state: int = MIB, **tuning) -> Replica:
-    replica = recover(settings_of(own, tuning=ReplicaTuning(**tuning), limits=Limits()), None, (), 1).replica
+    replica = recover(settings_of(own, tuning=ReplicaTuning(**tuning), limits=Limits()), None, (), 1)
     replica.commits.note_snapshot(state)
     return replica
 
@@ -32,7 +32,7 @@ def measure(replica: Replica, free: int, log: int = 0, snapshots: int = 0) -> li
 
 
 def entry_of(position: int, size: int, origin: int = 1) -> CommitEntry:
-    ref = msgspec.structs.replace(body_of("x", origin).ref, size=size)
+    ref = msgspec.structs.replace(body_of("x", origin, number=position).ref, size=size)
     return CommitEntry(position, (ref,), CommitProof(None))
 
 
@@ -95,7 +95,7 @@ def test_positions_as_large_as_members_may_make_them_fit_the_limit():
         sizes.append(4 * replica.log_budget.room_in_flight())
         entry = entry_of(position, sizes[-1] // 4, origin=0)
         others = entry_of(position, 3 * sizes[-1] // 4)
-        replica.log_budget.on_decided(msgspec.structs.replace(entry, refs=entry.refs + others.refs))
+        replica.log_budget.on_decided(entry.refs + others.refs)
     assert 56 * MIB < sum(sizes) < 62 * MIB
 
 
@@ -103,12 +103,12 @@ def test_a_member_that_ignores_the_limit_leaves_the_others_their_part():
     replica = member(max_log_bytes=64 * MIB)
     whole = replica.log_budget.room_in_flight()
     for position in range(1, 100):
-        replica.log_budget.on_decided(entry_of(position, 8 * MIB))
+        replica.log_budget.on_decided(entry_of(position, 8 * MIB).refs)
     assert replica.log_budget.room_in_flight() == Limits().max_batch_bytes
-    replica.log_budget.on_decided(entry_of(100, MIB, origin=0))
+    replica.log_budget.on_decided(entry_of(100, MIB, origin=0).refs)
     assert replica.log_budget.room_in_flight() == 56 * MIB // (replica.settings.window + 320) // 4
     for position in range(101, 228):
-        replica.log_budget.on_decided(entry_of(position, 100))
+        replica.log_budget.on_decided(entry_of(position, 100).refs)
     assert replica.log_budget.room_in_flight() == whole
 
 

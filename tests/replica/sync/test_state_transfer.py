@@ -281,7 +281,7 @@ def test_a_reconfiguration_that_began_above_a_snapshot_survives_its_installation
     decide(ahead, 8)
     state = b"".join(ahead.executor.snapshot())
     ahead.step(OrderControlCommand(0, prepare(genesis, change_of(genesis), [OPERATOR])))
-    ahead.commit(*ahead.replica.mempool.uncommitted)
+    ahead.commit(*ahead.replica.tracks.undecided)
     entries = tuple(ahead.replica.commits)
     own = ahead.replica.checkpoints.own_checkpoint(8)
     assert own is not None

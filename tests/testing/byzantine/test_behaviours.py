@@ -40,7 +40,7 @@ from bftkit.testing.byzantine.behaviours import (
 from bftkit.testing.byzantine.fabricated import FULL_BATCH_BYTES
 from bftkit.testing.byzantine.forged_certificates import FORGED_AT_ONCE
 from bftkit.testing.byzantine.mutation import mutations
-from bftkit.testing.byzantine.unsolicited import FLOOD_OF_BODIES, FLOOD_OF_CHECKPOINTS, FLOOD_OF_OFFERS
+from bftkit.testing.byzantine.unsolicited import FLOOD_OF_BODIES, FLOOD_OF_CHECKPOINTS
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim import frontend
 from bftkit.testing.sim.world import World
@@ -259,7 +259,6 @@ def test_inventing_requests_changes_every_field_of_a_request():
     opening, envelope = decode_batch(body.blob)
     for seed in range(200):
         (invented,) = bodies_of("inventing requests", seed, body)
-        assert invented.ref.digest != body.ref.digest
         one, other = decode_batch(invented.blob)
         kinds |= {name for name in opening.__struct_fields__ if getattr(one, name) != getattr(opening, name)}
         kinds |= {name for name in envelope.__struct_fields__ if getattr(other, name) != getattr(envelope, name)}
@@ -270,7 +269,8 @@ def test_inventing_requests_changes_every_field_of_a_request():
 def test_flooding_bodies_makes_many_batches_of_one():
     body = a_body()
     bodies = bodies_of("flooding bodies", 1, body)
-    assert len({one.ref.digest for one in (body, *bodies)}) == 1 + FLOOD_OF_BODIES
+    assert len(bodies) == FLOOD_OF_BODIES
+    assert len({one.ref.number for one in bodies}) > FLOOD_OF_BODIES // 2
     assert all(one.blob == body.blob and one.ref.count == body.ref.count for one in bodies)
     others = msgspec.structs.replace(body, ref=msgspec.structs.replace(body.ref, origin=2))
     assert behaviour("flooding bodies")(1, others) == [(1, others)]
@@ -414,14 +414,6 @@ def test_flooding_checkpoints_votes_for_many_positions():
     assert vote.checkpoint.position == 8
     positions = [said.checkpoint.position for _, said in besides]
     assert positions == [8 + 4 * step for step in range(1, FLOOD_OF_CHECKPOINTS)]
-
-
-def test_flooding_offers_names_missing_batches():
-    speak = behaviour("flooding offers")
-    (_, first), (to, offer) = speak(1, PeerStatus(1, 1, 0))
-    assert (first, to) == (PeerStatus(1, 1, 0), 1)
-    assert len(set(offer.refs)) == FLOOD_OF_OFFERS
-    assert speak(1, StableCheckpoint(offer)) != [], "an answer goes on"
 
 
 def test_relabelling_moves_valid_signatures_to_other_statements():

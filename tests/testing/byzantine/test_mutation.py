@@ -16,14 +16,14 @@ OTHER = BatchRef(b"e" * 32, 2, 2, 30)
 
 
 def test_every_value_inside_is_found_with_the_way_to_it():
-    found = dict(leaves(OfferBodies((REF, OTHER), 0)))
+    found = dict(leaves(OfferBodies((REF, OTHER))))
     assert found[("refs",)] == (REF, OTHER)
     assert found[("refs", 0, "origin")] == 1
     assert found[("refs", 1, "digest")] == b"e" * 32
 
 
 def test_one_value_is_changed_and_nothing_else():
-    changed = with_value(OfferBodies((REF, OTHER), 0), ("refs", 1, "count"), 9)
+    changed = with_value(OfferBodies((REF, OTHER)), ("refs", 1, "count"), 9)
     assert changed.refs[0] == REF
     assert changed.refs[1] == BatchRef(b"e" * 32, 2, 9, 30)
 
@@ -43,7 +43,7 @@ def test_a_value_may_be_one_that_the_type_refuses():
     assert [one.number for one in changed] == [4, 7]
 
 
-@pytest.mark.parametrize("message", [PeerStatus(5, 7, 4), OfferBodies((REF, OTHER), 0), Commits((), 3)])
+@pytest.mark.parametrize("message", [PeerStatus(5, 7, 4), OfferBodies((REF, OTHER)), Commits((), 3)])
 def test_all_mutations_differ_from_the_message_and_keep_its_type(message):
     made = [make() for make in mutations(message)]
     assert made
@@ -59,7 +59,7 @@ def test_numbers_are_off_by_one_gone_and_swapped_and_values_are_stale():
 
 
 def test_elements_are_removed_doubled_and_reversed():
-    made = [one.refs for one in (each() for each in mutations(OfferBodies((REF, OTHER), 0)))]
+    made = [one.refs for one in (each() for each in mutations(OfferBodies((REF, OTHER))))]
     for refs in ((), (REF,), (OTHER,), (OTHER, REF), (REF, OTHER, OTHER)):
         assert refs in made
 
@@ -81,7 +81,7 @@ def test_whole_parts_go_stale_so_that_what_others_have_signed_stays_valid():
 
 
 def test_elements_take_the_place_of_each_other():
-    assert OfferBodies((OTHER, OTHER), 0) in [one() for one in mutations(OfferBodies((REF, OTHER), 0))]
+    assert OfferBodies((OTHER, OTHER)) in [one() for one in mutations(OfferBodies((REF, OTHER)))]
 
 
 def test_no_place_gets_the_same_value_twice():
@@ -95,7 +95,7 @@ def test_no_place_gets_the_same_value_twice():
 
 def test_alterations_reach_every_element_and_the_extremes():
     refs = tuple(BatchRef(bytes([number]) * 32, 1, 2, 30) for number in range(5))
-    made = list(alterations(OfferBodies(refs, 0)))
-    assert OfferBodies(refs, 0) not in made
+    made = list(alterations(OfferBodies(refs)))
+    assert OfferBodies(refs) not in made
     for path, value in ((("refs", 3, "count"), 2**63 - 1), (("refs", 2, "origin"), -1), (("refs", 3, "digest"), b"")):
-        assert with_value(OfferBodies(refs, 0), path, value) in made
+        assert with_value(OfferBodies(refs), path, value) in made

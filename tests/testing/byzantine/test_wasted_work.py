@@ -12,7 +12,7 @@ from bftkit.core.ids import canonical
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import OpenSession, SignedCommands, decode_batch
 from bftkit.plugins import load_engine
-from bftkit.replica.batching import mempool
+from bftkit.replica.batching import dissemination
 from bftkit.testing.byzantine import unsolicited
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import make_world
@@ -40,22 +40,8 @@ def serve_clients(world):
     assert world.events.run(60_000_000, lambda: all(client.done for client in world.clients))
 
 
-def verify_all(executor, body, verify, **options):
-    """Verify every signature in a batch, and accept it: what replicas must not do."""
-    for claim in executor.claims_in(body.blob):
-        verify(*claim)
-    return True
-
-
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
-def test_wrongly_signed_batches_delay_clients_unless_the_first_invalid_signature_ends_the_check(monkeypatch, engine):
-    monkeypatch.setattr(unsolicited, "FLOOD_OF_BODIES", 60)
-    monkeypatch.setattr(Executor, "is_signed", verify_all)
-    assert served_after_ms(engine, "flooding wrong signatures") > 300
-
-
-@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
-@pytest.mark.parametrize("behaviour", ["flooding certificates", "withholding states", "flooding offers"])
+@pytest.mark.parametrize("behaviour", ["flooding certificates", "withholding states"])
 def test_other_waste_does_not_delay_clients(engine, behaviour):
     assert served_after_ms(engine, behaviour) < 200
 
@@ -71,7 +57,7 @@ def test_clients_whose_requests_a_member_puts_into_invalid_batches_are_served_by
         spoiled.extend(requests)
         return make_batch(epoch, origin, [*requests, forged], count + 1, **more)
 
-    monkeypatch.setattr(mempool, "make_batch", spoil)
+    monkeypatch.setattr(dissemination, "make_batch", spoil)
     world = make_world(
         1, load_engine(engine), 4, Profile(clients=12, envelopes=4), byzantine={2: lambda to, message: [(to, message)]}
     )
@@ -89,7 +75,7 @@ def test_commands_forged_for_future_sessions_are_not_executed(engine):
         return make_batch(epoch, origin, [*requests, *added], count + len(added), **more)
 
     profile, byzantine = Profile(clients=12, envelopes=1), {2: lambda to, message: [(to, message)]}
-    with patch.object(mempool, "make_batch", spoil):
+    with patch.object(dissemination, "make_batch", spoil):
         for seed in range(3):  # the simulator raises if a command is executed that no client has submitted
             serve_clients(make_world(seed, load_engine(engine), 4, profile, byzantine=byzantine))
 
@@ -97,8 +83,10 @@ def test_commands_forged_for_future_sessions_are_not_executed(engine):
 @pytest.mark.parametrize(("engine", "verifies"), [("raft", False), ("pbft", True)])
 def test_only_distrusting_members_verify_again(engine, verifies):
     world = make_world(1, load_engine(engine), 4, BUSY)
-    with patch.object(Executor, "_are_signed", autospec=True, side_effect=Executor._are_signed) as are_signed:
+    with patch.object(Executor, "execute", autospec=True, side_effect=Executor.execute) as execute:
         world.start()
         assert world.events.run(20_000_000, lambda: all(client.done for client in world.clients))
     executors = [node.executor for node in world.nodes]
-    assert any(call.args[0] in executors for call in are_signed.call_args_list) is verifies
+    assert {not call.kwargs["is_verified"] for call in execute.call_args_list if call.args[0] in executors} == {
+        verifies
+    }

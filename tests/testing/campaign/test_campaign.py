@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from bftkit.core.outputs import Persist
 from bftkit.errors import ConfigurationError, EngineError
+from bftkit.testing.byzantine.attacks import ATTACKS
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS
 from bftkit.testing.campaign import version as program
 from bftkit.testing.campaign.campaign import CampaignError, make_plan, run_campaign, shard_of
@@ -387,8 +388,7 @@ def test_unused_failpoints_and_behaviours_are_listed():
     result = run_campaign(range(6), engine="pbft", profile="byzantine", executor=Inline())
     told = {name.removeprefix("byzantine: ") for name in result.figures.faults_hit if name.startswith("byzantine: ")}
     assert set(result.behaviours_hit) == told
-    assert set(result.behaviours_hit) | set(result.behaviours_not_hit) == {*BEHAVIOURS, "twins"}
-    assert len(result.behaviours_hit) + len(result.behaviours_not_hit) == len(BEHAVIOURS) + 1
+    assert sorted((*result.behaviours_hit, *result.behaviours_not_hit)) == sorted({*BEHAVIOURS, *ATTACKS, "twins"})
     assert set(result.failpoints_not_hit) == set(FAILPOINTS), "this profile arms none"
     alone = run_campaign(range(1), **SOLO, executor=Inline())
     assert (alone.behaviours_hit, alone.behaviours_not_hit) == ((), ()), "solo tolerates no Byzantine member"

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
+from bftkit.core.outputs import FetchBatches
 from bftkit.plugins import load_engine
 from bftkit.replica.batching.dissemination import FETCH_TIMER
 from bftkit.replica.inputs import Submission
@@ -18,7 +20,7 @@ from bftkit.testing.checks.safety import WAKE_AGAIN, Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, make_world
 
-REF = BatchRef(b"r" * 32, 1, 1, 10)
+REF = BatchRef(b"r" * 32, 1, 1, 10, number=1)
 
 
 @pytest.fixture
@@ -65,7 +67,16 @@ def vote(node) -> None:
 
 
 def hold_a_batch(node) -> None:
-    node.replica.mempool.add(REF, 1)
+    hold_back_a_batch(node)
+    node.replica.tracks.open()
+
+
+def hold_back_a_batch(node) -> None:
+    node.replica.tracks.add(replace(REF, number=node.replica.commits.used.low[1] + 1))
+
+
+def wait_for_a_batch(node) -> None:
+    node.replica.dissemination.want(FetchBatches((REF,), (1,)))
 
 
 def let_execute(node) -> None:
@@ -93,6 +104,8 @@ OTHERS = (FETCH_TIMER, PROGRESS_TIMER, SYNC_TIMER, "node/sync")
         (hear_of_more, "decisions of others", start(SYNC_TIMER), (FETCH_TIMER, PROGRESS_TIMER, "engine/watch")),
         (install, "states to be taken over", let_execute, (*OTHERS, "engine/watch")),
         (vote, "checkpoint votes", start(PROGRESS_TIMER), (FETCH_TIMER, SYNC_TIMER, "engine/watch")),
+        (wait_for_a_batch, "batches that the engine waits for", start(FETCH_TIMER), (*OTHERS[1:], "engine/watch")),
+        (hold_back_a_batch, "batches that have a place", start(FETCH_TIMER), (*OTHERS[1:], "engine/watch")),
         (hold_a_batch, "batches", start("engine/watch"), OTHERS),
     ],
 )

@@ -35,7 +35,7 @@ SMALL = Profile(
     max_sessions=2,
     session_window=5,
     session_reply_bytes=40,
-    origin_batches=4,
+    open_batches=2,
     collect_requests=1,
 )
 
@@ -48,7 +48,7 @@ def world_of(seed: int = 1) -> World:
 
 
 def ref(number: int) -> BatchRef:
-    return BatchRef(number.to_bytes(32, "big"), 1, 1, 10)
+    return BatchRef(number.to_bytes(32, "big"), 1, 1, 10, number=1_000 + number)
 
 
 def hold_votes(node) -> None:
@@ -70,30 +70,30 @@ def hold_bodies(node) -> None:
 
 def hold_decided(node) -> None:
     for number in range(60):
-        node.replica.bodies.record_commit(ref(number), 1)
+        node.replica.bodies.record_commits([ref(number)], 1)
 
 
 def want_bodies(node) -> None:
-    node.replica.bodies.want(tuple(ref(number) for number in range(400)), (1,))
+    node.replica.bodies.want(tuple(ref(number) for number in range(999)), (1,))
 
 
 def ask_for_bodies(node) -> None:
-    node.replica.dissemination.requested.update((ref(number).digest, ref(number)) for number in range(400))
+    node.replica.dissemination.requested.update((ref(number), None) for number in range(400))
 
 
-def charge(node) -> None:
+def hold_undecided(node) -> None:
     for number in range(20):
         node.replica.bodies._held[ref(number).digest] = ref(number)
-        node.replica.mempool.add(ref(number), 1)
+        node.replica.tracks.add(ref(number))
 
 
 def make_batches(node) -> None:
-    node.replica.mempool._keys_of_batch.update((ref(number).digest, ()) for number in range(7))
+    node.replica.mempool._in_flight.update((ref(number).digest, (ref(number), [])) for number in range(3))
 
 
 def take_requests(node) -> None:
     mempool = node.replica.mempool
-    for number in range(40):
+    for number in range(100):
         mempool._collecting.size = 0
         mempool.admit(Submission(number, b"%d" % number, bytes(100), 1))
     mempool._collecting.size = sum(len(one.data) for one in mempool._collecting)
@@ -137,14 +137,6 @@ def keep_roots(node) -> None:
 
 def keep_states(node) -> None:
     node.application._stage.state._kept.update(dict.fromkeys(range(4)))
-
-
-def keep_longer(node) -> None:
-    node.replica.bodies._keep_through.update((ref(number).digest, 1) for number in range(60))
-
-
-def take_offers(node) -> None:
-    node.replica.bodies._offered[2] = 65
 
 
 def remember_requests(node) -> None:
@@ -191,9 +183,9 @@ def hold_outputs(node) -> None:
         (hold_decided, "decided batches"),
         (want_bodies, "missing bodies"),
         (ask_for_bodies, "bodies that the engine waits for"),
-        (charge, "20 batches charged to n1, and the bound is 4"),
-        (make_batches, "7 own batches in flight, and the bound is 6"),
-        (take_requests, "4000 bytes of requests waiting, and the bound is 865"),
+        (hold_undecided, "20 undecided batches of n1, and the bound is 16"),
+        (make_batches, "3 own batches in flight, and the bound is 2"),
+        (take_requests, "10000 bytes of requests waiting"),
         (open_sessions, "sessions, and the bound is 2"),
         (execute_far_ahead, "6 sequences in a session's window, and the bound is 5"),
         (keep_results, "kept results of a session, and the bound is 5"),
@@ -202,8 +194,6 @@ def hold_outputs(node) -> None:
         (count_checkpoint_votes, "9 checkpoints whose votes are counted, and the bound is 8"),
         (keep_roots, "roots, and the bound"),
         (keep_states, "4 states in memory, and the bound is 3"),
-        (keep_longer, "batches that are kept longer"),
-        (take_offers, "65 bodies that n2 offers, and the bound is 64"),
         (remember_requests, "1 requests in flight, and the bound is 0"),
         (crowd, "2049 readers, and the bound is 2048"),
         (download_more, "17 chunks of a state in memory, and the bound is 16"),
@@ -229,7 +219,7 @@ def test_what_was_on_disk_at_the_start_is_added_to_the_bounds():
     world = world_of()
     node = world.nodes[0]
     bounds = Bounds(world.settings)
-    for tamper in (charge, log_much, keep_snapshots):
+    for tamper in (hold_decided, log_much, keep_snapshots):
         tamper(node)
         assert bounds.problem(node) is not None
     bounds.begins(node)
@@ -246,7 +236,7 @@ def test_limits_follow_the_settings():
 
 
 def test_bounds_are_small_in_a_share_of_the_schedules():
-    names = ("max_sessions", "session_window", "session_reply_bytes", "origin_batches", "collect_requests")
+    names = ("max_sessions", "session_window", "session_reply_bytes", "open_batches", "collect_requests")
     drawn = [draw_profile("all", Random(f"{seed}/profile")) for seed in range(400)]
     for name in names:
         small = sum(getattr(profile, name) > 0 for profile in drawn)
@@ -259,7 +249,7 @@ def test_small_bounds_are_those_of_the_group():
     world = make_world(1, PBFT, 4, SMALL)
     limits, tuning = world.settings.limits, world.settings.tuning
     assert (limits.max_sessions, limits.session_window, limits.session_reply_bytes) == (2, 5, 40)
-    assert (tuning.origin_batches, tuning.collect_bytes) == (4, longest(limits))
+    assert (limits.open_batches, tuning.collect_bytes) == (2, longest(limits))
     usual = make_world(1, PBFT, 4, Profile())
     assert usual.settings.limits == msgspec.structs.replace(LIMITS, checkpoint_interval=8)
 
@@ -286,7 +276,6 @@ def test_bounds_are_reached():
         "refused: overloaded",
         "refused: the sequences are beyond the session's window",
         "refused: executed earlier; the results are no longer kept",
-        "quota full",
     }
     for seed in range(100):
         profile = msgspec.structs.replace(

@@ -10,7 +10,7 @@ from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import statement_bytes
 from bftkit.reconfig.change import Change, ChangeRequest
 from bftkit.reconfig.commands import CancelChange, ChangeState, ChangeStateMachine, OpenChange, ProposeChange
-from bftkit.testing.checks.reconfiguration import ChangeWatch, lost_batch, transition_problem
+from bftkit.testing.checks.reconfiguration import ChangeWatch, stray_batch, transition_problem
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
 
@@ -104,13 +104,9 @@ def test_an_epoch_has_one_end():
     assert "another member at (12, 9)" in (watch.ends(0, (12, 10)) or "")
 
 
-def test_a_batch_is_decided_or_waits(changed):
+def test_no_undecided_batch_outlasts_its_epoch(changed, monkeypatch):
     replica = changed.nodes[0].replica
-    assert lost_batch(replica) is None
+    assert stray_batch(replica) is None
     digest, _ = next(iter(replica.bodies.indices()))
-    position = replica.bodies.committed_at(digest)
-    replica.bodies._decided_at[digest] = replica.commits.position + 1
-    assert "the epoch before ended earlier" in (lost_batch(replica) or "")
-    del replica.bodies._decided_at[digest]
-    assert "neither decided nor pending" in (lost_batch(replica) or "")
-    replica.bodies._decided_at[digest] = position
+    monkeypatch.delitem(replica.bodies._decided_at, digest)
+    assert "of an epoch that has ended" in (stray_batch(replica) or "")

@@ -28,7 +28,6 @@ from bftkit.replica.reports import (
     DivergedReport,
     DivergedState,
     HaltedReport,
-    QuotaFullReport,
     RejectedReport,
     StableReport,
     StatesDifferReport,
@@ -47,11 +46,18 @@ SESSION = (1, 0)
 
 
 def ref(number: int) -> BatchRef:
-    return BatchRef(bytes([number]) * 32, 0, 1, 10)
+    return BatchRef(bytes([number]) * 32, 0, 1, 10, number=number)
 
 
 def execute(position: int, height: int, *refs: BatchRef) -> Execute:
     return Execute(position, height, refs, None, False, False)
+
+
+def test_a_number_that_takes_effect_twice_is_a_violation():
+    checkers = Checkers()
+    checkers.executing(0, execute(1, 1, ref(1)))
+    with pytest.raises(Violation, match="number 1 of n0 takes effect again at height 2"):
+        checkers.executing(0, execute(2, 2, BatchRef(bytes(32), 0, 1, 10, number=1)))
 
 
 def checkers_with(*commands: bytes) -> Checkers:
@@ -457,7 +463,6 @@ def test_only_a_suspect_may_be_accused_and_rejected():
         checkers.reported(0, HaltedReport("another log"))
 
 
-def test_quotas_and_changes_of_state_are_no_fault():
+def test_changes_of_state_are_no_fault():
     checkers = Checkers()
-    checkers.reported(0, QuotaFullReport("a batch beyond its origin's quota", 1))
     checkers.reported(0, ViewReport("view 3", 3, None))

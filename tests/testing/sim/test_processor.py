@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bftkit.core.batch import make_batch
 from bftkit.plugins import load_engine
-from bftkit.replica.message_cost import processing_us
+from bftkit.replica.message_cost import MESSAGE_US, SIGNATURE_US, processing_us
 from bftkit.replica.messages import PeerStatus
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.network import EpochMessage
@@ -29,18 +29,20 @@ def verify_hundred(member: SimulatedProcessor, signature: bytes) -> int:
 
 def test_a_valid_signature_costs_once_and_an_invalid_one_each_time():
     member = processor()
-    assert verify_hundred(member, b"") == processing_us(0, 100)
-    assert verify_hundred(member, b"") == processing_us(0, 100) + processing_us(0, 0)
+    assert verify_hundred(member, b"") == 100 * SIGNATURE_US
+    assert verify_hundred(member, b"") == 100 * SIGNATURE_US
     member = processor()
-    assert verify_hundred(member, b"wrong") == processing_us(0, 100)
-    assert verify_hundred(member, b"wrong") == 2 * processing_us(0, 100)
+    assert verify_hundred(member, b"wrong") == 100 * SIGNATURE_US
+    assert verify_hundred(member, b"wrong") == 2 * 100 * SIGNATURE_US
 
 
 def test_work_adds_up_and_small_work_delays_nothing():
     member = processor()
-    events = TURN_US // processing_us(0, 0)
-    assert [busy_until_us(member) for _ in range(events)] == [0] * events
-    assert busy_until_us(member) == (events + 1) * processing_us(0, 0)
+    events, busy = TURN_US // MESSAGE_US, []
+    for _ in range(events + 1):
+        member.transfer(b"")
+        busy.append(busy_until_us(member))
+    assert busy == [0] * events + [(events + 1) * MESSAGE_US]
     assert busy_until_us(member, 10_000) == 0
 
 
@@ -48,7 +50,7 @@ def test_bytes_cost_time_in_frames_and_by_reference():
     body = make_batch(0, 1, [bytes(1_000_000)], 1)
     for message in (bytes(body.blob), body, EpochMessage(1, body)):
         member = processor()
-        member.receive(message)
+        member.transfer(message)
         assert busy_until_us(member) == processing_us(0, data=len(body.blob))
 
 
@@ -56,7 +58,7 @@ def test_messages_wait_while_a_member_works_and_are_then_taken_in_one_turn():
     world = make_world(1, load_engine("pbft"), 4, Profile(clients=0))
     world.start()
     world.events.run(100_000)
-    node, free_at_us = world.nodes[0], 100_000 + processing_us(0, 1_000)
+    node, free_at_us = world.nodes[0], 100_000 + 1_000 * SIGNATURE_US
     counters = node.member.counters
     received = counters.received
     node.later(0, lambda: [node.processor.verify(b"key", b"statement", b"wrong") for _ in range(1_000)])

@@ -154,7 +154,7 @@ def replay_folder(folder: Path, path: Path, application: str = "") -> tuple[Save
             start_file = Path(config.node.genesis).with_name(START_FILE)
             replica = recover_replica(
                 settings, executor, state, records, log.next_index, load_engine, node.links, start_file
-            ).replica
+            )
             position = _execute_log(replica, executor, log, state)
         if not executor.height:
             raise Rejected(f"{folder} holds neither a snapshot nor a command that can be executed")
@@ -184,7 +184,7 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
         bodies.recovered(digest, index)
     loop = ApplyLoop(executor, bodies, state, SystemClock(), lambda result: None)
     # All other outputs are dropped: this copy of the replica must neither send nor sign.
-    outputs = replica.start(0)
+    outputs = replica.start(0, lambda settings, statement: b"")
     jobs = [msgspec.structs.replace(output, snapshot=False) for output in outputs if isinstance(output, Execute)]
     while jobs:
         result = loop.work(jobs)

@@ -112,7 +112,7 @@ class Prover:
         while True:
             await self._wanted.wait()
             last = commits.position - commits.position % commits.interval
-            height, _ = commits.roots_at(last) or (0, b"")
+            height, *_ = commits.roots_at(last) or (0,)
             if max(height, self._replica.checkpoints.stable.checkpoint.height) < self._wanted_height:
                 with suppress(ClientError):  # the client of the proof asks again, and learns why there is none
                     while commits.position < last + commits.interval:

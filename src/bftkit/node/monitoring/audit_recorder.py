@@ -12,12 +12,13 @@ from typing import Any
 import msgspec
 
 from bftkit.audit.entry import Actor, Anchor, AuditAction, AuditEntry, Event, Result, control_of
-from bftkit.audit.events import epoch_begun, log_followed, member_accused, request_event, start_anchor
+from bftkit.audit.events import batch_invalid, epoch_begun, log_followed, member_accused, request_event, start_anchor
 from bftkit.audit.file import AuditFile
 from bftkit.audit.reader import account, digests_of, owner_of
 from bftkit.audit.throttle import Throttle
 from bftkit.audit.writer import AuditWriter
 from bftkit.config.loader import GENESIS_FILE
+from bftkit.core.batch import decode_header
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import ZERO_DIGEST
@@ -107,7 +108,7 @@ class AuditRecorder:
     # -- events in the replicated log -------------------------------------------------------------
 
     def executed(self, result: ApplyResult) -> None:
-        """Record the reconfiguration commands among executed batches."""
+        """Record the reconfiguration commands among executed batches, and the invalid batches."""
         for followed in result.followed:
             event = log_followed(self._config_of(followed.before.epoch), followed)
             if event is not None and followed.height > self._recorded:
@@ -115,6 +116,10 @@ class AuditRecorder:
                 event = event._replace(details={"height": followed.height, **event.details})
                 # A Byzantine member may propose refused commands without end, so they are throttled.
                 (self._record_once if event.outcome == "refused" else self._record)(event)
+        for height, body in result.invalid:
+            if height > self._recorded and decode_header(body.header).signature:
+                event = batch_invalid(self._config_of(body.ref.epoch), height, body)
+                self._record_once(event, event.actors)
         self._executed = self._executor.height
 
     def entered(self, epoch: int) -> None:

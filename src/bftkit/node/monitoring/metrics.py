@@ -26,8 +26,7 @@ _OF_THE_NODE = {
     "rejected": "Invalid messages of peers.",
     "foreign": "Messages of another group or epoch.",
     "surplus": "Redundant votes of peers, dropped without verification.",
-    "unheard": "Messages dropped because their sender exceeded its rate limit.",
-    "delayed_batches": "Batches of other members that had to wait because their sender exceeded its allowance.",
+    "throttled": "Pauses in reading from a member because it has caused more than its share of work.",
     "dropped": "Frames dropped because the outbox was full or closed.",
     "disk_full": "Syncs that failed because the disk was full.",
     "oversized": "Messages and replies that were too large for a frame.",
@@ -68,7 +67,6 @@ GAUGES = {
 def counters_of(node: NodeView) -> dict[str, int]:
     """Return the events in a node since its start, by name."""
     others = {"commands": node.apply_loop.commands, "reads": node.reads.count}
-    others["delayed_batches"] = node.member.limits.batches.delayed
     return msgspec.structs.asdict(node.member.counters) | msgspec.structs.asdict(node.driver.counters) | others
 
 

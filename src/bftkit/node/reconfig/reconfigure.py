@@ -237,7 +237,7 @@ class Changes:
         if self._last_executed:
             epoch, passed = output.handoff.config.epoch, self._parts.clock.now_ms() - self._last_executed
             self._handovers[epoch] = passed
-            if not self.replica.mempool.uncommitted:
+            if not (self.replica.tracks.pending or self.replica.mempool.known_requests):
                 self._pauses.setdefault(epoch, passed)  # no command waits, so the pause ends here
         entered, self._entered = self._entered, anyio.Event()
         entered.set()

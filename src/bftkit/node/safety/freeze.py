@@ -188,17 +188,9 @@ class Freezer:
 
 def executed_since(base: Checkpoint, replica: Replica) -> Iterator[LoggedBatch]:
     """Yield the batches after a checkpoint in the order of their execution, without their contents."""
-    height = base.height
-    ends = {link.start.position: link.start.height for link in replica.transitions}
-    for entry in replica.commits:
-        if entry.position <= base.position:
-            continue
-        epoch = epoch_at(replica.transitions, entry.position)
-        for ref in entry.refs:
-            if height == ends.get(entry.position):
-                break  # batches decided after the end of an epoch were ordered again in the next one
-            height += 1
-            yield LoggedBatch(epoch, height, ref, b"")
+    batches = ((position, ref) for position, ref in replica.commits.batches() if position > base.position)
+    for height, (position, ref) in enumerate(batches, base.height + 1):
+        yield LoggedBatch(epoch_at(replica.transitions, position), height, ref, b"")
 
 
 def _in_blocks(digests: Callable[[], Iterable[tuple[bytes, bytes]]]) -> Iterator[bytes]:

@@ -12,10 +12,12 @@ TURN_BYTES = 65_536
 class _ClientQueue:
     """The waiting requests of one client."""
 
-    __slots__ = ("credit", "requests", "size")
+    __slots__ = ("credit", "requests", "returned", "size")
 
     def __init__(self) -> None:
         self.requests: deque[Submission] = deque()
+        self.returned = 0
+        """How many of the first requests have come back from a batch."""
         self.size = 0
         """Length of its requests in bytes."""
         self.credit = 0
@@ -58,6 +60,13 @@ class RequestQueue:
         self.commands += request.count
         self.count += 1
 
+    def put_back(self, request: Submission) -> None:
+        """Add a request that comes back from a batch, before those of its client that have been in none."""
+        self.append(request)
+        queue = self._queues[request.client]
+        queue.requests.insert(queue.returned, queue.requests.pop())
+        queue.returned += 1
+
     def first(self) -> Submission:
         """Return the next request without removing it; the queue must not be empty."""
         while True:
@@ -74,6 +83,7 @@ class RequestQueue:
         request = self.first()
         queue = self._queues[request.client]
         queue.requests.popleft()
+        queue.returned -= queue.returned > 0
         # A client that was alone may have spent more than its credit. It must not owe the difference once others
         # arrive.
         queue.credit = max(0, queue.credit - len(request.data))
@@ -100,6 +110,7 @@ class RequestQueue:
         taken: list[Submission] = []
         while excess > 0:
             request = longest.requests.pop()
+            longest.returned = min(longest.returned, len(longest.requests))
             excess -= len(request.data)
             taken.append(request)
             self._removed(request, longest)

@@ -1,17 +1,17 @@
-"""The mempool: client requests that wait for a batch, and batches that wait for the engine to commit them.
+"""The mempool: client requests, from their arrival until their batch is handed over for execution.
 
 Batch size adapts to the load. While few own batches are in flight, a new one is closed at once, however small; beyond
-that, requests are collected until a batch is full. It is full at the group's limit of bytes, or when executing it would
-keep clients waiting for long (decision 0041). Quotas per client and per member keep faulty ones from filling the
-mempool.
+that, requests are collected until a batch is full. It is full at the highest price of a batch, or when executing it
+would keep clients waiting for long (decision 0041). Clients take turns, so a faulty one cannot fill the mempool.
 """
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from bftkit.core.batch import BatchBody, BatchRef, make_batch
-from bftkit.core.ids import ReplicaIndex
-from bftkit.execution.requests import MAX_REQUESTS, OVERLOADED, Reason
+from msgspec.structs import replace
+
+from bftkit.core.batch import BatchRef, full_us, price_us
+from bftkit.execution.requests import OVERLOADED, Reason
 from bftkit.replica.batching.client_queue import RequestQueue
 from bftkit.replica.inputs import Submission
 from bftkit.replica.settings import ReplicaSettings
@@ -23,49 +23,26 @@ MIN_FULL_COMMANDS = 512
 """However slow execution is, a batch has room for so many commands: each batch costs all members a message and a
 record."""
 
+LONGEST_QUICK_TIMES = 8
+"""However many commands wait, a batch holds at most so many times those that are executed quickly: the callers of all
+members wait behind it."""
+
 MAX_REPEATS = 8
 """Retransmissions of one request whose tokens are stored, to refuse each of them if the request is evicted."""
 
 
 class Mempool:
-    """Requests that are not in a batch yet, and batches that are not committed yet."""
-
-    __slots__ = (
-        "_bytes_in_flight",
-        "_bytes_of_member",
-        "_collecting",
-        "_commands_in_flight",
-        "_count_of_member",
-        "_keys_of_batch",
-        "_known_keys",
-        "_own",
-        "_quick_commands",
-        "_rejected",
-        "_settings",
-        "_uncommitted",
-        "evicted",
-        "newest",
-    )
+    """Requests that are in no batch yet, and those in this member's batches in flight."""
 
     def __init__(self, settings: ReplicaSettings) -> None:
         self._settings = settings
-        self._own = settings.own
         self._collecting = RequestQueue()
         self._known_keys: dict[bytes, tuple[int, ...]] = {}
         """Requests in progress by key, each with the tokens of its retransmissions."""
-        self._keys_of_batch: dict[bytes, tuple[bytes, ...]] = {}
-        """Request keys of each own batch in flight."""
+        self._in_flight: dict[bytes, tuple[BatchRef, list[Submission]]] = {}
+        """The own batches with their requests, by digest, oldest first."""
         self._bytes_in_flight = self._commands_in_flight = 0
-        self._quick_commands = sys.maxsize
-        self._uncommitted: dict[bytes, tuple[BatchRef, ReplicaIndex | None]] = {}
-        """Batches held here, each with the member whose quota it counts against."""
-        members = len(settings.membership)
-        self._count_of_member = [0] * members
-        self._bytes_of_member = [0] * members
-        self._rejected = [False] * members
-        """For each member, whether its last batch was rejected because of its quota; limits reports to one."""
-        self.newest: bytes = b""
-        """Digest of the last own batch."""
+        self._quick_commands = self._most_commands = sys.maxsize
         self.evicted: list[int] = []
         """Tokens of requests that were evicted for those of others; the caller refuses them and empties this."""
 
@@ -83,7 +60,7 @@ class Mempool:
             if len(repeats) < MAX_REPEATS:
                 self._known_keys[submission.key] = (*repeats, submission.token)
             return None
-        if len(submission.data) + _ARRAY_HEADER_BYTES > self._settings.limits.max_batch_bytes:
+        if not self._fits(1, submission.count, len(submission.data)):
             return Reason.invalid("the request is larger than a batch")
         size, max_bytes = len(submission.data), self._settings.tuning.collect_bytes
         for displaced in self._collecting.evict_for(submission.client, size, max_bytes):
@@ -94,65 +71,77 @@ class Mempool:
         self._collecting.append(submission)
         return None
 
-    def fits_in_flight(self, most_bytes: int) -> bool:
-        """Return whether the next request fits beside the own undecided batches; True if there is none of these."""
-        if not self._keys_of_batch or not self._collecting.count:
-            return True
-        return self._bytes_in_flight + len(self._collecting.first().data) <= most_bytes
+    def _fits(self, requests: int, commands: int, size: int) -> bool:
+        """Return whether one batch can hold requests of `size` bytes."""
+        max_bytes, size = self._settings.limits.max_batch_bytes, size + _ARRAY_HEADER_BYTES
+        return size <= max_bytes and price_us(requests, commands, size) <= full_us(max_bytes)
 
     def adapt_to_execution(self, quick_commands: int | None) -> None:
         """Limit the next batches to the commands that are executed in a short time; None if that is unknown."""
-        self._quick_commands = sys.maxsize if quick_commands is None else max(MIN_FULL_COMMANDS, quick_commands)
+        quick = sys.maxsize if quick_commands is None else quick_commands
+        self._quick_commands = max(MIN_FULL_COMMANDS, quick)
+        self._most_commands = max(MIN_FULL_COMMANDS, LONGEST_QUICK_TIMES * quick)
 
-    def close_batches(self, number: int, most: int, most_bytes: int = sys.maxsize) -> list[BatchBody]:
-        """Make batches from the collected requests: at most `most`, and as many as may be in flight, with `most_bytes`.
+    def is_batch_due(self, most_bytes: int) -> bool:
+        """Return whether the waiting requests should make a batch, where those in flight may have `most_bytes`."""
+        waiting, in_flight = self._collecting, len(self._in_flight)
+        if in_flight and self._bytes_in_flight + len(waiting.first().data) > most_bytes:
+            return False
+        # Beyond `batches_in_flight`, small batches only cost messages: wait until this one is full.
+        return (
+            in_flight < self._settings.tuning.batches_in_flight
+            or waiting.commands >= max(self._quick_commands, self._share())
+            or not self._fits(waiting.count + 1, waiting.commands, waiting.size + len(waiting.first().data))
+        )
 
-        If the next request alone is longer than that, the batch is empty: its position earns the room for the request.
+    def _share(self) -> int:
+        """Return the commands that a batch should have even if they are not executed quickly."""
+        # Over long links, batches must grow with the load, so that about one waits behind those in flight.
+        load = self._collecting.commands + self._commands_in_flight
+        return min(load // (self._settings.limits.open_batches + 1), self._most_commands)
 
-        `number` makes each batch unique. A request that is sent again after its commit must get into a different
-        batch: the engine would not order the same one twice, and the client would never get a reply.
+    def close_batch(self, most_bytes: int, make: Callable[[list[bytes], int], BatchRef]) -> None:
+        """Have `make` build a batch from the next requests and their number of commands.
+
+        If the next request alone is longer than `most_bytes`, the batch is empty: its position earns the room for it.
         """
-        made: list[BatchBody] = []
-        tuning = self._settings.tuning
-        while self._collecting.count and len(made) < most and self.fits_in_flight(most_bytes):
-            in_flight = len(self._keys_of_batch)
-            if in_flight >= tuning.max_batches_in_flight:
-                break
-            # Over long links, batches must grow with the load, so that about one waits behind those in flight. While
-            # execution lags, a member makes one batch at a time, which takes all of it.
-            share = (self._collecting.commands + self._commands_in_flight) // (most + 1 if most > 1 else 1)
-            # Beyond `batches_in_flight`, small batches only cost messages: wait until this one is full.
-            if in_flight >= tuning.batches_in_flight and not self._fills_a_batch(share):
-                break
-            made.append(self._make_batch(number + len(made), most_bytes - self._bytes_in_flight, share))
-        return made
-
-    def _fills_a_batch(self, share: int) -> bool:
-        waiting = self._collecting
-        is_long = waiting.size + len(waiting.first().data) > self._settings.limits.max_batch_bytes
-        return is_long or waiting.commands >= max(self._quick_commands, share)
-
-    def _make_batch(self, number: int, most_bytes: int, share: int) -> BatchBody:
-        """Make a batch of at most `most_bytes`; it has `share` commands even if they are not executed quickly."""
-        room = min(self._settings.limits.max_batch_bytes - _ARRAY_HEADER_BYTES, most_bytes)
+        waiting, room, share = self._collecting, most_bytes - self._bytes_in_flight, self._share()
         chosen: list[Submission] = []
-        count = 0
+        count = size = 0
         # Stop at the first request that does not fit. If shorter ones could overtake it, a long request might wait for
         # ever.
-        while self._collecting.count and len(self._collecting.first().data) <= room and len(chosen) < MAX_REQUESTS:
-            if chosen and count >= share and count + self._collecting.first().count > self._quick_commands:
+        while waiting.count:
+            following = waiting.first()
+            commands, length = count + following.count, size + len(following.data)
+            is_slow = count >= share and commands > self._quick_commands
+            if length > room or (chosen and (is_slow or not self._fits(len(chosen) + 1, commands, length))):
                 break
-            submission = self._collecting.popleft()
-            room -= len(submission.data)
-            count += submission.count
-            chosen.append(submission)
-        data = [submission.data for submission in chosen]
-        body = make_batch(self._settings.epoch, self._own, data, count, number=number)
-        self._keys_of_batch[body.ref.digest] = tuple(submission.key for submission in chosen)
-        self._bytes_in_flight += body.ref.size
+            chosen.append(waiting.popleft())
+            count, size = commands, length
+        ref = make([submission.data for submission in chosen], count)
+        self._in_flight[ref.digest] = ref, chosen
+        self._bytes_in_flight += ref.size
         self._commands_in_flight += count
-        self.newest = body.ref.digest
-        return body
+
+    def on_executing(self, refs: Sequence[BatchRef]) -> None:
+        """Forget the requests of batches that are certain to be executed. A repetition then gets into another batch."""
+        for ref in refs:
+            if ref.digest in self._in_flight:
+                for submission in self._land(ref):
+                    del self._known_keys[submission.key]
+
+    def take_back(self, is_lost: Callable[[BatchRef], bool]) -> None:
+        """Let the requests of own batches that will not be executed here wait again, before all others."""
+        for ref in [ref for ref, _ in self._in_flight.values() if is_lost(ref)]:
+            for submission in self._land(ref):
+                # Without its tokens it is never refused: it may have been executed, below a snapshot.
+                self._known_keys[submission.key] = ()
+                self._collecting.put_back(replace(submission, token=0))
+
+    def _land(self, ref: BatchRef) -> list[Submission]:
+        self._bytes_in_flight -= ref.size
+        self._commands_in_flight -= ref.count
+        return self._in_flight.pop(ref.digest)[1]
 
     def drain(self) -> list[int]:
         """Remove the requests that are in no batch yet; return their tokens."""
@@ -164,88 +153,14 @@ class Mempool:
         """Forget a request that is in no batch; return its tokens."""
         return submission.token, *self._known_keys.pop(submission.key)
 
-    def has_room(self, member: ReplicaIndex, size: int) -> bool:
-        """Return whether a member's quota allows one more batch of this size."""
-        tuning = self._settings.tuning
-        return (
-            self._count_of_member[member] < tuning.origin_batches
-            and self._bytes_of_member[member] + size <= tuning.origin_bytes
-        )
-
-    def note_verdict(self, member: ReplicaIndex, *, rejected: bool) -> bool:
-        """Record whether a member's last batch was beyond its quota; return whether that was different before."""
-        changed, self._rejected[member] = self._rejected[member] is not rejected, rejected
-        return changed
-
-    def add(self, ref: BatchRef, charged: ReplicaIndex | None) -> None:
-        """Add an uncommitted batch whose body is here. It counts against the quota of the member that sent it.
-
-        `charged` is None for a batch that a proposal names: the engine's window limits those.
-        """
-        if ref.digest in self._uncommitted:
-            return
-        self._uncommitted[ref.digest] = (ref, charged)
-        self._charge(charged, 1, ref.size)
-
-    def _charge(self, member: ReplicaIndex | None, batches: int, size: int) -> None:
-        """Add to what counts against a member's quota."""
-        if member is not None:
-            self._count_of_member[member] += batches
-            self._bytes_of_member[member] += size
-
-    def is_pending(self, digest: bytes) -> bool:
-        """Return whether a batch is here and uncommitted."""
-        return digest in self._uncommitted
-
     def enter(self, settings: ReplicaSettings) -> None:
-        """Apply the settings of the next epoch; requests and batches stay."""
-        self._settings, self._own = settings, settings.own
-
-    def renumber(self, places: Sequence[ReplicaIndex | None], members: int) -> None:
-        """Move the quotas to the members' indices in the next epoch; batches of removed members count for none."""
-        self._rejected = [False] * members
-        self._count_of_member = [0] * members
-        self._bytes_of_member = [0] * members
-        for digest, (ref, charged) in list(self._uncommitted.items()):
-            # The quotas were reset above, so charge each batch again, to the index that its member has in the next
-            # epoch.
-            place = None if charged is None else places[charged]
-            self._uncommitted[digest] = (ref, place)
-            self._charge(place, 1, ref.size)
-
-    def committed(self, ref: BatchRef) -> None:
-        """Remove a committed batch, and the requests in it."""
-        # A batch that never waited here, such as one whose body is still missing, is charged to no member.
-        known, charged = self._uncommitted.pop(ref.digest, (ref, None))
-        self._charge(charged, -1, -known.size)
-        if ref.digest in self._keys_of_batch:
-            self._bytes_in_flight -= known.size
-            self._commands_in_flight -= known.count
-        for key in self._keys_of_batch.pop(ref.digest, ()):
-            self._known_keys.pop(key, None)
-
-    @property
-    def uncommitted(self) -> tuple[BatchRef, ...]:
-        """Return the uncommitted batches held here, oldest first."""
-        return tuple(ref for ref, _ in self._uncommitted.values())
-
-    def __len__(self) -> int:
-        return len(self._uncommitted)
-
-    @property
-    def batches_by_member(self) -> tuple[int, ...]:
-        """Return the number of uncommitted batches that count against each member."""
-        return tuple(self._count_of_member)
-
-    @property
-    def bytes_by_member(self) -> tuple[int, ...]:
-        """Return the length of those batches."""
-        return tuple(self._bytes_of_member)
+        """Apply the settings of the next epoch."""
+        self._settings = settings
 
     @property
     def in_flight(self) -> int:
-        """Return the number of own uncommitted batches made since the start."""
-        return len(self._keys_of_batch)
+        """Return the number of own batches in flight that were made since the start."""
+        return len(self._in_flight)
 
     @property
     def waiting_bytes(self) -> int:
@@ -259,8 +174,8 @@ class Mempool:
 
     @property
     def batched_requests(self) -> int:
-        """Return the number of requests in own uncommitted batches made since the start."""
-        return sum(map(len, self._keys_of_batch.values()))
+        """Return the number of requests in the own batches in flight."""
+        return sum(len(requests) for _, requests in self._in_flight.values())
 
     @property
     def known_requests(self) -> int:
@@ -271,8 +186,3 @@ class Mempool:
     def waiting_commands(self) -> int:
         """Return the number of commands that are not in a batch yet."""
         return self._collecting.commands
-
-    @property
-    def idle(self) -> bool:
-        """Return whether no request and no batch is waiting."""
-        return not self._collecting and not self._uncommitted

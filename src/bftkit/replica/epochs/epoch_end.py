@@ -8,7 +8,6 @@ from bftkit.core.checkpoint import Checkpoint
 from bftkit.reconfig.change import ChangeRequest, keeps_final_state
 from bftkit.reconfig.commands import ChangeStateMachine, OpenChange
 from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.batching.dissemination import Dissemination
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_timer import arm_epoch_timer
@@ -30,7 +29,6 @@ class EpochEnd:
     _bodies: BodyIndex
     _changes: ChangeStateMachine
     _readiness: Readiness
-    _dissemination: Dissemination
     _serving: SyncServer
 
     def __post_init__(self) -> None:
@@ -90,15 +88,14 @@ class EpochEnd:
 
     def skip_to(self, checkpoint: Checkpoint) -> None:
         """End the epoch at the start of a later one, whose state is still to be installed."""
-        self._dissemination.requeue(self._commits.skip_to_checkpoint(checkpoint))
+        self._bodies.forget_commits(self._commits.skip_to_checkpoint(checkpoint))
 
     def _end(self, position: int, height: int, change: OpenChange | None) -> None:
-        """End the epoch with a height; batches that the engine committed behind it are queued for the next epoch."""
+        """End the epoch with a height; batches that the engine committed behind it have no effect."""
         if change is None:
             raise ValueError("an epoch ends only because of a change")
         settings = self._context.settings
-        self._dissemination.requeue(self._commits.truncate_at_epoch_end(position, height))
-        self._bodies.clamp_to_epoch_end(position)
+        self._bodies.forget_commits(self._commits.truncate_at_epoch_end(position, height))
         self.request, self.position = change.request, position
         self._commits.keep_state_at_end(keeps_final_state(settings.genesis.config, change.change.config))
         # From here on this replica signs nothing in the old epoch but the transition.

@@ -23,7 +23,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Broadcast
 from bftkit.core.votes import VoteTally
 from bftkit.reconfig.epoch_chain import EpochTransition, fallen_back_genesis, thresholds
-from bftkit.replica.batching.mempool import Mempool
+from bftkit.replica.batching.tracks import Tracks
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_timer import arm_epoch_timer
@@ -42,7 +42,7 @@ class EpochFallback:
     _context: ReplicaContext
     _host: EngineHost
     _commits: CommitLog
-    _mempool: Mempool
+    _tracks: Tracks
     _stall: StallDetector
 
     def __post_init__(self) -> None:
@@ -84,7 +84,7 @@ class EpochFallback:
             return
         stall, now = self._stall, self._context.now
         # An epoch without commits is only stuck if a batch waits. Otherwise it is idle.
-        if not len(self._mempool) or not self._may_sign():
+        if not self._tracks.pending or not self._may_sign():
             stall.reset()
             return
         voting_paused = stall.announcement(now)

@@ -26,7 +26,6 @@ from bftkit.reconfig.commands import (
 )
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.dissemination import Dissemination
-from bftkit.replica.batching.mempool import Mempool
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_timer import arm_epoch_timer
@@ -48,7 +47,6 @@ class Readiness:
     _host: EngineHost
     _changes: ChangeStateMachine
     _bodies: BodyIndex
-    _mempool: Mempool
     _dissemination: Dissemination
 
     def __post_init__(self) -> None:
@@ -76,7 +74,7 @@ class Readiness:
         """Order an operators' command, unless the same one is pending already; learners cannot order anything."""
         known = self._bodies.commands.items()
         if self._context.settings.has_vote and not any(
-            command == event.command and self._mempool.is_pending(digest) for digest, command in known
+            command == event.command and self._bodies.is_undecided(digest) for digest, command in known
         ):
             self._dissemination.order(event.command)
 
@@ -230,7 +228,7 @@ class Readiness:
         Otherwise every member would add the same command to the log.
         """
         change, settings = self._changes.open, self._context.settings
-        if change is None or change.ends_at or self._mempool.is_pending(self._end_command) or not settings.has_vote:
+        if change is None or change.ends_at or self._bodies.is_undecided(self._end_command) or not settings.has_vote:
             return
         ready = self.ready_signatures()
         if unready_problem(settings.genesis.config, change.change, ready) is not None:

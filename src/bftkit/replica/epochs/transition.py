@@ -242,7 +242,7 @@ class NextEpoch:
             return None
 
     def _enter(self, settings: ReplicaSettings, link: EpochTransition) -> None:
-        """Start an epoch: a new engine, with the commit log, the sessions and the pending batches of the last one."""
+        """Start an epoch: a new engine, with the commit log, the sessions and the waiting requests of the last one."""
         known, before = later_transitions(settings, self._proven), self._context.settings
         for peer in before.others:
             if settings.membership.index(before.membership.name(peer)) is None:

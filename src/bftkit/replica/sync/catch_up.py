@@ -13,7 +13,6 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import CaughtUp
 from bftkit.core.outputs import Send
-from bftkit.replica.batching.dissemination import Dissemination
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.decisions import Decisions
 from bftkit.replica.engine_io import EngineHost
@@ -39,7 +38,6 @@ class CatchUp:
     _host: EngineHost
     _commits: CommitLog
     _peers: Peers
-    _dissemination: Dissemination
     _state_transfer: StateTransfer
     _epoch_end: EpochEnd
     _decisions: Decisions
@@ -118,21 +116,16 @@ class CatchUp:
         refs: list[BatchRef] = []
         proof = None
         for entry in message.entries:
-            if entry.position == self._epoch_end.position:
-                continue  # known already, and truncated here: its batches behind the end of the epoch are queued again
-            if entry.position <= commits.position:
-                refs.extend(self._dissemination.on_decided_before(entry))
-            elif entry.position == commits.position + 1 and self._epoch_end.takes_commits:
+            if entry.position == commits.position + 1 and self._epoch_end.takes_commits:
                 self._decisions.decide(entry)
                 refs.extend(entry.refs)
                 proof = entry.proof
-        if refs or proof is not None:
-            self._host.queue(CaughtUp(context.now, commits.position, tuple(refs), proof))
         if proof is None:
             if message.position > commits.position:
-                # The entries lie further ahead, as those of `prove_decided` may: fetch what is missing up to them.
+                # The entries lie further ahead, as the last ones of an epoch may: fetch what is missing up to them.
                 arm(context, SYNC_TIMER, context.settings.tuning.sync_grace_ms)
             return
+        self._host.queue(CaughtUp(context.now, commits.position, tuple(refs), proof))
         arm_progress(context)
         if message.position > commits.position and commits.waiting < _MAX_UNEXECUTED:
             # This peer has answered. Without the reset, the sync timer could treat it as one that did not.

@@ -54,8 +54,8 @@ class Checkpointing:
         roots, stable = self._commits.roots_at(position), self._checkpoints.stable
         if roots is None or position < stable.position or self._host.guard.epoch_closed:
             return
-        height, log_root = roots
-        vote = CheckpointVote(Checkpoint(position, height, log_root, state_root, sessions_root))
+        height, log_root, tracks = roots
+        vote = CheckpointVote(Checkpoint(position, height, log_root, state_root, sessions_root, tracks))
         if position == stable.position:
             # Executed again after a restart.
             if vote.checkpoint != stable.checkpoint:
@@ -100,7 +100,6 @@ class Checkpointing:
             return
         self._mark_stable(certificate)
         self._context.emit(StableReport(f"position {position}, height {certificate.checkpoint.height}", certificate))
-        self._dissemination.forget_abandoned_fetches()
         self._host.queue(CheckpointStable(self._context.now, certificate))
         self._save_state(certificate)
 
@@ -178,12 +177,13 @@ class Checkpointing:
             # The engine has committed as far in the meantime: keep the log, and execute from the snapshot on.
             commits.skip_execution_to(position)
         self._mark_stable(certificate)
-        self._dissemination.on_executed_before(event.executed, position)
         # Pending snapshots above this position stay: one of them may become stable next.
         self._pending_snapshots.take_through(position)
         commits.resume_snapshot_schedule()
         self.note_snapshot(certificate, event.head)
-        self._host.queue(CaughtUp(self._context.now, commits.position, event.executed, None))
+        self._host.queue(
+            CaughtUp(self._context.now, commits.position, self._dissemination.on_snapshot_installed(), None)
+        )
         self._host.queue(CheckpointStable(self._context.now, certificate))
         self._context.emit(CaughtUpReport(f"installed the snapshot at position {position}", certificate))
         self.trim(position)
@@ -191,7 +191,7 @@ class Checkpointing:
     def trim(self, position: int) -> None:
         """Discard everything that a durable snapshot at a position makes unnecessary.
 
-        One window of positions stays, because the engine may have voted for a proposal that names their batches again.
+        One window of positions stays, so that a member that lags a little needs no snapshot.
         The log also keeps what the older snapshot needs, in case the newest one is damaged.
         """
         kept_from = position - self._context.settings.window

@@ -1,18 +1,19 @@
 """The committed log since the last snapshot: its entries, heights and root, and which of them are executed.
 
 A position is one decision of the engine, and holds one or more batches; a height is one batch. Both continue from epoch
-to epoch, so the log can hold entries of several.
+to epoch, so the log can hold entries of several. A reference whose number is used already is *void*: it stays in its
+entry, which a proof covers, but has no height and needs no body.
 """
 
 from collections import deque
 from collections.abc import Iterator
-from itertools import takewhile
 from typing import NamedTuple
 
-from bftkit.core.batch import BatchRef, most_commands
+from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.log import CommitEntry, extend_log_root
 from bftkit.reconfig.inclusion_proof import InclusionPath
+from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.replica.outputs import Execute
 
 POSITION_BYTES = 16_384
@@ -39,16 +40,13 @@ class SnapshotSchedule(NamedTuple):
 
 
 class _Unexecuted(NamedTuple):
-    """An entry that the application has not received, with height and log root before it."""
+    """An entry that the application has not received, without void references, with height and log root before it."""
 
     entry: CommitEntry
     height: int
     log_root: bytes
     ends_epoch: bool = False
     """Whether it is the last one of an epoch; no checkpoint is certified there."""
-
-
-_NONE_UNREPORTED = (-1, -1), (0, 0)
 
 
 class CommitLog:
@@ -73,9 +71,12 @@ class CommitLog:
         self._entries: deque[CommitEntry] = deque()
         self._record_index: dict[int, int] = {}
         self._waiting: deque[_Unexecuted] = deque()
-        self._unreported = _NONE_UNREPORTED
-        self._roots: dict[int, tuple[int, bytes]] = {base.position: (base.height, base.log_root)}
-        """Height and log root at checkpoint positions, by position."""
+        self._partial: dict[int, tuple[BatchRef, ...]] = {}
+        """The batches that have a height, by position, where those are not all that the entry names."""
+        self.used: UsedNumbers = UsedNumbers(base.tracks)
+        """The numbers that the entries of this epoch have used."""
+        self._roots: dict[int, tuple[int, bytes, bytes]] = {base.position: (base.height, base.log_root, base.tracks)}
+        """Height, log root and used numbers at checkpoint positions, by position."""
         self.bytes_since_snapshot: int = 0
         """Size of the bodies committed since the last snapshot was scheduled."""
         self._last_snapshot = base.position
@@ -118,19 +119,34 @@ class CommitLog:
         """Decide whether the application must keep the state at the end of the epoch; see `keeps_final_state`."""
         self.keep_final_state = needed
 
-    def add(self, entry: CommitEntry, record_index: int) -> None:
-        """Append the next committed position; `record_index` is its index in the durable log."""
-        if entry.position != self.position + 1:
-            raise ValueError(f"position {entry.position} does not follow {self.position}")
+    def add(self, entry: CommitEntry, record_index: int) -> tuple[BatchRef, ...]:
+        """Append the next position, whose index in the durable log is `record_index`; return what is not void in it."""
+        position = entry.position
+        if position != self.position + 1:
+            raise ValueError(f"position {position} does not follow {self.position}")
+        self._entries.append(entry)
+        self._record_index[position] = record_index
+        refs = tuple(filter(self.used.use, entry.refs))
+        if len(refs) < len(entry.refs):
+            self._partial[position], entry = refs, CommitEntry(position, refs, entry.proof)
         # Before `_extend`: `truncate_at_epoch_end` restores the height and the root from before the entry.
         self._waiting.append(_Unexecuted(entry, self.height, self.log_root))
-        self.position = entry.position
-        self._extend(entry.refs)
-        self.bytes_since_snapshot += sum([ref.size for ref in entry.refs])
-        self._entries.append(entry)
-        self._record_index[entry.position] = record_index
-        if entry.position % self.interval == 0:
-            self._roots[entry.position] = (self.height, self.log_root)
+        self.position = position
+        self._extend(refs)
+        self.bytes_since_snapshot += sum([ref.size for ref in refs])
+        if position % self.interval == 0:
+            self._roots[position] = (self.height, self.log_root, self.used.encode())
+        return refs
+
+    def enter_epoch(self) -> None:
+        """Let the numbers of all origins begin again."""
+        self.used = UsedNumbers()
+
+    def batches(self) -> Iterator[tuple[int, BatchRef]]:
+        """Yield each batch that has a height, with its position, in order."""
+        for entry in self._entries:
+            for ref in self._partial.get(entry.position, entry.refs):
+                yield entry.position, ref
 
     def _extend(self, refs: tuple[BatchRef, ...]) -> None:
         for ref in refs:
@@ -163,14 +179,11 @@ class CommitLog:
         return self._waiting[0].height + 1 if self._waiting else self.height + 1
 
     def truncate_at_epoch_end(self, position: int, height: int) -> tuple[BatchRef, ...]:
-        """End an epoch with a height, which lies in `position`; return the batches committed only behind it.
+        """End an epoch with a height, which lies in `position`; return the batches behind it, which have no effect.
 
-        The next epoch commits those again. A batch that was committed before the end as well is not returned: it has
-        had its effect, and its body may be needed to execute it again after a restart. The last entry keeps its proof,
-        which also covers the batches that are cut off.
+        The last entry keeps its proof, which also covers the batches that are cut off.
         """
         behind: list[BatchRef] = []
-        before: tuple[BatchRef, ...] = ()
         while self._waiting and self._waiting[-1].entry.position >= position:
             last = self._waiting.pop()
             kept = height - last.height if last.entry.position == position else 0
@@ -178,7 +191,7 @@ class CommitLog:
             behind[:0] = last.entry.refs[kept:]
             self.height, self.log_root = last.height, last.log_root
             if last.entry.position == position:
-                before = last.entry.refs[:kept]
+                before = self._partial[position] = last.entry.refs[:kept]
                 self._extend(before)
                 entry = CommitEntry(position, before, last.entry.proof)
                 self._waiting.append(last._replace(entry=entry, ends_epoch=True))
@@ -187,14 +200,10 @@ class CommitLog:
             gone = self._entries.pop().position
             self._record_index.pop(gone, None)
             self._roots.pop(gone, None)
+            self._partial.pop(gone, None)
         self.position = position
-        self._unreported = _NONE_UNREPORTED
-        self._roots[position] = (self.height, self.log_root)
-        if not behind:
-            return ()
-        decided = {ref.digest for entry in self._entries if entry.position < position for ref in entry.refs}
-        decided.update(ref.digest for ref in before)
-        return tuple(ref for ref in behind if ref.digest not in decided)
+        self._roots[position] = (self.height, self.log_root, b"")
+        return tuple(behind)
 
     def unexecuted(self) -> Iterator[tuple[int, BatchRef]]:
         """Yield height and batch of everything committed that the application has not received."""
@@ -259,23 +268,18 @@ class CommitLog:
         """Return to the normal snapshot schedule: a state has become stable."""
         self._snapshot_at_every_checkpoint = False
 
-    def roots_at(self, position: int) -> tuple[int, bytes] | None:
-        """Return height and log root at a checkpoint position, or None if they are discarded."""
+    def roots_at(self, position: int) -> tuple[int, bytes, bytes] | None:
+        """Return height, log root and used numbers at a checkpoint position, or None if they are discarded."""
         return self._roots.get(position)
 
     def path(self, height: int, checkpoint: Checkpoint) -> InclusionPath | None:
         """Return the proof that a batch is in the log below a checkpoint, or None if a part of it is discarded."""
-        begin = max((known for known, (at, _) in self._roots.items() if at < height), default=None)
+        begin = max((known for known, (at, *_) in self._roots.items() if at < height), default=None)
         # The proof needs every batch between the nearest stored root and the checkpoint.
         if begin is None or begin < self.base or height > checkpoint.height or checkpoint.position > self.position:
             return None
-        at, root = self._roots[begin]
-        digests: list[bytes] = []
-        for entry in self._entries:
-            if begin < entry.position <= checkpoint.position:
-                digests += [ref.digest for ref in entry.refs]
-                end, _ = self._roots.get(entry.position, (at + len(digests), b""))
-                del digests[end - at :]  # batches behind the end of an epoch have no height at this position
+        at, root, _ = self._roots[begin]
+        digests = [ref.digest for position, ref in self.batches() if begin < position <= checkpoint.position]
         before = height - at - 1
         for number, digest in enumerate(digests[:before], at + 1):
             root = extend_log_root(root, number, digest)
@@ -298,6 +302,7 @@ class CommitLog:
         while self._entries and self._entries[0].position <= position:
             entry = self._entries.popleft()
             self._record_index.pop(entry.position, None)
+            self._partial.pop(entry.position, None)
             self.base = entry.position
         # The roots at `position` itself stay: `path` starts from the nearest roots below a height.
         for known in [known for known in self._roots if known < position]:
@@ -333,10 +338,11 @@ class CommitLog:
         self.height = checkpoint.height
         self.log_root = checkpoint.log_root
         self._entries.clear()
-        self._unreported = _NONE_UNREPORTED
+        self._partial.clear()
+        self.used = UsedNumbers(checkpoint.tracks)
         self._record_index.clear()
         self._waiting.clear()
-        self._roots = {checkpoint.position: (checkpoint.height, checkpoint.log_root)}
+        self._roots = {checkpoint.position: (checkpoint.height, checkpoint.log_root, checkpoint.tracks)}
         self._last_snapshot, self._snapshot_height = checkpoint.position, checkpoint.height
         self._snapshot_at_every_checkpoint = False
         self.bytes_since_snapshot = 0
@@ -356,17 +362,6 @@ class CommitLog:
     def waiting(self) -> int:
         """Return the number of committed positions that the application has not confirmed."""
         return self.position - self.executed
-
-    @property
-    def unreported(self) -> tuple[int, int]:
-        """Return how many commands, and bytes, the application has received and not confirmed."""
-        # Every step with waiting requests reads this, so count again only after one of the two positions has changed.
-        span = (self.executing, self.executed)
-        if self._unreported[0] != span:
-            behind = takewhile(lambda entry: entry.position > self.executed, reversed(self._entries))
-            given = [ref for entry in behind if entry.position <= self.executing for ref in entry.refs]
-            self._unreported = span, (sum(map(most_commands, given)), sum(ref.size for ref in given))
-        return self._unreported[1]
 
     @property
     def newest(self) -> CommitEntry | None:

@@ -8,7 +8,8 @@ which the log must hold fit.
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from bftkit.core.log import LEAST_LOG_BYTES, CommitEntry
+from bftkit.core.batch import BatchRef
+from bftkit.core.log import LEAST_LOG_BYTES
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.inputs import DiskMeasured
 from bftkit.replica.reports import (
@@ -146,11 +147,11 @@ class LogBudget:
         allowance = limit * 7 // 8 // positions
         return allowance // 2 if self._is_exceeded(limit) else allowance
 
-    def on_decided(self, entry: CommitEntry) -> None:
+    def on_decided(self, refs: tuple[BatchRef, ...]) -> None:
         """Count a decided position against the allowance of the group, and against this member's part of it."""
         settings, plan = self._context.settings, self._plan()
         batch, size, own = settings.limits.max_batch_bytes, 0, 0
-        for ref in entry.refs:
+        for ref in refs:
             size += ref.size
             own += ref.size if ref.origin == settings.own else 0
         spent = self._spent + logged_bytes(1, size) - plan.allowance

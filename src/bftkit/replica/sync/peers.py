@@ -60,8 +60,10 @@ class Peers:
         config, quorum = settings.genesis.config, settings.membership.quorum
         if config.fault_model is not FaultModel.CRASH or not config.operators.keys:
             return True
-        shown = sum(self._heard[peer] and self.epochs[peer] <= config.epoch for peer in settings.other_members)
-        return shown + settings.has_vote >= quorum.quorum or not Quorum.of(FaultModel.BYZANTINE, quorum.members).faults
+        shown = int(settings.has_vote)
+        for peer in settings.other_members:  # no generator: this runs for each command
+            shown += self._heard[peer] and self.epochs[peer] <= config.epoch
+        return shown >= quorum.quorum or not Quorum.of(FaultModel.BYZANTINE, quorum.members).faults
 
     def own_status(self, *, wants_reply: bool = False) -> PeerStatus:
         """Return this replica's status: position, height and stable checkpoint."""

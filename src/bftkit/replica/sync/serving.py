@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 
-from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.log import CommitEntry
@@ -10,7 +9,6 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Send
 from bftkit.core.quorum import FaultModel
 from bftkit.reconfig.epoch_chain import epoch_at
-from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.messages import (
     Commits,
@@ -39,7 +37,6 @@ class SyncServer:
 
     _context: ReplicaContext
     _commits: CommitLog
-    _bodies: BodyIndex
     _peers: Peers
 
     def __post_init__(self) -> None:
@@ -72,26 +69,6 @@ class SyncServer:
             end = links[epoch].start.position
             entries = tuple(entry for entry in entries if entry.position <= end)
         self._context.emit(Send(sender, Commits(_fit_one_message(entries), self._commits.position, epoch)))
-
-    def prove_decided(self, sender: ReplicaIndex, refs: list[BatchRef]) -> list[BatchRef]:
-        """Reply to an offer of batches that were committed long ago with the commits that contain them.
-
-        Return the batches without such a proof. A proof from another epoch is useless: the sender cannot verify it.
-        """
-        epoch, commits = self._peers.epochs[sender], self._commits
-        unproven: list[BatchRef] = []
-        proving: dict[int, CommitEntry] = {}
-        for ref in refs:
-            position = self._bodies.committed_at(ref.digest)
-            entries = commits.after(position - 1, 1) if position is not None else None
-            # The end of an epoch may have moved the recorded position, so check that the batch is really in that entry.
-            if entries and ref in entries[0].refs and epoch_at(self._context.transitions, entries[0].position) == epoch:
-                proving[entries[0].position] = entries[0]
-            else:
-                unproven.append(ref)
-        for position in sorted(proving):
-            self._context.emit(Send(sender, Commits((proving[position],), commits.position, epoch)))
-        return unproven
 
     def send_last_commits(self) -> None:
         """Send the last commits of the ended epoch to replicas that may miss them: its engine sends nothing any more.

@@ -26,7 +26,6 @@ from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
 from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.batching.mempool import Mempool
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.inputs import ChunksLost, SnapshotInstalled
 from bftkit.replica.messages import SnapshotAvailable, SnapshotChunk
@@ -72,7 +71,6 @@ class StateTransfer:
     _peers: Peers
     _commits: CommitLog
     _bodies: BodyIndex
-    _mempool: Mempool
 
     def __post_init__(self) -> None:
         self.partial: PartialDownload | None = None
@@ -342,9 +340,7 @@ class StateTransfer:
             self._request_chunks(download)
             return
         self.download, self.installing, self.partial = None, download, None
-        waiting, replaces_log = self._mempool.uncommitted, self._commits.lacks_state
-        trusts = self._context.trusts_members(self._context.settings.epoch)
-        self._context.emit(InstallSnapshot(certificate, head, self._context.transitions, waiting, replaces_log, trusts))
+        self._context.emit(InstallSnapshot(certificate, head, self._context.transitions, self._commits.lacks_state))
 
     def on_chunks_lost(self, event: ChunksLost) -> None:
         """Restart a download whose stored chunks were lost, after a pause that doubles with each attempt."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchBody
+from bftkit.core.batch import BatchBody, make_batch
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import SignedMessage
@@ -42,6 +42,9 @@ Said = list[tuple[ReplicaIndex, Any]]
 
 Behaviour = Callable[[ReplicaIndex, Any], Said]
 """Takes a receiver and the unsigned message for it; returns what is sent instead."""
+
+BatchSigner = Callable[[], tuple[bytes, Callable[[bytes], bytes]] | None]
+"""Returns the `signer` of `make_batch` for the member's present epoch."""
 
 HELD = 24
 """How many messages a delaying member holds back; then it sends the oldest one."""
@@ -88,7 +91,12 @@ _SORTS = {PROPOSALS: "proposal", VOTES: "vote", VIEW_CHANGES: "view change"}
 class ByzantineMember:
     """The state of one Byzantine member, and the ways in which it may change a message."""
 
-    def __init__(self, spec: EngineSpec, own: ReplicaIndex, members: int, random: Random) -> None:
+    def __init__(
+        self, spec: EngineSpec, own: ReplicaIndex, members: int, random: Random, signer: BatchSigner = lambda: None
+    ) -> None:
+        self.signer = signer
+        self.number: int = 0
+        """The number of its last batch."""
         self.spec = spec
         self.own = own
         self.others: list[int] = [index for index in range(members) if index != own]
@@ -127,6 +135,8 @@ class ByzantineMember:
         """Store a message before it is changed."""
         kind = type(message)
         self.old.setdefault(kind, message)
+        if kind is BatchBody and message.ref.origin == self.own:
+            self.number = message.ref.number
         if self.last.get(kind) != message:
             if kind in self.last:
                 self.before[kind] = self.last[kind]
@@ -171,6 +181,13 @@ class ByzantineMember:
     def send_late(self, to: ReplicaIndex, message: Any) -> Said:
         """Send only messages that were due several times: about as late as a leader can without being replaced."""
         return [(to, message)] if self.count(to, message) >= REPETITIONS_UNTIL_SENT else []
+
+    def batch_like(self, model: BatchBody, requests: list[bytes], count: int, reach: int) -> BatchBody:
+        """Return a signed batch in the epoch of another, with its last number or one of the `reach` next ones."""
+        ref, number = model.ref, self.number + self.random.randint(not self.number, reach)
+        return make_batch(
+            ref.epoch, self.own, requests, count, control=ref.control, number=number, signer=self.signer()
+        )
 
     def count(self, to: ReplicaIndex, message: Any) -> int:
         """Return how often a message was due to this receiver, including this time."""
@@ -252,7 +269,8 @@ class ByzantineMember:
         """Replace the signature by random bytes."""
         return [(to, msgspec.structs.replace(message, signature=self.random.randbytes(64)))]
 
-    def _shifted(self, message: Any, change: Callable[[int], int]) -> Any:
+    def shifted(self, message: Any, change: Callable[[int], int]) -> Any:
+        """Return a message with other views and positions."""
         for path, value in list(leaves(message)):
             if isinstance(value, int) and not isinstance(value, bool) and len(path) <= DEEPEST_NUMBER:
                 message = with_value(message, path, change(value))
@@ -260,20 +278,20 @@ class ByzantineMember:
 
     def overstate_progress(self, to: ReplicaIndex, message: Any) -> Said:
         """Add 1,000 to every number."""
-        return [(to, self._shifted(message, lambda value: value + 1_000))]
+        return [(to, self.shifted(message, lambda value: value + 1_000))]
 
     def exaggerate(self, to: ReplicaIndex, message: Any) -> Said:
         """Add an impossible amount to every number."""
-        return [(to, self._shifted(message, lambda value: value + LARGE))]
+        return [(to, self.shifted(message, lambda value: value + LARGE))]
 
     def understate_progress(self, to: ReplicaIndex, message: Any) -> Said:
         """Reduce every number to 1 at most."""
-        return [(to, self._shifted(message, lambda value: min(value, 1)))]
+        return [(to, self.shifted(message, lambda value: min(value, 1)))]
 
     def flood(self, to: ReplicaIndex, message: Any) -> Said:
         """Send the message also for many later views and positions."""
         future = [
-            (to, self._shifted(message, lambda value, step=step: value + step))  # type: ignore[misc]
+            (to, self.shifted(message, lambda value, step=step: value + step))  # type: ignore[misc]
             for step in range(1, FLOOD)
         ]
         return [(to, message), *future]
@@ -386,12 +404,10 @@ BEHAVIOURS: Mapping[str, tuple[tuple[str, ...], Way]] = {
     "dripping states": (("answer",), drip_states),
     "withholding states": (("answer",), withhold_states),
     "enormous states": (EVERYTHING, feed_enormous_states),
-    "offering nothing": (("answer",), unasked.offer_nothing),
     "thin certificates": (("view change", "answer", "talk"), ByzantineMember.thin_out),
     "flooding certificates": (("proposal", "view change", "talk", "answer"), flood_certificates),
     "flooding votes": (("vote",), ByzantineMember.flood),
     "flooding checkpoints": (("checkpoint",), unasked.flood_checkpoints),
-    "flooding offers": (("answer",), unasked.flood_offers),
     "flooding proposals": (("proposal",), ByzantineMember.flood),
     "flooding views": (("view change", "talk"), ByzantineMember.flood),
     "insisting": (("question", "answer", "talk"), ByzantineMember.insist),
@@ -413,10 +429,12 @@ def draw_behaviour(random: Random) -> str:
     return random.choice(tuple(BEHAVIOURS))
 
 
-def make_behaviour(name: str, *, spec: EngineSpec, own: ReplicaIndex, members: int, random: Random) -> Behaviour:
+def make_behaviour(
+    name: str, *, spec: EngineSpec, own: ReplicaIndex, members: int, random: Random, signer: BatchSigner = lambda: None
+) -> Behaviour:
     """Return the behaviour of this name for one member. Raises KeyError if it is not in `BEHAVIOURS`."""
     kinds, way = BEHAVIOURS[name]
-    member = ByzantineMember(spec, own, members, random)
+    member = ByzantineMember(spec, own, members, random, signer)
 
     def behave(to: ReplicaIndex, message: Any) -> Said:
         member.note(message)

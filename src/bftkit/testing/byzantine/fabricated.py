@@ -7,16 +7,13 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, BatchHeader, make_batch
+from bftkit.core.batch import BatchBody
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import SignedMessage, Statement
 from bftkit.execution.requests import AnyRequest, SignedCommands, decode_batch, decode_commands
 from bftkit.replica.messages import FetchBodies, FetchCommits, FetchSnapshot, PeerStatus
-
-NUMBER_BITS = 40
-"""Random bits in the number of a fabricated batch, so that no two are equal."""
 
 FULL_BATCH_BYTES = 4_000
 """Length of batches with wrongly signed requests: as long as the limits of a usual run allow."""
@@ -58,24 +55,12 @@ def fabricated_requests(position: int, digests: tuple[bytes, ...]) -> Iterator[A
 _requests = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
-def _header(body: BatchBody) -> BatchHeader:
-    return msgspec.msgpack.decode(body.header, type=BatchHeader)
+def duplicate_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
+    """Return the requests of a batch, and its number of commands: well-formed, signed by the clients, and redundant."""
+    return [bytes(request) for request in _requests.decode(body.blob)], body.ref.count
 
 
-def duplicate_batch(body: BatchBody, own: ReplicaIndex, random: Random) -> BatchBody:
-    """Return another batch with the same requests: well-formed, signed by the clients, and redundant."""
-    requests = [bytes(request) for request in _requests.decode(body.blob)]
-    return make_batch(
-        _header(body).epoch,
-        own,
-        requests,
-        body.ref.count,
-        control=body.ref.control,
-        number=random.getrandbits(NUMBER_BITS),
-    )
-
-
-def wrongly_signed_batch(body: BatchBody, own: ReplicaIndex, random: Random) -> BatchBody:
+def wrongly_signed_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
     """Return a full batch of requests with invalid signatures, each of which costs its receivers a verification."""
     request = decode_batch(body.blob)[0]
     count = FULL_BATCH_BYTES // (len(canonical(request)) + 1)
@@ -83,22 +68,22 @@ def wrongly_signed_batch(body: BatchBody, own: ReplicaIndex, random: Random) -> 
         canonical(msgspec.structs.replace(request, signature=random.randbytes(SIGNATURE_BYTES))) for _ in range(count)
     ]
     commands = request.count if isinstance(request, SignedCommands) else 1
-    return make_batch(_header(body).epoch, own, requests, count * commands, number=random.getrandbits(NUMBER_BITS))
+    return requests, count * commands
 
 
-def fabricated_batch(body: BatchBody, own: ReplicaIndex, random: Random) -> BatchBody:
+def fabricated_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
     """Return a well-formed batch of requests that clients could have sent and did not, in open sessions.
 
     Changed requests keep the signature of the original, or have a random one. Sometimes a request is unchanged, and
     sometimes the batch declares a wrong number of commands. Reconfiguration commands are only repeated.
     """
     if body.ref.control:
-        return duplicate_batch(body, own, random)
+        return duplicate_batch(body, random)
     requests = [_fabricated_request(request, random) for request in decode_batch(body.blob)]
     count = sum(request.count if isinstance(request, SignedCommands) else 1 for request in requests)
     surplus = random.random() < 0.1
     encoded = [canonical(request) for request in requests]
-    return make_batch(_header(body).epoch, own, encoded, count + surplus, number=random.getrandbits(NUMBER_BITS))
+    return encoded, count + surplus
 
 
 def _fabricated_request(request: AnyRequest, random: Random) -> AnyRequest:

@@ -10,14 +10,15 @@ from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.testing.byzantine.attacks import ATTACKS, Attacker, draw_attacks
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS, Behaviour, Said, draw_behaviour, make_behaviour
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.sim.members import SimulatedMembers
 from bftkit.testing.sim.run_context import RunContext
 
-ByzantineMembers = Mapping[ReplicaIndex, str | Behaviour]
-"""For each Byzantine member, a name from `BEHAVIOURS`, a function of your own, or `TWINS`."""
+ByzantineMembers = Mapping[ReplicaIndex, str | tuple[str, ...] | Behaviour]
+"""For each Byzantine member, a name from `BEHAVIOURS`, a tuple from `ATTACKS`, a function of your own, or `TWINS`."""
 
 BYZANTINE_HIT = "byzantine: "
 """Prefix under which the first use of a behaviour is counted."""
@@ -42,6 +43,7 @@ def choose_byzantine_members(
     Raises ConfigurationError if more are given than the engine tolerates, for an index outside the group, and for an
     unknown behaviour.
     """
+    given = {index: tuple(how) if isinstance(how, list) else how for index, how in given.items()}
     tolerated, members = tolerated_byzantine(settings), len(settings.membership)
     _expect_possible(given, settings.spec, members, tolerated)
     chosen = {index: given[index] for index in sorted(given)}
@@ -50,9 +52,9 @@ def choose_byzantine_members(
     honest = [index for index in range(members) if index not in given]
     most = max(0, min(profile.byzantine, tolerated) - len(given))
     for number, index in enumerate(random.sample(honest, most)):
-        name = draw_behaviour(random)
+        how = draw_attacks(random) if profile.attacks else draw_behaviour(random)
         if choices.byzantine.chance("liar", index, 1.0):
-            chosen[index] = TWINS if profile.twins and number == 0 else name
+            chosen[index] = TWINS if profile.twins and number == 0 else how
     return chosen
 
 
@@ -63,19 +65,34 @@ def _expect_possible(given: ByzantineMembers, spec: EngineSpec, members: int, to
         if not 0 <= index < members:
             raise ConfigurationError(f"member {index} cannot be Byzantine: the group has members 0 to {members - 1}")
         if isinstance(how, str) and how not in BEHAVIOURS and how != TWINS:
-            raise ConfigurationError(f"there is no behaviour {how!r}: use one of {', '.join(sorted(BEHAVIOURS))}")
+            raise ConfigurationError(
+                f"there is no behaviour {how!r}: use one of {', '.join(sorted(BEHAVIOURS))}, or attacks in a tuple"
+            )
+        if isinstance(how, tuple) and (unknown := [name for name in how if name not in ATTACKS]):
+            raise ConfigurationError(f"there is no attack {unknown[0]!r}: use some of {', '.join(sorted(ATTACKS))}")
 
 
-def make_byzantine(context: RunContext, members: SimulatedMembers, index: ReplicaIndex, how: str | Behaviour) -> None:
+def make_byzantine(
+    context: RunContext, members: SimulatedMembers, index: ReplicaIndex, how: str | tuple[str, ...] | Behaviour
+) -> None:
     """Give a member a behaviour. Twins have none: each instance follows the protocol."""
     name = how if isinstance(how, str) else OF_ITS_OWN
     if how == TWINS:
         members.distrust(index, TWINS)
         members.nodes[members.instances[index][1]].turn_faulty(rewrite=_counting_first_message(context.hits))
         return
+    node, random = members.nodes[index], context.choices.random("behaviour", index)
+    if isinstance(how, tuple):
+        attacker = Attacker(node, how, random, context.drawn.flood)
+        context.hits.update(BYZANTINE_HIT + attack for attack in how)
+        members.distrust(index, ", ".join(how), attacker.behave)
+        attacker.start()
+        return
     if isinstance(how, str):
-        spec, random = members.nodes[index].first.spec, context.choices.random("behaviour", index)
-        how = make_behaviour(how, spec=spec, own=index, members=len(members.instances), random=random)
+        group = len(members.instances)
+        how = make_behaviour(
+            how, spec=node.first.spec, own=index, members=group, random=random, signer=node.batch_signer
+        )
     members.distrust(index, name, _counting_first_change(how, name, context.hits))
 
 

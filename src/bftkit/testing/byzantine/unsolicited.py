@@ -1,4 +1,4 @@
-"""Byzantine members that send unsolicited messages: needless requests, batch bodies, offers and votes.
+"""Byzantine members that send unsolicited messages: needless requests, batch bodies and votes.
 
 Each function returns the original message and the unsolicited ones, like the methods of `ByzantineMember`.
 """
@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, BatchRef
-from bftkit.core.ids import DIGEST_BYTES, ReplicaIndex
-from bftkit.replica.messages import OfferBodies, PeerStatus, StableCheckpoint
+from bftkit.core.batch import BatchBody
+from bftkit.core.ids import ReplicaIndex
 from bftkit.testing.byzantine.fabricated import (
     duplicate_batch,
     fabricated_batch,
@@ -25,17 +24,14 @@ from bftkit.testing.byzantine.mutation import with_value
 if TYPE_CHECKING:
     from bftkit.testing.byzantine.behaviours import ByzantineMember, Said
 
-MakeBody = Callable[[BatchBody, ReplicaIndex, Random], BatchBody]
-"""Makes a batch body from another one."""
+MakeBody = Callable[[BatchBody, Random], tuple[list[bytes], int]]
+"""Makes the requests of a batch, and the number of commands to claim, from another batch."""
 
 FLOOD_OF_BODIES = 12
 """How many batches a flooding member makes from one of its own."""
 
 FLOOD_OF_CHECKPOINTS = 24
 """For how many positions it votes at once: three times as many as a replica counts votes for."""
-
-FLOOD_OF_OFFERS = 96
-"""How many batches it offers at once: half as many again as a replica requests from one member."""
 
 
 # --- Bodies ---------------------------------------------------------------------------------------------------------
@@ -46,7 +42,9 @@ def _extra_bodies(member: "ByzantineMember", body: BatchBody, make: MakeBody, co
     if body.ref.control:
         return []
     if body.ref.digest not in member.extra_bodies:
-        member.extra_bodies[body.ref.digest] = [make(body, member.own, member.random) for _ in range(count)]
+        member.extra_bodies[body.ref.digest] = [
+            member.batch_like(body, *make(body, member.random), 3 * count) for _ in range(count)
+        ]
     return member.extra_bodies[body.ref.digest]
 
 
@@ -65,7 +63,7 @@ def propose_invented(member: "ByzantineMember", to: ReplicaIndex, message: Any) 
     if not refs or model is None or model.ref.control:
         return [(to, message)]
     if refs[-1].digest not in member.extra_bodies:
-        member.extra_bodies[refs[-1].digest] = [fabricated_batch(model, member.own, member.random)]
+        member.extra_bodies[refs[-1].digest] = [member.batch_like(model, *fabricated_batch(model, member.random), 2)]
     (body,) = member.extra_bodies[refs[-1].digest]
     if body.ref.digest[0] % 2 and to not in member.half:
         return []
@@ -73,7 +71,7 @@ def propose_invented(member: "ByzantineMember", to: ReplicaIndex, message: Any) 
 
 
 def flood_bodies(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also send the same requests in many more batches, beyond every quota."""
+    """Also send the same requests in many more batches, also beyond its window."""
     return _flood(member, to, message, duplicate_batch)
 
 
@@ -87,28 +85,8 @@ def _flood(member: "ByzantineMember", to: ReplicaIndex, message: Any, make: Make
     if message.ref.origin != member.own or digest in member.flooded or member.count(to, digest) > 1:
         return [(to, message)]  # fabricated batches must not trigger more of them
     bodies = _extra_bodies(member, message, make, FLOOD_OF_BODIES)
-    member.flooded.update(body.ref.digest for body in bodies)
+    member.flooded.update(body.ref.digest for body in bodies if body != message)
     return [(to, message), *((to, body) for body in bodies)]
-
-
-# --- Offers ---------------------------------------------------------------------------------------------------------
-
-
-def _offer(member: "ByzantineMember", to: ReplicaIndex, message: Any, count: int) -> "Said":
-    if not isinstance(message, OfferBodies | PeerStatus | StableCheckpoint):
-        return [(to, message)]
-    invented = tuple(BatchRef(member.random.randbytes(DIGEST_BYTES), member.own, 1, 10) for _ in range(count))
-    return [(to, message), (to, OfferBodies(invented, 0))]
-
-
-def offer_nothing(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also offer a batch that does not exist."""
-    return _offer(member, to, message, 1)
-
-
-def flood_offers(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
-    """Also offer more missing batches than a replica requests from one member."""
-    return _offer(member, to, message, FLOOD_OF_OFFERS)
 
 
 # --- Votes ----------------------------------------------------------------------------------------------------------

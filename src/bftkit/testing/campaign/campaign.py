@@ -21,6 +21,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import BftkitError, ConfigurationError, EngineError
 from bftkit.node.cores import cores
+from bftkit.testing.byzantine.attacks import ATTACKS
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS
 from bftkit.testing.byzantine.members import BYZANTINE_HIT, TWINS
 from bftkit.testing.campaign.process_pool import worker_pool
@@ -102,7 +103,7 @@ class CampaignResult(msgspec.Struct, frozen=True):
     @property
     def _behaviours(self) -> tuple[str, ...]:
         byzantine = spec_of(self.plan.meant).fault_model is FaultModel.BYZANTINE
-        return (*BEHAVIOURS, TWINS) if byzantine else ()
+        return tuple(dict.fromkeys((*BEHAVIOURS, *ATTACKS, TWINS))) if byzantine else ()
 
     @property
     def events_per_s(self) -> float:

@@ -37,11 +37,12 @@ class PendingWorkCheck:
             executes = node.application.busy or node.member.disk.is_syncing
             if not executes and (installing or not replica.bodies.is_fetching):
                 return "decided positions" if not installing else "states to be taken over"
-        # With few own batches in flight and little to execute, the replica must turn waiting requests into a batch at
-        # once.
-        has_few = mempool.in_flight < replica.settings.tuning.batches_in_flight
-        if mempool.waiting_requests and has_few and replica.dissemination.room_for_batches() > 0:
+        if mempool.waiting_requests and replica.dissemination.next_number():
             return "requests"
+        if FETCH_TIMER not in timers and replica.dissemination.requested:
+            return "batches that the engine waits for"
+        if FETCH_TIMER not in timers and any(map(replica.tracks.has_place, replica.tracks.closed.values())):
+            return "batches that have a place"
         if SYNC_TIMER not in timers:
             if transfer.download is not None:
                 return "parts of a state"
@@ -77,6 +78,6 @@ class PendingWorkCheck:
             problem = self._forgotten(node.replica.engine, running)
             if problem is not None:
                 return f"{problem} pending, and no timer for them"
-        if len(node.replica.mempool) and not (running or node.member.disk.is_syncing or node.application.busy):
+        if node.replica.tracks.pending and not (running or node.member.disk.is_syncing or node.application.busy):
             return "batches pending, and no timer or operation that continues them"
         return None

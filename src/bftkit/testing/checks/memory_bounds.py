@@ -5,6 +5,7 @@ limit is a small multiple of the usual size, still a function of window, interva
 emptied exceeds it within one run.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 
 from bftkit.core.ids import ReplicaIndex
@@ -35,7 +36,7 @@ LOST_SNAPSHOTS = 2
 RECORDS_OF_A_POSITION = 16
 """Log records per decided position and batch: the body, the decision, and the votes."""
 
-OFFERED_BODIES = 64
+STORED_WINDOWS = 4
 CHECKPOINTS_COUNTED = 8
 SNAPSHOT_FILES = 3
 READERS_AT_ONCE = 2_048
@@ -54,7 +55,6 @@ class Bounds:
         """Positions about which a member may sign or receive messages."""
         self._between = settings.tuning.snapshot_positions + self._span + settings.window
         """Decided positions kept between two snapshots, including those kept for the window."""
-        self._charged_at_start: dict[ReplicaIndex, list[int]] = {}
         self._decided_at_start: dict[ReplicaIndex, int] = {}
         self._records_at_start: dict[ReplicaIndex, int] = {}
         self._snapshots_at_start: dict[ReplicaIndex, int] = {}
@@ -63,7 +63,6 @@ class Bounds:
 
     def begins(self, node: WatchedMember) -> None:
         """Note the sizes with which a member starts, from its disk or from a snapshot."""
-        self._charged_at_start[node.index] = list(node.replica.mempool.batches_by_member)
         self._decided_at_start[node.index] = node.replica.bodies.decided_count
         self._records_at_start[node.index] = _span(node)
         self._snapshots_at_start[node.index] = _snapshot_files(node)
@@ -73,7 +72,7 @@ class Bounds:
         groups = (
             self._engine_side,
             self._batches,
-            self._quotas,
+            self._tracks,
             self._requests,
             self._disk,
             self._sessions,
@@ -105,31 +104,24 @@ class Bounds:
             # Positions decided before it followed the epoch transitions stay until it has installed a snapshot.
             named += (1 + LOST_SNAPSHOTS) * self._between * self.widest
         decided = payloads.decided_count
-        # A decided batch that is offered again is kept for as long as a proposal may name it.
-        kept = min(payloads.kept_longer_count, self._between * self.widest)
-        yield "decided batches", decided, named + kept + self._decided_at_start.get(node.index, 0)
-        yield "bodies", len(payloads), decided + len(replica.mempool)
-        yield "missing bodies", len(payloads.missing), named + OFFERED_BODIES * self._members
+        yield "decided batches", decided, named + self._decided_at_start.get(node.index, 0)
+        # Batches behind the end of an epoch stay until the next one begins. `widest` may never have counted them.
+        stored = self._members * STORED_WINDOWS * self._limits.open_batches
+        cut_off = 0 if replica.epoch_end.takes_commits else stored + self.widest * self._span
+        yield "bodies", len(payloads), decided + len(replica.tracks.undecided) + cut_off
+        yield "missing bodies", len(payloads.missing), (1 + VIEWS_ASKED_FOR) * named
         yield "bodies that the engine waits for", len(replica.dissemination.requested), VIEWS_ASKED_FOR * named
-        yield "batches that are kept longer", payloads.kept_longer_count, decided
-        for member in range(len(replica.settings.membership)):
-            yield f"bodies that n{member} offers", payloads.offered_count(member), OFFERED_BODIES
 
-    def _quotas(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
-        mempool, tuning = node.replica.mempool, self._tuning
-        at_start = dict(enumerate(self._charged_at_start.get(node.index, ())))
-        # Commands that operators have signed are ordered outside the quota, each once at a time.
-        asked_for = sum(map(mempool.is_pending, node.replica.bodies.commands))
-        for member, charged in enumerate(mempool.batches_by_member):
-            # The limit on own batches counts those of this run only, so those found on disk come on top.
-            own = tuning.max_batches_in_flight + asked_for if member == node.index else 0
-            yield (
-                f"batches charged to n{member}",
-                charged,
-                tuning.origin_batches + at_start.get(member, 0) + own,
-            )
-        yield "own batches in flight", mempool.in_flight, tuning.max_batches_in_flight
-        yield "bytes of requests waiting", mempool.waiting_bytes, tuning.collect_bytes
+    def _tracks(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
+        replica, window = node.replica, self._limits.open_batches
+        members, mempool = len(replica.settings.membership), replica.mempool
+        if replica.settings.distrusts:
+            # One version of each stored number, and one more of each open number from each proposer.
+            for origin, count in Counter(ref.origin for ref in replica.tracks.undecided).items():
+                yield f"undecided batches of n{origin}", count, (STORED_WINDOWS + members) * window
+        yield "own batches in flight", mempool.in_flight, window
+        taken_back = window * self._limits.max_batch_bytes
+        yield "bytes of requests waiting", mempool.waiting_bytes, self._tuning.collect_bytes + taken_back
 
     def _requests(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         mempool, download = node.replica.mempool, node.replica.state_transfer.download

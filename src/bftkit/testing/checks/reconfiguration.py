@@ -77,18 +77,13 @@ def _signers(
     }
 
 
-def lost_batch(replica: Replica) -> str | None:
-    """Return a batch that a member has lost on entering an epoch: neither decided nor pending.
-
-    None if there is none.
-    """
-    for digest, _ in replica.bodies.indices():
-        position = replica.bodies.committed_at(digest)
-        if position is None and not replica.mempool.is_pending(digest):
-            return f"holds batch {digest.hex()[:8]}, which is neither decided nor pending"
-        if position is not None and position > replica.commits.position:
-            return f"has batch {digest.hex()[:8]} decided at {position}, but the epoch before ended earlier"
-    return None
+def stray_batch(replica: Replica) -> str | None:
+    """Return a batch that a member still holds on entering an epoch, although it has no height; None without one."""
+    own = {ref.digest for ref in replica.tracks.undecided if ref.epoch == replica.settings.epoch}
+    strays = (
+        digest for digest, _ in replica.bodies.indices() if replica.bodies.is_undecided(digest) and digest not in own
+    )
+    return next((f"holds batch {digest.hex()[:8]} of an epoch that has ended" for digest in strays), None)
 
 
 class ChangeWatch:
@@ -123,7 +118,7 @@ class ChangeWatch:
         self._epochs[member] = epoch
         if self._log_observed is not None:
             self._log_observed(epoch, node.executor.height, has_ended or state.open is not None)
-        problem = lost_batch(replica) if epoch > before else None
+        problem = stray_batch(replica) if epoch > before else None
         if has_ended:
             problem = problem or self.ends(epoch, (replica.commits.position, replica.commits.height))
             request = replica.epoch_end.request

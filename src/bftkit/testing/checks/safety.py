@@ -92,6 +92,7 @@ class Checkers:
         self._sessions: dict[SessionId, bytes] = {}
         """For each opened session, its nonce."""
         self._positions: dict[int, tuple[int, tuple[BatchRef, ...]]] = {}
+        self._numbered: dict[tuple[int, int, int], int] = {}  # the height of each epoch, origin and number
         self._heights: dict[int, bytes] = {}
         self._log_roots: dict[int, bytes] = {}
         self._commands: dict[int, tuple[bytes, ...]] = {}
@@ -308,6 +309,8 @@ class Checkers:
             known = self._heights.setdefault(height, ref.digest)
             if known != ref.digest:
                 raise Violation(f"two batches stand at height {height}")
+            if self._numbered.setdefault((ref.epoch, ref.origin, ref.number), height) != height:
+                raise Violation(f"number {ref.number} of n{ref.origin} takes effect again at height {height}")
 
     def entered(self, member: ReplicaIndex, settings: ReplicaSettings) -> None:
         """Note that a member has entered an epoch."""

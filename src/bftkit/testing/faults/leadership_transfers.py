@@ -1,7 +1,7 @@
 """Leadership transfers at random moments, as a node requests them before an orderly stop.
 
 They are no fault, but the target may be disconnected, lagging or down, and reads may be waiting. An engine that
-suspects leaders is told instead that the target's proposals cost too much, as a node's allowances would.
+suspects leaders is told instead that the target is slow, as its replica would tell it.
 """
 
 from collections.abc import Sequence

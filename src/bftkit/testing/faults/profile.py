@@ -99,6 +99,10 @@ class Profile(msgspec.Struct, frozen=True):
     """
     twins: bool = False
     """Whether the first Byzantine member is two correct instances with one key instead."""
+    attacks: bool = False
+    """Whether the other `byzantine` members run a combination of attacks on throughput instead of a behaviour."""
+    flood: int = 1
+    """Messages that an attack sends to each member in 10 ms."""
     down_ms: tuple[int, int] = (20, 800)
     """How long a member stays down, or a link stays cut."""
     crash_modes: tuple[CrashMode, ...] = (CrashMode.TORN,)
@@ -144,15 +148,14 @@ class Profile(msgspec.Struct, frozen=True):
     segment_bytes: int = 16_384
     """Size of a log segment."""
     max_sessions: int = 0
-    """See `Limits`, also for the next two; 0 keeps the workload's.
+    """See `Limits`, also for the next three; 0 keeps the workload's.
 
     With fewer sessions than clients, sessions get evicted.
     """
     session_window: int = 0
     """At least the number of commands in one request."""
     session_reply_bytes: int = 0
-    origin_batches: int = 0
-    """See `ReplicaTuning`; 0 keeps its default."""
+    open_batches: int = 0
     collect_requests: int = 0
     """How many of the longest requests may wait for a batch; 0 keeps the default of `ReplicaTuning`."""
 
@@ -281,6 +284,7 @@ def draw_profile(name: str, random: Random) -> Profile:
         lanes=random.choice((0, 2)),
         turn_us=random.choice((0, 300, 1_000)),
         checks_health=random.random() < 0.5,
+        attacks=bool(on.get("byzantine")) and random.random() < 0.2,
     )
 
 
@@ -339,7 +343,7 @@ _BOUNDS = {
     "max_sessions": (2, 3, 4),
     "session_window": (5, 8, 12),
     "session_reply_bytes": (40, 80, 160),
-    "origin_batches": (1, 2, 4, 8),
+    "open_batches": (1, 2, 4, 8),
     "collect_requests": (1, 2),
 }
 """The small limits to draw from."""

@@ -1,15 +1,17 @@
-"""The apply loop of a simulated member: the product's own jobs, each with a drawn duration."""
+"""The apply loop of a simulated member: the product's own jobs, each with a drawn duration and its price."""
 
 from collections import deque
 from typing import Any
 
-from bftkit.core.batch import CommittedBatch
+from bftkit.core.batch import CommittedBatch, most_commands, price_us
 from bftkit.core.ids import ReplicaIndex
 from bftkit.execution.requests import Refusal, Result
 from bftkit.member.effects import Applied
 from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_TAKEN, ApplyLoop
+from bftkit.node.apply_result import ApplyResult
 from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.testing.sim.member_context import SimulatedMemberContext
+from bftkit.testing.sim.processor import TURN_US
 from bftkit.testing.sim.run_context import RunContext
 
 FINE = 1_024
@@ -55,8 +57,22 @@ class SimulatedApplyLoop:
         member.later(delay_us + member.disk_time_us(), self._worked, taken, kind="application")
 
     def _worked(self, jobs: list[Any]) -> None:
-        member, context = self._member, self._member.context
+        member = self._member
+        before = self._stage.executor.height
         outcome = self._stage.work(jobs)
+        heights = range(before + 1, self._stage.executor.height + 1)
+        refs = (pair for job in outcome.executed + outcome.begun for pair in enumerate(job.refs, job.first_height))
+        # The processor has been charged for the signatures of the requests.
+        owed_us = sum(price_us(0, most_commands(ref), ref.size) for height, ref in refs if height in heights)
+        self._pay(outcome, 0 if member.is_tireless else owed_us, member.processor.worked_us)
+
+    def _pay(self, outcome: ApplyResult, owed_us: int, worked_us: int) -> None:
+        """Report an outcome once the processor has had time for it, beside the messages since `worked_us`."""
+        member, context = self._member, self._member.context
+        owed_us += member.processor.worked_us - worked_us
+        if owed_us > TURN_US:
+            member.later(owed_us, self._pay, outcome, 0, member.processor.worked_us, kind="application")
+            return
         member.crash_plan.reached("application.before_reply")
         self._working = False
         # A full disk leaves jobs undone. They return to the front, as jobs must run in order.

@@ -64,6 +64,7 @@ def _genesis(
 def _limits(limits: Limits, profile: Profile) -> Limits:
     drawn = {
         "checkpoint_interval": profile.checkpoint_interval,
+        "open_batches": profile.open_batches,
         "max_sessions": profile.max_sessions,
         "session_window": profile.session_window,
         "session_reply_bytes": profile.session_reply_bytes,
@@ -72,12 +73,10 @@ def _limits(limits: Limits, profile: Profile) -> Limits:
 
 
 def _tuning(profile: Profile, limits: Limits) -> ReplicaTuning:
-    small = {"origin_batches": profile.origin_batches, "collect_bytes": profile.collect_requests * longest(limits)}
+    small = {"collect_bytes": profile.collect_requests * longest(limits)}
     return ReplicaTuning(
         **{name: value for name, value in small.items() if value},
         batches_in_flight=2,
-        max_batches_in_flight=6,
-        unexecuted_commands=32,
         sync_entries=8,
         snapshot_positions=profile.snapshot_positions,
         snapshot_spread=profile.snapshot_spread,

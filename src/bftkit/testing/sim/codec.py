@@ -11,8 +11,14 @@ from bftkit.core.batch import BatchBody, parse_body
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import WireError
-from bftkit.member.codec import ENGINE_KIND, Encoded, Opened, PeerCodec, open_body
-from bftkit.replica.message_validation import REDUNDANT, IsRedundant, nothing_is_redundant, validate_message
+from bftkit.member.codec import ENGINE_KIND, Encoded, Opened, PeerCodec, received_body
+from bftkit.replica.message_validation import (
+    REDUNDANT,
+    IsRedundant,
+    nothing_is_redundant,
+    validate_body,
+    validate_message,
+)
 from bftkit.replica.messages import CROSS_EPOCH_MESSAGES, AnyReplicaMessage, PeerStatus, SnapshotChunk
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.sim.network import EpochMessage
@@ -110,8 +116,8 @@ class SimulatedCodec(PeerCodec):
             raise
         if known is not None and opened is not None:
             # Redundancy depends on the receiver, so each one decides it for itself.
-            is_engines = frame.type in (FrameType.VOTE, FrameType.PROPOSAL) and opened.message is not None
-            if is_engines and is_redundant(settings, sender, opened.message):
+            may_be = frame.type in (FrameType.VOTE, FrameType.PROPOSAL, FrameType.BODY) and opened.message is not None
+            if may_be and is_redundant(settings, sender, opened.message):
                 opened = Opened(REDUNDANT, opened.epoch)
             else:
                 for claim in known[2]:
@@ -147,9 +153,9 @@ class SimulatedCodec(PeerCodec):
         settings = self.settings
         epoch, message = (carried.epoch, carried.message) if type(carried) is EpochMessage else (0, carried)
         if type(message) is BatchBody:
-            # Not hashing the plain batches of correct members saves most of the hashing in a run.
-            is_plain = not (self._shared.hashes_bodies or settings.epoch or message.ref.control or message.header[1])
-            return Opened(message, None) if is_plain else open_body(settings, verify, message.header, message.blob)
+            # Not hashing the batches of correct members saves most of the hashing in a run.
+            body = received_body(message.header, message.blob) if self._shared.hashes_bodies else message
+            return Opened(validate_body(settings, verify, sender, body, is_redundant), None)
         if epoch != settings.epoch and not isinstance(message, CROSS_EPOCH_MESSAGES):
             return Opened(None, epoch)
         return Opened(validate_message(settings, verify, sender, message, is_redundant), epoch)

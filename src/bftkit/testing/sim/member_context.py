@@ -10,6 +10,7 @@ from bftkit.testing.faults.crash_points import CrashPlan
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.plan import LONGEST_STALL_US, Fault
 from bftkit.testing.sim.clock import VirtualClock
+from bftkit.testing.sim.processor import SimulatedProcessor
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.wall_clock import WallClock
 
@@ -25,6 +26,8 @@ class SimulatedMemberContext(ABC):
 
     clock: VirtualClock
     """The monotonic clock of this incarnation."""
+
+    processor: SimulatedProcessor
 
     def __init__(self, context: RunContext, member: ReplicaIndex, instance: int) -> None:
         self.context = context
@@ -46,6 +49,8 @@ class SimulatedMemberContext(ABC):
         """Changes the replica's outputs before they are performed, for faulty members."""
         self.behaviour: Behaviour | None = None
         """Changes each message before it is signed and sent, for Byzantine members."""
+        self.is_tireless: bool = False
+        """Whether its work takes no time, as an attacker's."""
         self.alive = False
         self.incarnation = 0
         self.crash_plan: CrashPlan = CrashPlan(context.hits)

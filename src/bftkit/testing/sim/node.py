@@ -114,6 +114,8 @@ class SimulatedNode(SimulatedMemberContext):
         self._clock_rate = context.choices.clock.among("rate", instance, context.profile.clock_rates)
         if self._clock_rate != TRUE_RATE:
             context.hits["clock_rates"] += 1
+        self.delay_of: Callable[[Any], int] | None = None
+        """Returns for how many microseconds a Byzantine member ignores a message."""
         self._promised = 0
         """The highest log index that any incarnation of this member reported as durable."""
 
@@ -135,14 +137,14 @@ class SimulatedNode(SimulatedMemberContext):
         offset_ms = 10_000 * context.choices.clock.below("offset", self.instance, 1_000)
         self.clock: VirtualClock = VirtualClock(context.events, offset_ms, self._clock_rate)
         self.processor: SimulatedProcessor = SimulatedProcessor(self._signatures.verify)
-        uncommitted = self._recover()
+        self._recover()
         self._codec = self._codec_in(self.replica.settings)
         self._unread: dict[str, list[Any]] = {}
         """What has arrived from the peers that are not read."""
         self._wakes_at, self._turned_us, self._is_turn_planned, self._has_results = 0, 0, False, False
         world = Environment(
             verifier=self.processor,
-            signer_in=lambda settings: partial(self._signatures.sign, settings.membership.public_key(settings.own)),
+            signer_in=self._signer_in,
             draw_delay=self._draw_delay,
             first_read_token=context.choices.random("readers", self.instance, self.incarnation).getrandbits(TOKEN_BITS),
             codec_in=self._codec_in,
@@ -157,7 +159,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.application: SimulatedApplyLoop = SimulatedApplyLoop(self, stage)
         self._performers = self._effect_handlers()
         self.crash_plan.reached("node.after_recovery")
-        self.member.start(uncommitted, self._incarnation_name())
+        self.member.start(self._incarnation_name())
         self.turn()
         self.crash_plan.reached("node.before_listen")
         self.members.started(self)
@@ -165,8 +167,8 @@ class SimulatedNode(SimulatedMemberContext):
         if context.drawn.checks_health:
             self._sample()
 
-    def _recover(self) -> tuple[Any, ...]:
-        """Recover in the order of a real node: log, state, replica. Return the batches that are not committed."""
+    def _recover(self) -> None:
+        """Recover in the order of a real node: log, state, replica."""
         context, settings = self.context, self.first
         identity = identity_of(settings.genesis, settings.membership.name(self.index))
         self.log: Log = open_log(self.disk, LOG_DIRECTORY, identity, None, segment_bytes=context.profile.segment_bytes)
@@ -180,15 +182,13 @@ class SimulatedNode(SimulatedMemberContext):
         state = open_state(self.executor, self.disk, self.clock, chunk_bytes, self.crash_plan.reached)
         self._disk = ReplicaDisk(self.log, BodyCache(self.log, MEMORY_BYTES), state, self._passed_in_sync)
         records = (LoggedRecord(item.index, item.kind, item.epoch, item.payload) for item in self.log.records())
-        recovered = recover_replica(settings, self.executor, state, records, self.log.next_index, self.find_engine)
-        self.replica = recovered.replica
+        self.replica = recover_replica(settings, self.executor, state, records, self.log.next_index, self.find_engine)
         for digest, index in self.replica.bodies.indices():
             self._disk.bodies.recovered(digest, index)
         if self.honest:
             context.checkers.bodies_found(self.index, [digest for digest, _ in self.replica.bodies.indices()])
             snapshot = self.replica.serving.snapshot
             context.checkers.state_found(self.index, snapshot[0].checkpoint.height if snapshot is not None else 0)
-        return recovered.uncommitted
 
     def _incarnation_name(self) -> bytes:
         """Draw the identifier of this incarnation. Twins have none: they must look like a single member."""
@@ -217,7 +217,8 @@ class SimulatedNode(SimulatedMemberContext):
         """Run one event of this member. An exception is either a planned crash or a violation."""
         try:
             function(*arguments)
-            self.processor.end_event(self.context.events.now_us)
+            if not self.is_tireless:
+                self.processor.end_event(self.context.events.now_us)
         except SimulatedCrash:
             self.members.crashed(self)
         except Violation:
@@ -282,23 +283,27 @@ class SimulatedNode(SimulatedMemberContext):
 
     def deliver(self, sender: int, message: Any) -> None:
         """Handle a message from the network."""
-        self.run_when_resumed(self._receive, sender, message)
+        if self.delay_of is not None and (delay_us := self.delay_of(message)):
+            self.later(delay_us, self._receive, sender, message)
+        else:
+            self.run_when_resumed(self._receive, sender, message)
 
     def _receive(self, sender: int, message: Any) -> None:
         peer = self.first.membership.name(sender)
         if type(message) is CorruptedFrame:
             # TLS would notice it and close the connection. Opening it must do no worse than that.
             with suppress(WireError):
-                PeerCodec.open(self._codec, sender, self._codec.frame(message), self.processor.verify)
+                if self._codec.settings.membership.index(peer) is not None:  # the ingress opens no others
+                    PeerCodec.open(self._codec, sender, self._codec.frame(message), self.processor.verify)
             self.members.frame_corrupted(self, sender)
         elif peer in self._unread:
             self._unread[peer].append(message)
         else:
-            self.processor.receive(message)
             self.member.ingress.receive(peer, (self._codec.frame(message),))
             self._turn_when_free()
 
     def _on_opened(self, sender: int, carried: Any, result: Opened | WireError | None) -> None:
+        self.processor.transfer(carried)
         opened = result.message if isinstance(result, Opened) else carried
         self.context.trace("m", self.instance, sender, type(opened).__name__)
         # Twins share an index but may be in different epochs: a message for one can be invalid for the other.
@@ -410,6 +415,7 @@ class SimulatedNode(SimulatedMemberContext):
 
     def _transmit(self, effect: effects.TransmitFrame) -> None:
         self.crash_plan.reached("shard.before_send")
+        self.processor.transfer(effect.message, len(effect.peers))
         receivers = map(self._indices.__getitem__, effect.peers)
         if self.behaviour is None:
             self.members.post(self, receivers, effect.message, cast(Packed, effect.encoded).carried)
@@ -423,16 +429,30 @@ class SimulatedNode(SimulatedMemberContext):
 
     def _send_altered(self, behaviour: "Behaviour", receivers: Iterable[int], message: Any) -> None:
         """Send what a Byzantine behaviour returns: no message, several, or one for another receiver."""
-        settings, codec = self._codec.settings, self._codec
-        key = settings.membership.public_key(settings.own)
         # Behaviours change unsigned messages; the result is signed again with the member's own key.
         if isinstance(message, SignedMessage):
             message = msgspec.structs.replace(message, signature=b"")
         for receiver in receivers:
             for to, altered in behaviour(receiver, message):
-                if codec.can_encode(altered):
-                    signed = with_signature(altered, settings, partial(self._signatures.sign, key))
-                    self.members.post(self, (to,), signed, codec.encode(signed).carried)
+                self.send_signed((to,), altered)
+
+    def send_signed(self, receivers: Iterable[int], message: Any) -> None:
+        """Send any message that can be encoded, with this member's signature if it lacks one."""
+        settings, codec = self._codec.settings, self._codec
+        if codec.can_encode(message):
+            signed = with_signature(message, settings, self._signer_in(settings))
+            self.members.post(self, receivers, signed, codec.encode(signed).carried)
+
+    def _signer_in(self, settings: ReplicaSettings) -> Callable[[bytes], bytes]:
+        return partial(self._signatures.sign, settings.membership.public_key(settings.own))
+
+    def batch_signer(self) -> tuple[bytes, Callable[[bytes], bytes]]:
+        """Return what `make_batch` needs to sign as this member."""
+        return self.replica.settings.domain, self._signer_in(self.replica.settings)
+
+    def reads(self, member: int) -> bool:
+        """Return whether this member runs, is correct, and has not paused its connection from another one."""
+        return self.alive and self.honest and self.first.membership.name(member) not in self._unread
 
     def _pause_peer(self, effect: effects.PausePeer) -> None:
         if effect.is_paused:

@@ -3,7 +3,7 @@
 from typing import Any
 
 from bftkit.core.statement import VerifySignature
-from bftkit.replica.message_cost import SIGNATURE_US, data_length, processing_us
+from bftkit.replica.message_cost import DATA_BYTES_PER_US, MESSAGE_US, SIGNATURE_US, data_length, listed_us
 from bftkit.testing.sim.network import EpochMessage
 
 TURN_US = 500
@@ -14,16 +14,16 @@ runs slower, and their schedules no more interesting."""
 class SimulatedProcessor:
     """Verifies signatures for one incarnation of a member, and adds up the work of each event."""
 
-    __slots__ = ("_bytes", "_charged", "_free_at_us", "_known", "_verify", "average_us", "busy_until_us", "misses")
-
     def __init__(self, verify: VerifySignature) -> None:
         self._verify = verify
         self._known: set[bytes] = set()
         """Valid signatures that this member has verified. A real node finds them in its cache."""
         self._charged = 0
         """The `misses` of earlier events."""
-        self._bytes = 0
-        """Bytes received in the current event."""
+        self._transfer_us = 0
+        """What the messages of the current event cost, without their signatures."""
+        self.worked_us: int = 0
+        """The work of all events so far. Execution has to wait for it."""
         self._free_at_us = 0
         self.misses: int = 0
         self.average_us: float = SIGNATURE_US
@@ -44,15 +44,17 @@ class SimulatedProcessor:
         """Note a signature that this member has made, or that a lane has verified."""
         self._known.add(signature)
 
-    def receive(self, message: Any) -> None:
-        """Add the bytes of a message to the work of the current event. Small messages passed by reference have none."""
+    def transfer(self, message: Any, copies: int = 1) -> None:
+        """Add a message that is received or sent to the work of the current event."""
         if type(message) is EpochMessage:
             message = message.message
-        self._bytes += len(message) if isinstance(message, bytes) else data_length(message)
+        data = len(message) if isinstance(message, bytes) else data_length(message)
+        self._transfer_us += MESSAGE_US + copies * data // DATA_BYTES_PER_US + listed_us(message)
 
     def end_event(self, now_us: int) -> None:
         """Add up the work of an event that has been handled."""
-        free_at_us = max(now_us, self._free_at_us) + processing_us(0, self.misses - self._charged, data=self._bytes)
-        self._free_at_us = free_at_us
-        self._bytes, self._charged = 0, self.misses
+        work_us = self._transfer_us + (self.misses - self._charged) * SIGNATURE_US
+        self.worked_us += work_us
+        self._free_at_us = free_at_us = max(now_us, self._free_at_us) + work_us
+        self._transfer_us, self._charged = 0, self.misses
         self.busy_until_us = free_at_us if free_at_us - now_us > TURN_US else 0

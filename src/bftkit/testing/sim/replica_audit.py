@@ -3,13 +3,12 @@
 from collections import deque
 from typing import Any
 
-from bftkit.core.inputs import Received, TimerFired
+from bftkit.core.inputs import TimerFired
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.statement import SignedMessage, Statement
 from bftkit.replica.outputs import EnterEpoch
 from bftkit.storage.wal.log import Log
 from bftkit.testing.checks.durability import DurabilityAudit
-from bftkit.testing.checks.invalid_batches import InvalidBatchAudit
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 
 
@@ -23,14 +22,11 @@ class ReplicaAudit:
         self._durability = DurabilityAudit(node.index, log.durable_index)
         self.signed: deque[tuple[Statement, int]] = deque()
         """Statements that the checkers have not seen, with their epochs."""
-        self._batches = InvalidBatchAudit()
 
     def stepped(self, event: Any, produced: list[Any]) -> list[Any]:
         """Return the outputs of a step, as the member's fault changes them."""
         node = self._node
-        if type(event) is Received:
-            self._batches.received(event.message)
-        elif type(event) is TimerFired:
+        if type(event) is TimerFired:
             node.context.trace("t", node.instance, 0, event.timer)
         if produced:
             produced = produced if node.rewrite is None else node.rewrite(produced)
@@ -47,7 +43,6 @@ class ReplicaAudit:
                 self._epoch = output.settings.epoch
             elif type(output) is Send or type(output) is Broadcast:
                 message = output.message
-                self._batches.sending(node.index, message)
                 # A correct member must never sign two contents for one slot. One that lost its log may do so.
                 is_new = isinstance(message, SignedMessage) and not getattr(message, "signature", None)
                 if is_new and node.honest and not node.log_unreliable:

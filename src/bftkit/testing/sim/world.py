@@ -64,7 +64,7 @@ class World:
     """
 
     replay: str
-    """A command or Python line that repeats this run. Empty if it follows `decisions`, as they do not fit."""
+    """A command or Python line that repeats this run. Empty if it was given `decisions` or `byzantine`."""
     nodes: list[SimulatedNode]
     """All instances. The first instance of member i is at index i; second instances of twins follow."""
     instances: list[tuple[int, ...]]
@@ -94,9 +94,9 @@ class World:
         `settings` overrides single options. `journal` receives a readable trace. `record` stores every random decision,
         and `decisions` replays stored ones instead of drawing from the seed: see `Choices`.
 
-        `byzantine` maps members to a behaviour: a name from `BEHAVIOURS`, or a function. They count together with the
-        members that the profile draws, up to the number of faults that the engine tolerates, and `atlas` allows less
-        disk damage for them.
+        `byzantine` maps members to a behaviour: a name from `BEHAVIOURS`, a tuple from `ATTACKS`, or a function. They
+        count together with the members that the profile draws, up to the number of faults that the engine tolerates,
+        and `atlas` allows less disk damage for them.
 
         Raises EngineError if the engine is not installed, and ConfigurationError if it does not accept the options or
         tolerate the faults.
@@ -104,7 +104,7 @@ class World:
         spec = spec_of(engine)
         expect_possible(spec, replicas)
         arguments = (seed, engine, replicas, profile, settings, workload, options)
-        self.replay = replay_line(*arguments) if decisions is None else ""
+        self.replay = replay_line(*arguments) if decisions is None and not byzantine else ""
         profile = profile_of(profile, seed)
         options = usual_options(spec, settings) if options is None else options
         choices = Choices(seed, record=record, decisions=decisions)

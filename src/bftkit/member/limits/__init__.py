@@ -1,1 +1,0 @@
-"""What each of the other members may cost this one."""
