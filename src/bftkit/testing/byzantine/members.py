@@ -43,7 +43,7 @@ def choose_byzantine_members(
     Raises ConfigurationError if more are given than the engine tolerates, for an index outside the group, and for an
     unknown behaviour.
     """
-    given = {index: tuple(how) if isinstance(how, list) else how for index, how in given.items()}
+    given = {index: how if isinstance(how, str) or callable(how) else tuple(how) for index, how in given.items()}
     tolerated, members = tolerated_byzantine(settings), len(settings.membership)
     _expect_possible(given, settings.spec, members, tolerated)
     chosen = {index: given[index] for index in sorted(given)}
