@@ -162,10 +162,11 @@ class CommandFailed(ClientError):
     A command of a typed class has changed nothing then. The log of each node has the traceback.
     """
 
-    def __init__(self, kind: str) -> None:
-        super().__init__(f"the state machine has raised {kind}; the logs of the nodes have the traceback")
+    def __init__(self, kind: str, reason: str = "") -> None:
+        super().__init__(reason or f"the state machine has raised {kind}; the logs of the nodes have the traceback")
         self.kind = kind
-        """Name of the exception's type; "Skipped" if the operators have excluded the command."""
+        """Name of the exception's type; "Skipped" if the operators have excluded the command, and "ResultTooLarge" if a
+        state machine of bytes has executed it and returned more than `max_result_bytes`."""
 
 
 class OutcomeUnknown(ClientError):

@@ -19,6 +19,7 @@ from bftkit.core.inputs import TransferLeadership
 from bftkit.errors import (
     ApplicationError,
     BftkitError,
+    CommandFailed,
     ConfigurationError,
     EngineError,
     NotReady,
@@ -274,11 +275,12 @@ async def test_without_a_quorum_errors_say_how_many_members_are_missing():
             await again.submit(b"1", timeout=0.1)
 
 
-async def test_a_result_that_no_reply_can_hold_is_explained():
+async def test_a_result_may_be_longer_than_a_frame_and_one_beyond_the_limit_is_explained():
     async with four(Long) as cluster:
-        with pytest.raises(OutcomeUnknown, match="executed, but the results are larger than a reply may be") as unknown:
-            await cluster.submit(b"1000000")
-        assert unknown.value.is_final
+        assert len((await cluster.submit(b"2000000", timeout=60)).result) == 2_000_000
+        with pytest.raises(CommandFailed, match="was executed, but its result has 17,000,000 bytes") as failed:
+            await cluster.submit(b"17000000", timeout=60)
+        assert failed.value.kind == "ResultTooLarge"
         assert (await cluster.submit(b"2")).result == b"xx"
 
 

@@ -229,7 +229,7 @@ def outcome_of(run, offset):
     """Return the outcome of a command, also if its run was split."""
     outcome = run.outcome
     while type(outcome).__name__ == "Split":
-        run, offset = outcome.parts[offset], 0
+        run, offset = outcome.locate(offset)
         outcome = run.outcome
     return outcome, offset
 

@@ -13,6 +13,7 @@ from bftkit.client.config import ClientSettings
 from bftkit.client.memory import ITEM_BYTES
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.retry_policy import SessionPolicy
+from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.errors import ClientError, CommandFailed, NotReady, OutcomeUnknown, Overloaded, Rejected
 from bftkit.execution import ordered_queries as log_reads
@@ -152,7 +153,7 @@ async def test_a_replica_that_keeps_requests_holds_up_only_its_share_of_the_call
 
 @pytest.mark.parametrize("command", [None, "text", 5, bytearray(b"x"), b"", b"x" * 101])
 async def test_invalid_commands_are_rejected_and_the_client_stays_usable(command):
-    client, _, world = make(max_command_bytes=100)
+    client, _, world = make(limits=Limits(max_command_bytes=100))
     async with client:
         with pytest.raises(Rejected):
             await client.submit(command)
@@ -408,7 +409,7 @@ async def test_one_byzantine_replica_cannot_forge_an_answer():
 
 @pytest.mark.parametrize("request_", [None, "text", bytearray(b"x"), b"x" * 101])
 async def test_invalid_queries_are_rejected(request_):
-    client, _, _ = make(max_command_bytes=100)
+    client, _, _ = make(limits=Limits(max_command_bytes=100))
     async with client:
         with pytest.raises(Rejected):
             await client.query(request_)
@@ -437,7 +438,7 @@ async def test_a_read_that_all_replicas_refuse_times_out_with_the_reason():
 
 
 async def test_a_read_whose_answer_did_not_fit_is_ordered_again(monkeypatch):
-    rooms = iter((0, 10, 4096))
+    rooms = iter((0, 0, 1))
     monkeypatch.setattr(log_reads, "MAX_ANSWERS_BYTES", 0)
     client, connector, world = make()
     execute = world.execute
@@ -472,3 +473,11 @@ async def test_open_reads_are_bounded_and_end_when_the_client_closes():
         await anyio.wait_all_tasks_blocked()
         assert [type(outcome) for outcome in outcomes] == [Overloaded]
     assert [type(outcome) for outcome in outcomes[1:]] == [NotReady, NotReady]
+
+
+async def test_a_replica_that_does_not_know_of_raised_limits_refuses_no_command_for_good():
+    client, _, world = make()
+    async with client:
+        world.busy |= dict.fromkeys(range(3), (Reason.too_long("a command", 3, Limits(max_command_bytes=2)), 0))
+        await client.submit(b"abc")
+    assert world.diaries[3].entries == [b"abc"]

@@ -147,10 +147,10 @@ async def test_a_trimmed_height_cannot_be_proved():
 
 
 async def test_a_proof_that_is_too_long_is_not_sent(monkeypatch):
-    monkeypatch.setattr(proving, "MOST_BYTES", 100)
+    monkeypatch.setattr(proving, "longest_reply", lambda limits: 100)
     async with Cluster.in_memory(4, KeyValue, limits=Limits(checkpoint_interval=4)) as cluster:
         node = cluster.nodes[0]
         for number in range(8):
             await node.submit(put(b"k", b"%d" % number))
         answer = await admin_answer(node, AdminRequest(1, ProveBatch(1)))
-        assert "and an answer at most 100" in answer.refusal.text
+        assert "max_answer_bytes" in answer.refusal.text

@@ -12,12 +12,22 @@ from bftkit.core.ids import canonical
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.context import caller
 from bftkit.execution.executor import Executor
-from bftkit.execution.requests import MAX_REQUESTS, CommandFailure, Refusal, Reply, SessionOpened, SignedCommands
+from bftkit.execution.requests import (
+    MAX_REQUESTS,
+    CommandFailure,
+    Deferred,
+    Refusal,
+    Reply,
+    SessionOpened,
+    SignedCommands,
+)
 from bftkit.execution.user_code import NO_QUERIES
+from bftkit.reconfig.commands import ChangeState
 from bftkit.wire.auth import verify
 from tests.replica.parts import (
     CLIENT,
     KEYS,
+    LIMITS,
     Journal,
     batch_of,
     body_of,
@@ -428,22 +438,73 @@ class Loud(Journal):
         return b"r" * 250_000
 
 
-def test_results_that_no_reply_can_hold_are_refused_alike_now_and_later():
+def test_execution_stops_before_a_command_once_the_budget_is_reached():
     runner = Runner(Loud())
     session = runner.session()
-    large = envelope(session, 1, [b"c"] * 4)
-    (first,), (again,) = runner.run(large), runner.run(large)
-    assert isinstance(first.reply, Refusal)
-    assert first.reply.executed
-    assert "larger than a reply" in first.reply.reason.text
-    assert again.reply == first.reply
-    assert len(runner.application.commands) == 4
+    large, behind = envelope(session, 1, [b"c"] * 4), envelope(session, 5, [b"d"])
+    first, second = runner.run(large, behind)
+    assert (first.reply.count, len(first.reply.results)) == (4, 1)
+    assert second.reply == Deferred(session, 5, 1, 0)
     restored = Runner(Loud())
     restored.executor.restore(runner.executor.snapshot())
-    (later,) = restored.run(large)
-    assert later.reply == first.reply
-    (answer,) = runner.run(envelope(session, 5, [b"c"] * 3))
+    for each in (runner, restored):
+        assert each.run(large, behind) == [first, second]
+        assert len(each.application.commands) == 1
+        (answer,) = each.run(envelope(session, 2, [b"c"] * 3, 1))
+        assert len(answer.reply.results) == 1
+        assert each.application.commands == [b"c", b"c"]
+    assert runner.executor.applied == 2
+
+
+def test_a_deferred_envelope_is_not_overtaken_within_a_batch():
+    runner = Runner()
+    session = runner.session()
+    runner.run(envelope(session, 1, [b"x" * 60] * 5))
+    assert len(runner.application.commands) == 4
+    runner.run(envelope(session, 6, [b"later"], 4), envelope(session, 5, [b"earlier"], 4))
+    assert runner.application.commands[4:] == [b"earlier"]
+
+
+class Eager(Loud):
+    """Executes all commands before it yields the first result."""
+
+    def apply_batch(self, commands):
+        return iter([self.apply(command) for command in commands])
+
+
+def test_apply_batch_is_not_interrupted_and_its_results_come_in_several_replies():
+    runner = Runner(Eager())
+    session = runner.session()
+    for first in (1, 2, 3):
+        (answer,) = runner.run(envelope(session, first, [b"c"] * (4 - first), first - 1))
+        assert (answer.reply.height, len(answer.reply.results)) == (2, 1)
+    assert len(runner.application.commands) == 3
+
+
+@pytest.mark.parametrize("machine", [Loud, Eager])
+def test_a_result_of_bytes_that_is_too_large_becomes_a_failure_with_size_and_limit(machine):
+    runner = Runner(machine())
+    limits = msgspec.structs.replace(LIMITS, max_result_bytes=1_000)
+    runner.executor = Executor(runner.application, genesis_of(limits=limits), verify)
+    (answer,) = runner.run(envelope(runner.session(), 1, [b"c"]))
+    (failure,) = answer.reply.results
+    assert failure.kind == "ResultTooLarge"
+    assert f"{len(Loud().apply(b'c')):,} bytes, and the limit is 1,000" in failure.reason
+    assert runner.application.commands == [b"c"]
+
+
+def test_raised_limits_come_with_a_snapshot_and_outlast_an_abandoned_epoch():
+    runner, restored = Runner(), Runner()
+    session = runner.session()
+    raised = msgspec.structs.replace(LIMITS, max_command_bytes=100, session_reply_bytes=1_000)
+    runner.executor.changes.restart(
+        ChangeState.at_start(msgspec.structs.replace(GENESIS.config, epoch=1, limits=raised))
+    )
+    restored.executor.restore(runner.executor.snapshot())
+    restored.executor.enter_epoch(2)
+    (answer,) = restored.run(envelope(session, 1, [bytes(100)] * 5))
     assert isinstance(answer.reply, Reply)
+    assert len(answer.reply.results) == 5
 
 
 def test_only_a_batch_that_no_correct_member_makes_is_invalid():

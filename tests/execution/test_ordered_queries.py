@@ -6,9 +6,10 @@ import msgspec
 import pytest
 
 from bftkit.core.ids import canonical
+from bftkit.core.limits import excess
 from bftkit.execution import ordered_queries as log_reads
 from bftkit.execution.executor import Executor
-from bftkit.execution.ordered_queries import ANSWER_TOO_LARGE, CROWDED
+from bftkit.execution.ordered_queries import CROWDED
 from bftkit.execution.requests import (
     CommandFailure,
     ReadReply,
@@ -19,7 +20,6 @@ from bftkit.execution.requests import (
     decode_request,
     request_key,
 )
-from bftkit.execution.sessions import MAX_RESULTS_BYTES
 from bftkit.execution.user_code import NO_QUERIES
 from bftkit.wire.auth import verify
 from tests.replica.parts import (
@@ -97,8 +97,8 @@ def test_a_read_changes_neither_state_nor_sessions():
 @pytest.mark.parametrize(
     ("request_", "problem"),
     [
-        (b"size %d" % (MAX_RESULTS_BYTES + 1), ANSWER_TOO_LARGE),
-        (b"x" * (LIMITS.max_command_bytes + 1), Reason.invalid("a query is longer than 64 bytes")),
+        (b"size 16777217", Reason.invalid(excess("the answer", 16_777_217, LIMITS, "max_answer_bytes"))),
+        (b"x" * (LIMITS.max_command_bytes + 1), Reason.too_long("a query", 65, LIMITS)),
     ],
 )
 def test_what_cannot_be_answered_is_said_in_the_same_words_everywhere(request_, problem):
@@ -118,10 +118,9 @@ def test_a_state_machine_without_queries_says_so():
 
 
 def test_the_longest_answer_and_the_longest_question_are_answered():
-    longest = named(1, b"size %d" % MAX_RESULTS_BYTES)
+    longest = named(1, b"size %d" % LIMITS.max_answer_bytes)
     (reply,) = run(executor_of(), longest)
-    assert len(reply.answer) == MAX_RESULTS_BYTES
-    assert len(canonical(reply)) < 1 << 20, "a reply is one frame"
+    assert len(reply.answer) == LIMITS.max_answer_bytes
     (reply,) = run(executor_of(), named(2, b"x" * LIMITS.max_command_bytes))
     assert not reply.problem
 
@@ -133,8 +132,8 @@ def test_the_answers_of_one_batch_have_so_much_room_and_the_next_batch_has_as_mu
     assert [(len(reply.answer), reply.problem) for reply in replies] == [
         (40, None),
         (40, None),
+        (40, None),
         (0, CROWDED),
-        (20, None),
         (0, CROWDED),
     ]
     (reply,) = run(executor, named(11, b"size 40"))

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit.core.epoch import Limits
-from bftkit.execution.requests import Refusal, Reply
+from bftkit.execution.requests import Deferred, Refusal, Reply
 from bftkit.execution.sessions import Session, SessionTable
 
 LIMITS = Limits(max_sessions=3, session_window=8, session_reply_bytes=64)
@@ -27,8 +27,8 @@ def run(
     height: int = 2,
 ) -> Reply:
     assert sessions.admit(session, first, len(results), acknowledged) is None
-    sessions.begin(session, first, len(results), acknowledged, height)
-    return sessions.finish(session, first, height, results)
+    sessions.begin(session, first, acknowledged, height)
+    return sessions.finish(session, first, len(results), acknowledged, height, results)
 
 
 def test_the_id_of_a_session_is_its_place_in_the_log():
@@ -134,27 +134,47 @@ def test_a_leap_of_the_acknowledgement_costs_no_memory():
 def test_results_that_were_acknowledged_before_they_were_there_are_not_kept():
     sessions = table()
     session = sessions.open(b"k", b"n", 1, 0)
-    sessions.begin(session, 1, 1, 0, 2)
-    sessions.begin(session, 2, 1, 1, 2)
-    sessions.finish(session, 1, 2, (b"a",))
-    sessions.finish(session, 2, 2, (b"b",))
+    sessions.begin(session, 1, 0, 2)
+    sessions.begin(session, 2, 1, 2)
+    sessions.finish(session, 1, 1, 0, 2, (b"a",))
+    sessions.finish(session, 2, 1, 1, 2, (b"b",))
     assert list(session.kept) == [2]
     assert session.kept_bytes == 9
 
 
-def test_results_beyond_the_budget_are_let_go_lowest_first_and_stay_known():
+def test_beyond_the_budget_only_the_lowest_envelope_has_room_and_no_result_is_lost():
     sessions = table()
     session = sessions.open(b"k", b"n", 1, 0)
-    for first in (2, 1, 3, 4):
-        run(sessions, session, first, (b"x" * 12,))
-        assert session.kept_bytes <= 64
-    refusal = sessions.admit(session, 1, 1, 0)
-    assert isinstance(refusal, Refusal)
-    assert refusal.executed
-    assert isinstance(sessions.admit(session, 4, 1, 0), Reply)
-    run(sessions, session, 5, (b"y" * 100,))
-    assert session.kept_bytes == 0
-    assert isinstance(sessions.admit(session, 5, 1, 0), Refusal)
+    assert sessions.room(session, 2) == 64
+    reply = run(sessions, session, 2, (b"x" * 100,))
+    assert (sessions.room(session, 3), sessions.room(session, 1)) == (0, 1)
+    assert sessions.admit(session, 2, 1, 0) == reply
+
+
+def test_sequences_without_a_result_stay_unused_and_the_whole_envelope_never_runs_again():
+    sessions = table()
+    session = sessions.open(b"k", b"n", 1, 0)
+    sessions.begin(session, 1, 0, 2)
+    reply = sessions.finish(session, 1, 3, 0, 2, (b"x" * 100,))
+    assert reply == Reply(session.id, 1, 3, 2, (b"x" * 100,)) == sessions.admit(session, 1, 3, 0)
+    run(sessions, session, 2, (b"b", b"c"), acknowledged=1)
+    assert session.kept_bytes == 18
+    assert sessions.admit(session, 1, 3, 0).executed
+
+
+def test_no_envelope_overtakes_a_deferred_one_also_after_a_snapshot():
+    sessions = table()
+    session = sessions.open(b"k", b"n", 1, 0)
+    assert sessions.finish(session, 2, 2, 0, 2, ()) == Deferred(session.id, 2, 2, 0)
+    run(sessions, session, 1, (b"a",))
+    again = table()
+    again.load(sessions.dump())
+    session = again.get(session.id)
+    assert again.room(session, 4) == 0
+    run(again, session, 2, (b"b", b"c"))
+    assert again.room(session, 4) > 0
+    run(again, session, 4, (b"d",), acknowledged=3)
+    assert again.room(session, 7) > 0, "once nothing is deferred, a lost envelope holds up no other"
 
 
 def test_the_least_recently_used_session_goes_first_then_the_lowest_id():
@@ -261,10 +281,11 @@ def test_every_sequence_executes_at_most_once_and_replies_stay_equal(operations,
             assert not any(done), "executed twice"
             assert first > lows[which]
             assert first + count - 1 <= min(acknowledged, first - 1) + 8
-            results = tuple(b"%d" % sequence for sequence in sequences)
-            sessions.begin(session, first, count, acknowledged, step)
-            replies[which, first, count] = sessions.finish(session, first, step, results)
-            executed[which].update(dict.fromkeys(sequences, (first, count)))
+            results = tuple(b"%02d" % sequence for sequence in sequences)
+            sessions.begin(session, first, acknowledged, step)
+            ran = min(count, -(-sessions.room(session, first) // 10))
+            replies[which, first, count] = sessions.finish(session, first, count, acknowledged, step, results[:ran])
+            executed[which].update(dict.fromkeys(sequences[:ran], (first, count)))
             lows[which] = max(lows[which], min(acknowledged, first - 1))
         elif isinstance(answer, Reply):
             assert answer == replies[which, first, count]
@@ -275,10 +296,8 @@ def test_every_sequence_executes_at_most_once_and_replies_stay_equal(operations,
                 refused.append((which, first, count, acknowledged))
         assert all(sessions.admit(sessions.get(ids[one]), *rest) is not None for one, *rest in refused), "for ever"
         assert session.low == lows[which]
-        assert session.kept_bytes <= 40
-        assert session.kept_bytes == sum(
-            8 * kept.count + sum(map(len, kept.results)) for kept in session.kept.values() if kept.results is not None
-        )
+        assert session.kept_bytes < 40 + 2 * 10
+        assert session.kept_bytes == sum(10 * len(kept.results) for kept in session.kept.values())
         assert session.executed.bit_length() <= 8 + 4
         if step == restart:
             root, again = sessions.root(), table(session_reply_bytes=40)

@@ -367,10 +367,10 @@ async def test_an_empty_batch_and_a_message_that_does_not_decode(tmp_path: Path)
 async def test_an_oversized_command(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         limit = net.genesis.limits.max_command_bytes
-        with pytest.raises(Rejected, match=str(limit)):
+        with pytest.raises(Rejected, match=f"{limit:,}"):
             await net.nodes["n0"].submit(bytes(limit + 1))
         async with Client.open(net.folder) as client:
-            with pytest.raises(Rejected, match=str(limit)):
+            with pytest.raises(Rejected, match=f"{limit:,}"):
                 await client.submit(bytes(limit + 1))
             await client.submit(put(b"large", bytes(limit - 16)), timeout=20)
             assert result(await client.query(get(b"large"))).value == bytes(limit - 16)
@@ -386,8 +386,8 @@ async def test_an_oversized_command_past_the_clients_own_check(tmp_path: Path) -
         refusal = await raw.ask(raw.envelope(session, 1, [bytes(limit + 1)]))
         assert isinstance(refusal, Busy)
         assert (refusal.session, refusal.first) == (session, 1)
-        assert refusal.reason.text == f"a command is longer than {limit} bytes"
-        await net.refused("n0", f"a command is longer than {limit} bytes")
+        assert refusal.reason.text.startswith(f"a command has {limit + 1:,} bytes, and the limit is {limit:,}")
+        await net.refused("n0", "max_command_bytes")
         # One command too long refuses the whole run; the same sequences are still free for a good one.
         refusal = await raw.ask(raw.envelope(session, 1, [put(b"a", b"1"), bytes(limit + 1)]))
         assert isinstance(refusal, Busy)

@@ -149,13 +149,13 @@ REFUSED = {
     "nested": (spoilt(commands=msgspec.Raw(b"\x91" * 200 + b"\x90")), "list"),
     "fewer than said": (envelope(SESSION, 1, [b"a"], count=2), "as many"),
     "more than said": (envelope(SESSION, 1, [b"a", b"b"], count=1), "as many"),
-    "too long": (envelope(SESSION, 1, [b"a", LONG]), "longer"),
+    "too long": (envelope(SESSION, 1, [b"a", LONG]), "65 bytes, and the limit is 64"),
     "unknown session": (envelope((7, 7), 1, [b"a"]), "not known"),
     "read with another's key": (read_request(key=KEYS[0]), "another key"),
     "read with no name": (read_request(nonce=b""), "length"),
     "forged read": (msgspec.structs.replace(read_request(), nonce=b"y" * 16), "signature"),
     "another question": (msgspec.structs.replace(read_request(), request=b"x"), "signature"),
-    "long question": (read_request(LONG), "longer"),
+    "long question": (read_request(LONG), "65 bytes, and the limit is 64"),
 }
 
 
@@ -304,18 +304,12 @@ def test_replies_are_one_write_for_each_connection():
     assert len(rig.line.writes) == 2
 
 
-def test_a_reply_too_large_for_a_frame_becomes_an_error():
+def test_a_reply_may_be_longer_than_a_frame():
     rig = Rig()
-    small = Reply(SESSION, 2, 1, 8, (b"x",))
-    rig.answer(Answer(CLIENT.public_key, Reply(SESSION, 1, 1, 7, (bytes(1 << 20),))))
-    rig.answer(Answer(CLIENT.public_key, small))
-    rig.answer(Answer(CLIENT.public_key, ReadReply(b"n" * 16, 9, bytes(1 << 20))))
-    busy, reply, read = rig.line.replies
-    assert (read.nonce, read.retry_after_ms) == (b"n" * 16, 0)
-    assert isinstance(busy, Busy)
-    assert (busy.session, busy.first) == (SESSION, 1)
-    assert reply == small
-    assert rig.counters.oversized == 2
+    replies = [Reply(SESSION, 1, 1, 7, (bytes(1 << 20),)), ReadReply(b"n" * 16, 9, bytes(1 << 20))]
+    rig.answer(Answer(CLIENT.public_key, replies[0]))
+    rig.answer(Answer(CLIENT.public_key, replies[1]))
+    assert rig.line.replies == replies
 
 
 # --- Several clients with one key -------------------------------------------------------------------------------------

@@ -43,6 +43,12 @@ class Channel:
         self.writes: list[list[bytes]] = []
         self.is_paused = False
         self.reason: str | None = None
+        self.is_backlogged = False
+        self.has_read: anyio.Event | None = None
+
+    async def wait_for_reader(self) -> None:
+        if self.has_read is not None:
+            await self.has_read.wait()
 
     def pause_reading(self) -> None:
         self.is_paused = True

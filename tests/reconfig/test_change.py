@@ -33,7 +33,7 @@ REFUSED = {
     "an epoch left out": ({"epoch": 2}, "the next one is 1"),
     "another cluster": ({"cluster": "another"}, "another cluster"),
     "another group": ({"group": 1}, "another cluster or group"),
-    "other limits": ({"limits": Limits(checkpoint_interval=7)}, "limits"),
+    "other limits": ({"limits": Limits(checkpoint_interval=7)}, "checkpoint_interval cannot change"),
     "another application": ({"application": "Bank"}, "the application of a running group cannot be changed"),
     "nothing": ({"engine": "scripted"}, "nothing would change"),
     "no members": ({"members": ()}, "at least one member"),

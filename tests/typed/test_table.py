@@ -16,7 +16,7 @@ from bftkit.errors import StateDamaged
 from bftkit.execution.requests import CommandFailure
 from bftkit.state.nodes import PIECE_BYTES
 from bftkit.storage.sqlite import SqliteDatabase
-from bftkit.typed.keys import MAX_KEY_BYTES, encode_key
+from bftkit.typed.keys import encode_key
 from bftkit.typed.machine import TypedMachine
 from tests.typed.hosted import Hosted
 
@@ -250,5 +250,5 @@ def test_wrong_uses_say_what_is_wrong():
     with pytest.raises(TypeError, match="is a Table"):
         queue.jobs = []
     with pytest.raises(Rejected, match="limit"):
-        queue.names["x" * MAX_KEY_BYTES] = 1
-    assert "x" * MAX_KEY_BYTES not in queue.names
+        queue.names["x" * 4_096] = 1
+    assert "x" * 4_096 not in queue.names

@@ -9,11 +9,11 @@ import anyio
 import msgspec
 
 from bftkit.client.receipt import CommandId, Receipt
-from bftkit.config.loader import limits_problems
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, Operators
 from bftkit.core.ids import canonical
+from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Member
 from bftkit.embedding.home import Home
 from bftkit.embedding.lifetime import Openable
@@ -101,7 +101,7 @@ class Cluster(Openable, TypedCalls, RowProofs):
         except msgspec.ValidationError as error:
             raise ConfigurationError(f"options of {engine}: {error}") from error
         bounds = limits or Limits()
-        for name, problem in limits_problems(bounds.max_command_bytes, bounds.max_batch_bytes):
+        for name, problem in limits_problems(bounds):
             raise ConfigurationError(f"{name}: {problem}")
         width = len(str(members - 1))
         keys = {f"n{index:0{width}}": SigningKey.generate() for index in range(members)}

@@ -51,6 +51,7 @@ from bftkit.client.reconfigure import (
     milliseconds,
     with_application_version,
     with_engine,
+    with_limits,
 )
 from bftkit.clock import SystemClock
 from bftkit.core.epoch import EpochConfig, Genesis
@@ -245,6 +246,10 @@ class Operator:
         return await self.change(
             partial(with_application_version, version=version), ChangeConditions(), timeout=timeout
         )
+
+    async def raise_limits(self, limits: Mapping[str, int], *, timeout: float = 30.0) -> EpochRecord:
+        """Raise limits of the cluster, such as ``{"max_answer_bytes": 64 << 20}``; raises as `change` does."""
+        return await self.change(partial(with_limits, limits=limits), ChangeConditions(), timeout=timeout)
 
     async def change(
         self,

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import anyio
 
-from bftkit.client.config import ClientSettings
+from bftkit.client.config import ClientSettings, check_command, check_commands
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.repeated import require_session_in_backup
@@ -39,7 +39,7 @@ class ClientCommands:
 
     async def submit(self, command: bytes, timeout: float) -> Receipt:
         """Submit a command and wait for its result, as `Client.submit`."""
-        self._settings.check_command(command)
+        check_command(command, self._sessions.limits)
         deadline = self._deadline(timeout)
         run, offset = self._session_for(len(command) + ITEM_BYTES).submit_one(command)
         self._on_submitted()
@@ -51,7 +51,7 @@ class ClientCommands:
             raise Rejected(f"commands are a list of bytes, not {type(commands).__name__}")
         if not commands:
             raise Rejected("an empty list has no commands")
-        self._settings.check_commands(commands)
+        check_commands(commands, self._sessions.limits)
         deadline = self._deadline(timeout)
         places = self._session_for(sum(map(len, commands)) + ITEM_BYTES * len(commands)).submit(commands)
         self._on_submitted()
@@ -88,7 +88,7 @@ class ClientCommands:
 
     async def repeat(self, command_id: CommandId, command: bytes, timeout: float) -> Receipt:
         """Submit a command under the id that it had in the cluster of a backup, as `RepeatedCommand.submit`."""
-        self._settings.check_command(command)
+        check_command(command, self._sessions.limits)
         require_session_in_backup(self._settings.genesis, command_id)
         size = len(command) + ITEM_BYTES
         self._memory.take(size)
@@ -128,7 +128,7 @@ class ClientCommands:
         """Wait for the outcome of one command; return its receipt, or raise as `Client.submit` does."""
         outcome = await self._outcome(run, deadline)
         while isinstance(outcome, Split):
-            run, offset = outcome.parts[offset], 0
+            run, offset = outcome.locate(offset)
             outcome = await self._outcome(run, deadline)
         match outcome:
             case RunExecuted():
@@ -153,7 +153,7 @@ class ClientCommands:
     def finish(self, runs: Iterable[CommandRun]) -> None:
         """Wake the tasks that wait for runs with an outcome."""
         for run in runs:
-            # The parts of a split run are under way now, with the same commands.
+            # The parts of a split run hold the same commands, and finish by themselves.
             if not isinstance(run.outcome, Split):
                 self._memory.release(run.size + ITEM_BYTES * len(run.commands))
             if run.timed_out:

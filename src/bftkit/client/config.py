@@ -25,7 +25,8 @@ from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.loader import GenesisConfig, first_genesis, load_genesis
 from bftkit.config.schema import optional_address_rule
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import Genesis, Limits
+from bftkit.core.limits import excess
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, Rejected
@@ -56,8 +57,8 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
     contact: int = 0
     """Index of the replica that the first session prefers. With Raft, an only session prefers the leader instead."""
-    max_command_bytes: int = 65_536
-    """Longest command, and longest query, that the cluster accepts."""
+    limits: Limits = Limits()
+    """The limits of the cluster's first epoch. A client with a genesis follows those of later epochs."""
     max_pending_bytes: int = 64 * 1024 * 1024
     """Most bytes of commands and queries without an outcome, and of results for `resubmit`; `Overloaded` beyond that.
 
@@ -77,27 +78,31 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
         if self.genesis is not None:
             msgspec.structs.force_setattr(self, "policy", self.policy.fitting(self.genesis.config.limits))
 
-    def check_command(self, command: object) -> None:
-        """Raise `Rejected` if the cluster would not accept the command."""
-        if type(command) is not bytes:
-            raise Rejected(f"a command is bytes, not {type(command).__name__}")
-        if not 0 < len(command) <= self.max_command_bytes:
-            wanted = f"at most {self.max_command_bytes} bytes" if command else "at least one byte"
-            raise Rejected(f"a command has {wanted}, not {len(command)}")
 
-    def check_commands(self, commands: Sequence[Any]) -> None:
-        """Raise `Rejected` if the cluster would not accept one of the commands, of which there is at least one."""
-        # Without a call for each command: a client may submit half a million in a second.
-        if set(map(type, commands)) != {bytes} or not all(commands) or max(map(len, commands)) > self.max_command_bytes:
-            for command in commands:
-                self.check_command(command)
+def check_command(command: object, limits: Limits) -> None:
+    """Raise `Rejected` if the cluster would not accept the command."""
+    if type(command) is not bytes:
+        raise Rejected(f"a command is bytes, not {type(command).__name__}")
+    if not command:
+        raise Rejected("a command has at least one byte, not 0")
+    if len(command) > limits.max_command_bytes:
+        raise Rejected(excess("a command", len(command), limits, "max_command_bytes"))
 
-    def check_query(self, request: object) -> None:
-        """Raise `Rejected` if the cluster would not accept the query."""
-        if type(request) is not bytes:
-            raise Rejected(f"a query is bytes, not {type(request).__name__}")
-        if len(request) > self.max_command_bytes:
-            raise Rejected(f"a query has at most {self.max_command_bytes} bytes, not {len(request)}")
+
+def check_commands(commands: Sequence[Any], limits: Limits) -> None:
+    """Raise `Rejected` if the cluster would not accept one of the commands, of which there is at least one."""
+    # Without a call for each command: a client may submit half a million in a second.
+    if set(map(type, commands)) != {bytes} or not all(commands) or max(map(len, commands)) > limits.max_command_bytes:
+        for command in commands:
+            check_command(command, limits)
+
+
+def check_query(request: object, limits: Limits) -> None:
+    """Raise `Rejected` if the cluster would not accept the query."""
+    if type(request) is not bytes:
+        raise Rejected(f"a query is bytes, not {type(request).__name__}")
+    if len(request) > limits.max_command_bytes:
+        raise Rejected(excess("a query", len(request), limits, "max_command_bytes"))
 
 
 CLIENT_FOLDER = "client"
@@ -184,7 +189,6 @@ def client_parts(where: Path, address: str = "") -> dict[str, Any]:
     keys = path.parent / file.keys
     key = read_signing_key(keys / SIGNING_KEY_FILE)
     credentials = None if file.insecure else read_credentials(keys)
-    limits = genesis.limits
     identity = LocalIdentity(
         cluster=config.cluster,
         role="admin" if credentials is not None and credentials.role == "admin" else "client",
@@ -210,7 +214,7 @@ def client_parts(where: Path, address: str = "") -> dict[str, Any]:
         "connector": RemoteConnector(members, dial, book, config.learners, introduction),
         "settings": ClientSettings(
             names=tuple(member.name for member in members),
-            max_command_bytes=limits.max_command_bytes,
+            limits=first.config.limits,
             genesis=first,
             links=links,
             single_reply_suffices=single_reply_suffices(engines[genesis.cluster.engine]),

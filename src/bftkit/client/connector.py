@@ -11,6 +11,8 @@ from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.clock import SystemClock
+from bftkit.core.epoch import Limits
+from bftkit.core.limits import longest_reply
 from bftkit.core.membership import Member
 from bftkit.errors import BftkitError, WireError
 from bftkit.execution.requests import Reason, RefusalCode
@@ -21,6 +23,7 @@ from bftkit.network.connection import FramedConnection
 from bftkit.network.dialer import RedialDelays, keep_connected
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit.wire.pieces import PieceJoiner
 
 _responses: Codec[AdminResponse] = Codec(AdminResponse)
 
@@ -33,6 +36,13 @@ NO_ANSWER = Reason(RefusalCode.NO_ANSWER, "no answer in time")
 
 class ClientSink(Protocol):
     """The client, as a connector sees it; every method returns at once."""
+
+    limits: Limits
+    """Those of the newest epoch that the client knows."""
+
+    def use_limits(self, limits: Limits) -> None:
+        """Apply the limits of a later epoch."""
+        ...
 
     def on_up(self, replica: int) -> None:
         """Handle that a replica became reachable."""
@@ -242,13 +252,19 @@ class RemoteConnector:
             if not link.scope.cancel_called:
                 link.connection = connection
                 sink.on_up(link.replica)
-            await connection.run(partial(self._deliver, link, sink), partial(self._on_addresses, link.member))
+            await connection.run(
+                partial(self._deliver, link, sink, PieceJoiner()), partial(self._on_addresses, link.member)
+            )
         finally:
             link.connection = None
         if not link.scope.cancel_called:
             sink.on_down(link.replica, Reason.unavailable(connection.reason or ""))
 
-    def _deliver(self, link: _Link, sink: ClientSink, frames: Sequence[Frame]) -> None:
+    def _deliver(self, link: _Link, sink: ClientSink, pieces: PieceJoiner, frames: list[Frame]) -> None:
+        for frame in frames:
+            if frame.type is FrameType.PIECE or pieces.received is not None:
+                frames = pieces.join(frames, longest_reply(sink.limits))
+                break
         # The client gets all replies of one read in one call, and then sends the requests that they allow in one write.
         replies = [frame.payload for frame in frames if frame.type is FrameType.REPLY]
         try:

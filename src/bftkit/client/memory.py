@@ -41,7 +41,10 @@ class ClientMemory:
                 )
             self._delete_outcomes(size)
             if self.used + size > self._limit:
-                raise Overloaded(f"{self.used:,} bytes of commands and queries wait for their outcome already")
+                raise Overloaded(
+                    f"{self.used:,} bytes of commands and queries wait for their outcome already, and {size:,} more "
+                    f"would exceed the setting `max_pending_bytes`, {self._limit:,}"
+                )
         self.used += size
 
     def release(self, size: int) -> None:
@@ -77,9 +80,8 @@ class ClientMemory:
         for offset, command_id in run.timed_out.items():
             outcome, size = run.outcome, ITEM_BYTES
             if isinstance(outcome, Split):
-                part = outcome.parts[offset]
-                part.timed_out[0] = command_id
-                self._timed_out[command_id] = part, 0
+                part, place = self._timed_out[command_id] = outcome.locate(offset)
+                part.timed_out[place] = command_id
                 continue
             if isinstance(outcome, RunExecuted):
                 result = outcome.results[offset]

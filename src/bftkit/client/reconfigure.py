@@ -94,6 +94,20 @@ def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
     return msgspec.structs.replace(config, epoch=config.epoch + 1, application_version=version, fallback=None)
 
 
+def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
+    """Return the configuration of the next epoch with other values for some limits; Rejected for an unknown name."""
+    known = config.limits.__struct_fields__
+    for name, value in limits.items():
+        if name not in known:
+            raise Rejected(f"there is no limit {name!r}, only {', '.join(known)}")
+        if type(value) is not int:
+            raise Rejected(f"{name} is a whole number, not {value!r}")
+    raised = msgspec.structs.replace(config.limits, **limits)
+    if raised == config.limits:
+        raise Rejected("the group has these limits already")
+    return msgspec.structs.replace(config, epoch=config.epoch + 1, limits=raised, fallback=None)
+
+
 def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, now_ms: int) -> Change:
     """Return the change to a configuration, as operators sign it.
 

@@ -7,7 +7,7 @@ and the sequence that it had. If the backup holds its effect, the session preven
 from collections.abc import Awaitable, Callable
 
 from bftkit.client.receipt import CommandId, Receipt
-from bftkit.client.session import ClientSession, CommandRun
+from bftkit.client.session import ClientSession, CommandRun, Transmit
 from bftkit.core.epoch import Genesis
 from bftkit.errors import OutcomeUnknown, Rejected
 from bftkit.execution.requests import SessionId
@@ -42,6 +42,11 @@ class EarlierSession(ClientSession):
         run = CommandRun(self, sequence, [command], len(command), is_part=True)
         self._queue.append(run)
         return run
+
+    def _resume(self, now: int) -> list[Transmit]:
+        # Sequences that are not repeated never get an outcome here, and their results would fill the budget for good.
+        self.acknowledged = max(self.acknowledged, min(self._runs) - 1)
+        return super()._resume(now)
 
 
 class RepeatedCommand(TypedCalls):

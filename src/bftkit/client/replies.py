@@ -6,6 +6,7 @@ from bftkit.errors import CommandFailed, MalformedMessage, Rejected
 from bftkit.execution.requests import (
     Busy,
     CommandFailure,
+    Deferred,
     ReadReply,
     Refusal,
     ReplyMessage,
@@ -26,9 +27,9 @@ class ReplyHead(ReplyMessage, frozen=True, tag=1):
     results: msgspec.Raw
 
 
-AnyReplyHead = SessionOpened | ReplyHead | Refusal | Busy | ReadReply
+AnyReplyHead = SessionOpened | ReplyHead | Deferred | Refusal | Busy | ReadReply
 
-SessionReply = SessionOpened | ReplyHead | Refusal | Busy
+SessionReply = SessionOpened | ReplyHead | Deferred | Refusal | Busy
 """The replies that belong to a session."""
 
 _decode_head = msgspec.msgpack.Decoder(AnyReplyHead).decode
@@ -49,7 +50,7 @@ def value_of(result: Result) -> bytes:
     """Return what the state machine has returned; raise `Rejected` or `CommandFailed` if it has raised."""
     if not isinstance(result, CommandFailure):
         return result
-    raise CommandFailed(result.kind) if result.kind else Rejected(result.reason)
+    raise CommandFailed(result.kind, result.reason) if result.kind else Rejected(result.reason)
 
 
 def answer_in(body: bytes) -> bytes:

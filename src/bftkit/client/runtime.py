@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 import anyio
+import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin import ClientAdmin
@@ -19,7 +20,7 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.commands import TICK_S, ClientCommands
-from bftkit.client.config import ClientSettings
+from bftkit.client.config import ClientSettings, check_query
 from bftkit.client.connector import Connector, Reachability
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
@@ -29,6 +30,7 @@ from bftkit.client.replies import answer_in, decode_reply
 from bftkit.client.session import Transmit
 from bftkit.client.session_pool import SessionPool
 from bftkit.clock import SystemClock
+from bftkit.core.epoch import Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.embedding.home import Home
@@ -37,6 +39,9 @@ from bftkit.errors import NotReady, Rejected
 from bftkit.execution.requests import Busy, ReadReply, Reason, RefusalCode
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
+
+BEHIND_RETRY_MS = 100
+"""Delay before a request is repeated at a replica that does not know of raised limits yet."""
 
 
 class ClientRuntime:
@@ -52,6 +57,9 @@ class ClientRuntime:
         quorum = self._epochs.quorum
         self._replicas = Reachability(settings.names or [f"replica {index}" for index in range(quorum.members)])
         self._sessions = SessionPool(key, domain, quorum, settings, self._replicas)
+        self.limits: Limits = settings.limits
+        """Those of the newest known epoch."""
+        self._follow_limits()
         self._tag: bytes | None = self._sessions.tag
         self._memory = ClientMemory(settings.max_pending_bytes)
         self._flush = ScheduledCall(self._flush_submitted)
@@ -162,7 +170,7 @@ class ClientRuntime:
 
     async def read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
         """Query the state machine, as `Client.read`."""
-        self._settings.check_query(request)
+        check_query(request, self.limits)
         size = len(request) + ITEM_BYTES
         self._memory.take(size)
         try:
@@ -227,6 +235,9 @@ class ClientRuntime:
         now = self._clock.now_ms()
         for payload in payloads:
             reply = decode_reply(payload)
+            if isinstance(reply, Busy) and reply.reason.code is RefusalCode.TOO_LONG:
+                # This client has checked the length, so the replica is in an earlier epoch. Others may execute it.
+                reply = msgspec.structs.replace(reply, retry_after_ms=BEHIND_RETRY_MS)
             if isinstance(reply, ReadReply):
                 self._ordered.on_reply(replica, reply, payload)
             elif isinstance(reply, Busy) and reply.nonce:
@@ -244,6 +255,7 @@ class ClientRuntime:
         """Handle a response or a notification; raises `MalformedMessage` if it cannot be used."""
         if answer.id == NOTIFICATION:
             self._epochs.on_history(replica, answer)
+            self._follow_limits()
             self._prefer_leader()
         elif answer.id == LEADERSHIP:
             self._on_leadership(replica, leads=answer.refusal is None)
@@ -251,6 +263,14 @@ class ClientRuntime:
             self._on_availability(replica, is_available=answer.refusal is None)
         else:
             self._queries.on_answer(replica, answer)
+
+    def _follow_limits(self) -> None:
+        if self._epochs.links:
+            self.use_limits(self._epochs.links[-1].config.limits)
+
+    def use_limits(self, limits: Limits) -> None:
+        """Apply the limits of a later epoch."""
+        self.limits = self._sessions.limits = limits
 
     def _on_availability(self, replica: int, *, is_available: bool) -> None:
         unavailable, now = self._sessions.avoided.unavailable, self._clock.now_ms()

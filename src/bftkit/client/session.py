@@ -3,6 +3,9 @@
 Commands are gathered into *runs*. A run is signed once, as one envelope, and is retransmitted as the same bytes, so
 each of its commands executes at most once. Methods take the time in milliseconds and return what to send to which
 replicas; the caller owns the sockets, the clock and the tasks that wait. `reply_quorum` decides when a reply counts.
+
+Replicas defer commands while the session has too many unacknowledged results. Those commands keep their sequences, and
+are signed again once all earlier ones have their outcome.
 """
 
 from abc import ABC, abstractmethod
@@ -22,6 +25,7 @@ from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.execution.requests import (
     Busy,
+    Deferred,
     OpenSession,
     Reason,
     Refusal,
@@ -34,6 +38,9 @@ from bftkit.execution.requests import (
     open_session_statement,
 )
 from bftkit.wire.auth import SigningKey
+
+RESUMED_AT_ONCE = 32
+"""Deferred runs that are sent again together. Replicas may defer all but the first once more."""
 
 
 class RunExecuted(msgspec.Struct, frozen=True, gc=False):
@@ -63,9 +70,18 @@ class NotAccepted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Split(msgspec.Struct, frozen=True):
-    """One command of the run is refused, so each is sent in a run of its own, under the same sequence as before."""
+    """The commands of the run go on in several runs, under the same sequences as before.
+
+    Either one command is refused, so each is sent alone, or the reply has results for the first commands only.
+    """
 
     parts: tuple["CommandRun", ...]
+
+    def locate(self, offset: int) -> tuple["CommandRun", int]:
+        """Return the part that has a command of the run, and its offset there."""
+        sequence = self.parts[0].first + offset
+        part = self.parts[bisect_right(self.parts, sequence, key=lambda part: part.first) - 1]
+        return part, sequence - part.first
 
 
 Outcome = RunExecuted | RunRefused | NoAnswer | NotAccepted | Split
@@ -107,7 +123,9 @@ class CommandRun(RequestInFlight, eq=False):
     is_part: bool = False
     """Whether it was split from an envelope that a replica may still order as a whole."""
     sent_at: int = 0
-    """When it was sent for the first time."""
+    """When it was sent for the first time, or after it was deferred."""
+    acknowledged: int = 0
+    """What its envelope acknowledges."""
 
     @property
     def last(self) -> int:
@@ -251,6 +269,8 @@ class ClientSession(RequestSender[CommandRun]):
         self._queue: list[CommandRun] = []
         self._runs: dict[int, CommandRun] = {}
         """Signed runs without an outcome, by first sequence."""
+        self._deferred: set[int] = set()
+        """First sequences of those among them that wait for the outcomes of earlier ones, and are not sent."""
         self._finished_ahead: dict[int, int] = {}
         """First and last sequence of the runs that finished before an earlier one."""
         self._unknown_session_at: set[int] = set()
@@ -346,14 +366,29 @@ class ClientSession(RequestSender[CommandRun]):
             return []
         if not self._runs:
             self.replicas.preferred = self.contact
-        sends: list[Transmit] = []
+        sends: list[Transmit] = self._resume(now) if self._deferred else []
+        if self._deferred:
+            return sends  # replicas would defer later runs too
         # Replicas refuse sequences beyond the window for good, so later runs wait until earlier ones are acknowledged.
         while self._queue and self._queue[0].last <= self.acknowledged + self._policy.window:
             run = self._queue.pop(0)
             sends += self._start(run, now)
         return sends
 
+    def _resume(self, now: int) -> list[Transmit]:
+        """Sign and send some deferred runs again, if all earlier ones have their outcome."""
+        sends: list[Transmit] = []
+        first = self.acknowledged + 1
+        for _ in range(RESUMED_AT_ONCE):
+            if first not in self._deferred:
+                break
+            self._deferred.remove(first)
+            sends += self._start(self._runs[first], now)
+            first = self._runs[first].last + 1
+        return sends
+
     def _start(self, run: CommandRun, now: int) -> list[Transmit]:
+        run.acknowledged = self.acknowledged
         run.data, run.sent_at, run.retry_ms = self._signed(run), now, self._timer.retry_ms
         self._runs[run.first] = run
         return self._send(run, self._next_contact(run), now)
@@ -381,6 +416,8 @@ class ClientSession(RequestSender[CommandRun]):
     def _open_requests(self) -> list[CommandRun]:
         if self.lost:
             return []
+        if self._deferred:
+            return [run for run in self._runs.values() if run.first not in self._deferred]
         return list(self._runs.values()) if self.is_open else [self._opening]
 
     def on_tick(self, now: int) -> list[Transmit]:
@@ -416,6 +453,8 @@ class ClientSession(RequestSender[CommandRun]):
                     return self._on_executed(run, reply, now)
             case Busy():
                 return self._on_busy(replica, reply, now)
+            case Deferred():
+                return self._on_deferred(replica, reply, payload, now)
             case Refusal():
                 run = self._runs.get(reply.first)
                 if run is not None and reply.count == len(run.commands) and self._accepts(run, replica, payload):
@@ -428,12 +467,37 @@ class ClientSession(RequestSender[CommandRun]):
 
     def _on_executed(self, run: CommandRun, reply: ReplyHead, now: int) -> list[Transmit]:
         results = results_of(reply)
-        if len(results) != len(run.commands):
+        if not 0 < len(results) <= len(run.commands):
             # No correct replica replies like this, so more members are faulty than the group tolerates.
             return self._finish(run, NoAnswer("the reply of the replicas cannot be decoded"), now)
         self._unknown_session_at.clear()
         self._timer.record_latency(now - run.sent_at)
+        if len(results) < len(run.commands):
+            run = self._split_off(run, len(results))
         return self._finish(run, RunExecuted(reply.height, results), now)
+
+    def _split_off(self, run: CommandRun, count: int) -> CommandRun:
+        """Return the first commands of a run as a run of their own, and defer the others."""
+        size = sum(map(len, run.commands[:count]))
+        head = self._runs[run.first] = CommandRun(self, run.first, run.commands[:count], size)
+        # The others count as sent: replicas may have executed some, and hold their results for the next reply.
+        rest = CommandRun(self, run.first + count, run.commands[count:], run.size - size, data=run.data, open_sends=1)
+        self._runs[rest.first] = rest
+        self._deferred.add(rest.first)
+        self._conclude(run, Split((head, rest)))
+        return head
+
+    def _on_deferred(self, replica: int, reply: Deferred, payload: bytes | memoryview, now: int) -> list[Transmit]:
+        run = self._runs.get(reply.first)
+        # A Byzantine replica could order an older copy again and again. That must end in a retransmission to all.
+        if run is None or (reply.count, reply.acknowledged) != (len(run.commands), run.acknowledged):
+            return []
+        if not self._accepts(run, replica, payload):
+            return []
+        # `open_sends` stays, because a copy may still be executed.
+        run.replies, run.refusals, run.sent_to = {}, {}, set()
+        self._deferred.add(run.first)
+        return self.flush(now)
 
     def _on_refused(self, run: CommandRun, refusal: Refusal, now: int) -> list[Transmit]:
         # The whole envelope that a part was split from may have been executed before the part was refused.
@@ -444,6 +508,8 @@ class ClientSession(RequestSender[CommandRun]):
     def _finish(self, run: CommandRun, outcome: Outcome, now: int) -> list[Transmit]:
         """Set the outcome of a signed run, and send what the window has room for now."""
         del self._runs[run.first]
+        if self._deferred:
+            self._deferred.discard(run.first)
         self._finished_ahead[run.first] = run.last
         # Runs finish in any order, but replicas delete the results of every sequence up to `acknowledged`.
         while self.acknowledged + 1 in self._finished_ahead:
@@ -460,7 +526,7 @@ class ClientSession(RequestSender[CommandRun]):
 
     def _on_busy(self, replica: int, busy: Busy, now: int) -> list[Transmit]:
         run = self._runs.get(busy.first) if self.is_open else self._opening
-        if run is None or busy.session != self.id or self.lost:
+        if run is None or busy.session != self.id or self.lost or run.first in self._deferred:
             return []
         if busy.count not in (0, len(run.commands)):
             return []  # A late refusal of the envelope that this run was split from.

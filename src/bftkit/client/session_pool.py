@@ -9,6 +9,7 @@ from bftkit.client.repeated import EarlierSession
 from bftkit.client.replies import SessionReply
 from bftkit.client.retry_policy import AvoidedReplicas, refusal_error, reopening_pause_ms
 from bftkit.client.session import ClientSession, CommandRun, Transmit
+from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady
 from bftkit.execution.requests import SessionId, SessionOpened
@@ -32,6 +33,8 @@ class SessionPool:
         self._domain = domain
         self._quorum = quorum
         self._settings = settings
+        self.limits: Limits = settings.limits
+        """Those of the newest epoch that the client knows."""
         self._reachability = reachability
         self.avoided: AvoidedReplicas = AvoidedReplicas()
         """The replicas that all sessions avoid; call `on_availability` after a change of the unavailable ones."""

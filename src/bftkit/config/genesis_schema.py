@@ -11,6 +11,7 @@ from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import Limits, Operators
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
 from bftkit.core.leader_schedule import MAX_WEIGHT
+from bftkit.core.limits import HIGHEST
 from bftkit.core.membership import Member, name_problem
 from bftkit.core.public_key import public_key_problem
 
@@ -102,7 +103,7 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[limits]`: bounds on commands, batches and client sessions."""
+    """`[limits]`: bounds on commands, batches, client sessions, rows, results and answers in the first epoch."""
 
     max_command_bytes: Annotated[int, key("Longest command, in bytes.", CLUSTER_CHANGE, ge=1, le=1 << 26)] = (
         _LIMITS.max_command_bytes
@@ -119,7 +120,7 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
             "Client sessions that are kept. When there are more, the least recently used one is dropped.",
             CLUSTER_CHANGE,
             ge=1,
-            le=10_000_000,
+            le=HIGHEST["max_sessions"],
         ),
     ] = _LIMITS.max_sessions
     session_window: Annotated[
@@ -128,16 +129,31 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     session_reply_bytes: Annotated[
         int,
         key(
-            "Results that are kept for each client session, to answer a repeated command, in bytes.",
+            "Results that a client session has not acknowledged, in bytes, from which on its further commands wait.",
             CLUSTER_CHANGE,
             ge=1024,
-            le=1 << 30,
+            le=HIGHEST["session_reply_bytes"],
         ),
     ] = _LIMITS.session_reply_bytes
     open_batches: Annotated[
         int,
         key("Batches of one member that may be under way. Long links need more.", CLUSTER_CHANGE, ge=1, le=16),
     ] = _LIMITS.open_batches
+    max_key_bytes: Annotated[
+        int, key("Longest key of a row, in bytes.", CLUSTER_CHANGE, ge=64, le=HIGHEST["max_key_bytes"])
+    ] = _LIMITS.max_key_bytes
+    max_row_bytes: Annotated[
+        int,
+        key(
+            "Longest row or plain field of a typed class, in bytes.", CLUSTER_CHANGE, ge=64, le=HIGHEST["max_row_bytes"]
+        ),
+    ] = _LIMITS.max_row_bytes
+    max_result_bytes: Annotated[
+        int, key("Longest result of a command, in bytes.", CLUSTER_CHANGE, ge=1024, le=HIGHEST["max_result_bytes"])
+    ] = _LIMITS.max_result_bytes
+    max_answer_bytes: Annotated[
+        int, key("Longest answer to a query, in bytes.", CLUSTER_CHANGE, ge=1024, le=HIGHEST["max_answer_bytes"])
+    ] = _LIMITS.max_answer_bytes
 
     def limits(self) -> Limits:
         """Return these limits as the replica takes them."""

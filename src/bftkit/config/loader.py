@@ -46,12 +46,12 @@ from bftkit.config.toml_positions import KeyPath
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import canonical
+from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.errors import ConfigurationError, UnsupportedFormat
 from bftkit.storage.existing import check_folder
 from bftkit.storage.plain_file import private_file_problem, reading_files
-from bftkit.wire.framing import CAPS, FrameType
 
 __all__ = [
     "AuditSection",
@@ -88,10 +88,6 @@ NODE_FILE = "bftkit.toml"
 """The configuration of one node, in its folder."""
 RETIRED_FILE = f"{NODE_FILE}.removed"
 """The name of that file once the node has left its cluster."""
-ENVELOPE_BYTES = 256
-"""The most that a client request and a batch add to a single command."""
-LONGEST_BATCH_BYTES = min(CAPS[FrameType.BODY] - 4096, CAPS[FrameType.REQUEST] - 4096)
-"""The longest encoded batch that fits into one frame together with its header."""
 GENESIS_FILE = "genesis.toml"
 """The configuration of the group, the same for all members."""
 
@@ -257,21 +253,9 @@ def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> Gene
             # Only valid members and options can be converted to what the engine expects.
             _check_membership(file, members, engine, values["engine_options"], limits)
         check_schedule(file, values, engines, engine, len(members))
-    for name, message in limits_problems(limits.max_command_bytes, limits.max_batch_bytes):
+    for name, message in limits_problems(limits):
         file.note(("limits", name), message)
     return msgspec.convert(values, GenesisConfig) if _errors(problems) == before else None
-
-
-def limits_problems(max_command_bytes: int, max_batch_bytes: int) -> list[tuple[str, str]]:
-    """Return which limits allow a batch too long for a frame, or a command too long for a batch: name and message."""
-    problems: list[tuple[str, str]] = []
-    if max_batch_bytes > LONGEST_BATCH_BYTES:
-        message = f"a batch is sent in one frame, which holds at most {LONGEST_BATCH_BYTES} bytes of it"
-        problems.append(("max_batch_bytes", message))
-    if max_command_bytes + ENVELOPE_BYTES > min(max_batch_bytes, LONGEST_BATCH_BYTES):
-        message = f"the longest command does not fit into the longest batch, with {ENVELOPE_BYTES} bytes around it"
-        problems.append(("max_command_bytes", message))
-    return problems
 
 
 def _check_duplicates(file: ConfigFile, members: Sequence[Values]) -> None:

@@ -10,6 +10,7 @@ from hashlib import sha256
 
 import msgspec
 
+from bftkit.core.epoch import Limits
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
 
 REF_BYTES = 101
@@ -99,6 +100,8 @@ class CommittedBatch(msgspec.Struct, frozen=True, gc=False):
     """Public key of each client, with the number of its successive commands; empty if the clients do not matter."""
     application_version: int = 1
     """Version of the application that is in force."""
+    limits: Limits = Limits()
+    """The limits that are in force."""
 
 
 _SHORTEST_COMMAND_BYTES = 2

@@ -11,10 +11,13 @@ from bftkit.core.quorum import FaultModel
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Limits that must be equal on all replicas, because they decide which commands and batches are valid."""
+    """Limits that must be equal on all replicas, because they decide what is valid and what a command returns.
+
+    `bftkit.core.limits` has the rules between them, and says which of them a reconfiguration can raise.
+    """
 
     max_command_bytes: int = 65_536
-    """Maximum length of a command."""
+    """Maximum length of a command, and of a query."""
     max_batch_bytes: int = 524_288
     """Maximum length of a batch's blob."""
     checkpoint_interval: int = 128
@@ -24,9 +27,17 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     session_window: int = 65_536
     """How far the sequence numbers of a session may run ahead of the last result that the client acknowledged."""
     session_reply_bytes: int = 4_194_304
-    """Bytes of results stored for one session until its client acknowledges them."""
+    """Bytes of unacknowledged results of one session from which on its further commands are deferred."""
     open_batches: int = 6
     """Batches of one member that may wait for their decision or their execution."""
+    max_key_bytes: int = 4_096
+    """Maximum length of the encoded key of a row, with the name of its table."""
+    max_row_bytes: int = 8_388_608
+    """Maximum length of an encoded row, or plain field, of a typed class."""
+    max_result_bytes: int = 16_777_216
+    """Maximum length of the result of a command."""
+    max_answer_bytes: int = 16_777_216
+    """Maximum length of the answer to a query."""
 
 
 class Operators(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -5,7 +5,8 @@ verify their signatures under a checkpoint that covers the batch, and verify the
 that batch. It needs no node and no engine.
 
 The proof shows that the group ordered the command, not what effect it had. A repeated command stands in the log more
-than once and executes only the first time, and a client may sign commands for a session that is not its own.
+than once and executes once at most, a deferred one executes at a later height or never, and a client
+may sign commands for a session that is not its own.
 """
 
 from collections.abc import Iterator

@@ -6,12 +6,15 @@ from contextvars import ContextVar
 
 import msgspec
 
+from bftkit.core.epoch import Limits
+
 
 class CommandContext(msgspec.Struct, frozen=True, gc=False):
-    """The client that submitted a command, and the version of the application that is in force."""
+    """The client that submitted a command, and the version of the application and the limits in force."""
 
     client: bytes
     application_version: int
+    limits: Limits = Limits()
 
 
 _current: ContextVar[CommandContext | None] = ContextVar("bftkit_command", default=None)
@@ -24,6 +27,10 @@ def caller() -> bytes:
     a command, in queries too.
     """
     return command_context().client
+
+
+current_context = _current.get
+"""Returns the context of the command that is executed now; None outside a command."""
 
 
 def application_version() -> int | None:

@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 
 from bftkit.core.batch import BatchRef, CommittedBatch
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import SignedBytes, VerifySignature
@@ -33,7 +33,7 @@ from bftkit.execution.requests import (
     SignedCommands,
     client_domain,
     decode_batch,
-    has_longer_command,
+    length_problem,
     open_batch,
     request_claims,
 )
@@ -46,7 +46,7 @@ from bftkit.execution.state_machine import (
     application_name,
     supported_version,
 )
-from bftkit.execution.user_code import CommandRunner, ReportFailure, call
+from bftkit.execution.user_code import ClientRun, CommandRunner, ReportFailure, call
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, decode_control
 from bftkit.state.rows import Rows
 from bftkit.state.stream import Trees
@@ -74,16 +74,14 @@ class _Accepted(msgspec.Struct, gc=False):
 
     session: Session
     envelope: SignedCommands
-    start: int
-    """Index of its first command among those of the batch."""
+    commands: list[bytes]
 
 
 # Msgspec copies these empty defaults for each instance, so batches do not share them.
 class _CurrentBatch(msgspec.Struct):
-    """The commands accepted so far from the batch that is being executed."""
+    """The envelopes accepted so far from the batch that is being executed."""
 
     height: int
-    commands: list[bytes] = []
     accepted_runs: dict[SessionId, list[tuple[int, int]]] = {}
     """For each session the accepted runs of sequences, as (first, last): disjoint and ascending."""
 
@@ -113,7 +111,9 @@ class Executor:
         """
         self.application = application
         """The user's state machine. No other part of the node calls it during `execute`."""
+        self._first_limits = (first or genesis).config.limits
         self._limits = genesis.config.limits
+        """Those of the batch that was executed last, which `sessions` has too."""
         self.runner: CommandRunner = CommandRunner(application, skip, report)
         """Executes the commands."""
         self._observer = observer
@@ -152,6 +152,11 @@ class Executor:
         """
         return self.changes.state.application_version
 
+    @property
+    def limits(self) -> Limits:
+        """Return the limits for the next batch and for queries. They follow from the log, as the version does."""
+        return self.changes.state.limits or self._first_limits
+
     def require_version(self, changes: ChangeState) -> None:
         """Raise ConfigurationError if a state, given by its pending reconfigurations, needs a later version."""
         needed, supported = changes.application_version, supported_version(self.application)
@@ -164,7 +169,8 @@ class Executor:
         # Abandoned epochs have no height of their own, so `execute` cannot notice their end. The fallback changes the
         # engine alone.
         if epoch > self.changes.state.epoch:
-            self.changes = ChangeStateMachine(ChangeState(epoch, application_version=self.application_version))
+            state = ChangeState(epoch, application_version=self.application_version, limits=self.limits)
+            self.changes = ChangeStateMachine(state)
 
     def execute(
         self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool = False
@@ -193,6 +199,9 @@ class Executor:
         return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
 
     def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
+        if (limits := self.limits) is not self._limits:
+            self._limits = limits
+            self.sessions.use_limits(limits)
         requests = open_batch(blob, ref.count)
         # All signatures come before the first command. Those of sessions that are not open cannot be verified.
         claims = (
@@ -218,13 +227,8 @@ class Executor:
                 answers[index] = self._open_session(request, height, index)
             else:
                 reads.append((index, request))
-        clients = tuple([(entry.session.public_key, entry.envelope.count) for _, entry in accepted])
-        results = self._apply(height, batch.commands, clients) if batch.commands else []
-        for index, entry in accepted:
-            envelope = entry.envelope
-            own_results = tuple(results[entry.start : entry.start + envelope.count])
-            reply = self.sessions.finish(entry.session, envelope.first, height, own_results)
-            answers[index] = Answer(entry.session.public_key, reply, entry.session.nonce[-TAG_BYTES:])
+        if accepted:
+            self._apply(height, accepted, answers)
         for index, answer in self._read(height, reads) if reads else ():
             answers[index] = answer
         return [answer for answer in answers if answer is not None]
@@ -234,7 +238,7 @@ class Executor:
 
         Reads do not change the state.
         """
-        batch = BatchReads(self.runner, height, self._limits.max_command_bytes, self.sessions.last_height)
+        batch = BatchReads(self.runner, height, self._limits, self.sessions.last_height)
         answered: set[tuple[bytes, bytes]] = set()
         for index, request in reads:
             identity = request.public_key, request.nonce
@@ -261,8 +265,7 @@ class Executor:
             return None
         first, count = envelope.first, envelope.count
         runs = batch.accepted_runs.setdefault(session.id, [])
-        # Before `sessions.admit`: the first envelope is marked as executed there but has no results yet, so the
-        # repetition would be refused for good.
+        # Before `sessions.admit`: the first envelope is not marked as executed there yet.
         if _overlaps(runs, first, first + count - 1):
             # A repetition within this batch. The first envelope is answered at the end of the batch.
             return None
@@ -274,32 +277,43 @@ class Executor:
             # The sequences stay unused, so the client may send other commands with them.
             return Answer(
                 session.public_key,
-                Refusal(session.id, first, count, Reason.invalid(problem)),
+                Refusal(session.id, first, count, problem),
                 session.nonce[-TAG_BYTES:],
             )
         insort(runs, (first, first + count - 1))
-        self.sessions.begin(session, first, count, envelope.acknowledged, batch.height)
-        start = len(batch.commands)
-        batch.commands.extend(commands)
-        return _Accepted(session, envelope, start)
+        self.sessions.begin(session, first, envelope.acknowledged, batch.height)
+        return _Accepted(session, envelope, commands)
 
-    def _commands_problem(self, envelope: SignedCommands, commands: list[bytes]) -> str | None:
+    def _commands_problem(self, envelope: SignedCommands, commands: list[bytes]) -> Reason | None:
         if len(commands) != envelope.count:
-            return "the envelope does not hold as many commands as it says"
-        longest = self._limits.max_command_bytes
-        if has_longer_command(envelope, commands, longest):
-            return f"a command is longer than {longest} bytes"
-        return None
+            return Reason.invalid("the envelope does not hold as many commands as it says")
+        return length_problem(envelope, commands, self._limits)
 
-    def _apply(self, height: int, commands: list[bytes], clients: tuple[tuple[bytes, int], ...]) -> list[Result]:
-        batch = CommittedBatch(self.changes.state.epoch, height, commands, clients, self.application_version)
-        results = self.runner.run(batch)
-        self.applied += len(commands)
+    def _apply(self, height: int, accepted: list[tuple[int, _Accepted]], answers: list[Answer | None]) -> None:
+        """Execute the accepted envelopes as far as the budgets of their sessions allow, and fill in their answers."""
+        sessions, version = self.sessions, self.application_version
+        results: list[Result] = []
+        executed: list[bytes] = []
+        clients: list[tuple[bytes, int]] = []
+
+        def runs() -> Iterator[ClientRun]:
+            for index, entry in accepted:
+                session, envelope, start = entry.session, entry.envelope, len(results)
+                yield session.public_key, entry.commands, sessions.room(session, envelope.first)
+                own = tuple(results[start:])
+                reply = sessions.finish(session, envelope.first, envelope.count, envelope.acknowledged, height, own)
+                answers[index] = Answer(session.public_key, reply, session.nonce[-TAG_BYTES:])
+                if self._observer is not None and own:
+                    executed.extend(entry.commands[: len(own)])
+                    clients.append((session.public_key, len(own)))
+
+        self.runner.run_within(height, version, self._limits, runs(), results)
+        self.applied += len(results)
         if self.rows is not None:
             self.results = sha256(self.results + canonical(results)).digest()
-        if self._observer is not None:
+        if self._observer is not None and results:
+            batch = CommittedBatch(self.changes.state.epoch, height, executed, tuple(clients), version, self._limits)
             self._observer.executed(batch, results)
-        return results
 
     def roots(self) -> tuple[bytes, bytes]:
         """Return the state root at the current height, and the common root of sessions and pending reconfigurations."""

@@ -5,15 +5,16 @@ accepts an answer that enough replicas return in equal bytes. So every answer he
 contains no text of an exception.
 """
 
+from bftkit.core.epoch import Limits
 from bftkit.core.ids import PUBLIC_KEY_BYTES
+from bftkit.core.limits import excess
 from bftkit.execution.requests import ReadReply, ReadRequest, Reason, RefusalCode, Result
-from bftkit.execution.sessions import MAX_RESULTS_BYTES, NONCE_BYTES
+from bftkit.execution.sessions import NONCE_BYTES
 from bftkit.execution.user_code import CommandRunner
 
 MAX_ANSWERS_BYTES = 4 * 1024 * 1024
-"""Maximum length of all answers for the reads of one batch together; one batch may hold thousands of reads."""
+"""Length of the answers of one batch from which on its further reads do not run; it may hold a thousand."""
 
-ANSWER_TOO_LARGE = Reason.invalid("the answer is larger than a reply may be")
 CROWDED = Reason(RefusalCode.OVERLOADED, "the other reads of this batch took all the room for answers")
 """The one refusal after which the client may try again, with another nonce."""
 
@@ -23,15 +24,22 @@ def is_well_formed(request: ReadRequest) -> bool:
     return len(request.public_key) == PUBLIC_KEY_BYTES and len(request.nonce) == NONCE_BYTES
 
 
+def answer_problem(answer: Result, limits: Limits) -> Reason | None:
+    """Return the reason to withhold an answer that is too large, else None."""
+    if isinstance(answer, bytes) and len(answer) > limits.max_answer_bytes:
+        return Reason.invalid(excess("the answer", len(answer), limits, "max_answer_bytes"))
+    return None
+
+
 class BatchReads:
     """Answers the reads of one batch, within one budget of bytes."""
 
-    def __init__(self, runner: CommandRunner, height: int, max_request_bytes: int, changed_at: int = 0) -> None:
+    def __init__(self, runner: CommandRunner, height: int, limits: Limits, changed_at: int = 0) -> None:
         """`changed_at` is the last height at which a command may have changed the state."""
         self._changed_at = changed_at
         self._runner = runner
         self._height = height
-        self._max_request_bytes = max_request_bytes
+        self._limits = limits
         # Every replica answers the reads in the order of the batch. So the budget ends at the same read everywhere, and
         # the answers stay equal.
         self._room = MAX_ANSWERS_BYTES
@@ -42,10 +50,7 @@ class BatchReads:
         Only an error of the database is raised: the batch is executed already.
         """
         answer, problem = self._ask(request.request)
-        if problem is None and len(answer) > MAX_RESULTS_BYTES:
-            problem = ANSWER_TOO_LARGE
-        elif problem is None and len(answer) > self._room:
-            problem = CROWDED
+        problem = problem or answer_problem(answer, self._limits)
         if problem is not None:
             return ReadReply(request.nonce, self._height, b"", problem)
         self._room -= len(answer)
@@ -54,8 +59,8 @@ class BatchReads:
     def _ask(self, request: bytes | None) -> tuple[Result, Reason | None]:
         if request is None:
             return b"%d" % self._changed_at, None
-        if len(request) > self._max_request_bytes:
-            return b"", Reason.invalid(f"a query is longer than {self._max_request_bytes} bytes")
-        if not self._room:  # do not even run the query
+        if len(request) > self._limits.max_command_bytes:
+            return b"", Reason.too_long("a query", len(request), self._limits)
+        if self._room <= 0:
             return b"", CROWDED
         return self._runner.query(request, self._height), None

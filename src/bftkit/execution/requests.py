@@ -15,8 +15,9 @@ from typing import Annotated
 
 import msgspec
 
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import canonical
+from bftkit.core.limits import excess
 from bftkit.core.statement import SignedBytes
 
 SessionId = tuple[int, int]
@@ -77,7 +78,7 @@ class RefusalCode(IntEnum):
     UNCHECKABLE = 1
     """The state machine's `check` raised another exception than `Rejected`."""
     EXECUTED = 2
-    """The commands were executed before, but their results are deleted or too large for a reply."""
+    """The commands were executed before, and their client has acknowledged the results."""
     READS_ARE_ORDERED = 3
     """A replica of this engine cannot know whether its own state is recent: the read must go through the log."""
     OVERLOADED = 4
@@ -94,6 +95,8 @@ class RefusalCode(IntEnum):
     """Made by the client: the replica has not answered in time."""
     NOT_DIALLED = 10
     """Made by the client: it could not even connect to the replica's port."""
+    TOO_LONG = 15
+    """The request is longer than the limits of the replica's epoch allow."""
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -112,6 +115,11 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         """Return a reason for which this replica cannot serve a request now."""
         return cls(RefusalCode.UNAVAILABLE, text)
 
+    @classmethod
+    def too_long(cls, what: str, size: int, limits: Limits, setting: str = "max_command_bytes") -> "Reason":
+        """Return the reason for which a request is refused that exceeds a limit."""
+        return cls(RefusalCode.TOO_LONG, excess(what, size, limits, setting))
+
     @property
     def is_temporary(self) -> bool:
         """Return whether another replica, or this one later, may serve the same request."""
@@ -119,7 +127,13 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 # An unknown session is not among them: the replica may lag behind the one that opened it.
-_FINAL = (RefusalCode.INVALID, RefusalCode.UNCHECKABLE, RefusalCode.EXECUTED, RefusalCode.READS_ARE_ORDERED)
+_FINAL = (
+    RefusalCode.INVALID,
+    RefusalCode.TOO_LONG,
+    RefusalCode.UNCHECKABLE,
+    RefusalCode.EXECUTED,
+    RefusalCode.READS_ARE_ORDERED,
+)
 
 OVERLOADED = Reason(RefusalCode.OVERLOADED, "overloaded")
 UNKNOWN_SESSION = Reason(RefusalCode.UNKNOWN_SESSION, "the session is not known")
@@ -144,7 +158,7 @@ class CommandFailure(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     kind: str
     """Name of the exception's type; empty for `Rejected`."""
     reason: str = ""
-    """The reason that a `Rejected` gives."""
+    """The reason that a `Rejected` gives, or the limit that a result has exceeded."""
 
     @property
     def exception(self) -> str:
@@ -161,13 +175,30 @@ Result = bytes | CommandFailure
 
 
 class Reply(ReplyMessage, frozen=True, tag=1):
-    """Results of an envelope, one for each command, and the height of the batch in which it was executed."""
+    """Results of an envelope, and the height of the batch in which it was executed.
+
+    There are fewer than `count`, and at least one, if they have reached the session's budget. The client then sends the
+    other commands in an envelope of their own, under the same sequences.
+    """
 
     session: SessionId
     first: int
     count: int
     height: int
     results: tuple[Result, ...]
+
+
+class Deferred(ReplyMessage, frozen=True, tag=7):
+    """No command of an envelope was executed this time: the client must acknowledge earlier results first.
+
+    It then signs the envelope again. A copy of the old one may still be executed in place of that.
+    """
+
+    session: SessionId
+    first: int
+    count: int
+    acknowledged: int
+    """That of the envelope, so that the client can ignore what replicas say about an older copy."""
 
 
 class Refusal(ReplyMessage, frozen=True, tag=2):
@@ -180,7 +211,7 @@ class Refusal(ReplyMessage, frozen=True, tag=2):
 
     @property
     def executed(self) -> bool:
-        """Return whether the commands were executed before, but their results are deleted or too large for a reply."""
+        """Return whether the commands were executed before, and their results are acknowledged and deleted."""
         return self.reason.code is RefusalCode.EXECUTED
 
 
@@ -218,7 +249,7 @@ def missing_session_problem(session: SessionId, executed: int) -> Reason:
     return UNKNOWN_SESSION if session[0] <= executed else SESSION_NOT_OPEN_YET
 
 
-AnyReply = SessionOpened | Reply | Refusal | Busy | ReadReply
+AnyReply = SessionOpened | Reply | Deferred | Refusal | Busy | ReadReply
 """Every kind of reply; the codec's union."""
 
 _result: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
@@ -294,8 +325,9 @@ def request_claims(
 def request_key(request: AnyRequest) -> bytes:
     """Return bytes that identify a request, so that a replica does not put the same one into two batches."""
     if isinstance(request, SignedCommands):
-        # The commands are not part of the key: of two envelopes with the same sequences only one can execute.
-        return canonical((request.session, request.first, request.count))
+        # The commands are not part of the key: of two envelopes with the same sequences only one can execute. But one
+        # that acknowledges more may execute where the other is deferred.
+        return canonical((request.session, request.first, request.count, request.acknowledged))
     kind = b"o" if isinstance(request, OpenSession) else b"r"
     return kind + request.public_key + request.nonce
 
@@ -330,10 +362,13 @@ def open_batch(blob: bytes | memoryview, count: int) -> list[tuple[AnyRequest, l
     return list(zip(requests, commands, strict=True)) if held == count else []
 
 
-def has_longer_command(envelope: SignedCommands, commands: list[bytes], longest: int) -> bool:
-    """Return whether one of an envelope's decoded commands has more than `longest` bytes."""
+def length_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:
+    """Return the reason to refuse an envelope if one of its decoded commands is too long, else None."""
     # Most envelopes are so short as a whole that their commands need not be looked at.
-    return len(envelope.commands) > longest and max(map(len, commands), default=0) > longest
+    if len(envelope.commands) <= limits.max_command_bytes:
+        return None
+    longest = max(map(len, commands), default=0)
+    return Reason.too_long("a command", longest, limits) if longest > limits.max_command_bytes else None
 
 
 def decode_commands(commands: msgspec.Raw | bytes) -> list[bytes]:

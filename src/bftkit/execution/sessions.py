@@ -1,7 +1,11 @@
 """Client sessions, which make each command execute at most once.
 
-The executor passes each envelope through three calls: `SessionTable.admit` decides whether to execute it, `begin` marks
-its sequences as executed before any command runs, `finish` stores the results for a repeated request.
+The executor passes each envelope through four calls: `SessionTable.admit` decides whether to execute it, `begin` takes
+its acknowledgement, `room` says how many bytes of results it may add, and `finish` marks the sequences that were
+executed and stores their results for a repeated request.
+
+A result stays until its client acknowledges it. So the budget for results stops commands before they run, and the
+client sends them again (decision 0069).
 
 The table is part of the replicated state, so every rule here depends on the log alone. Memory is bounded by the number
 of sessions, by a window of sequences in each session, and by a budget for stored results.
@@ -15,7 +19,7 @@ import msgspec
 
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import Reason, Refusal, RefusalCode, Reply, Result, SessionId
+from bftkit.execution.requests import Deferred, Reason, Refusal, RefusalCode, Reply, Result, SessionId
 
 NONCE_BYTES = 16
 """Length of the nonces in client requests."""
@@ -23,19 +27,8 @@ NONCE_BYTES = 16
 TAG_BYTES = 8
 """Length of the end that all nonces of one client share. Members route replies by it; it is not part of any rule."""
 
-MAX_RESULTS_BYTES = 900 * 1024
-"""Maximum length of the encoded results of one envelope, since a reply must fit into one frame of 1 MiB."""
-
-TOO_LARGE = Reason(RefusalCode.EXECUTED, "executed, but the results are larger than a reply may be")
-"""Reason of a refusal if the results do not fit into a reply."""
-
-_RESULT_OVERHEAD_BYTES = 5
-"""Maximum length of the msgpack header of one result."""
-
-_KEPT_OVERHEAD_BYTES = 8
-"""What a kept result counts beyond its length. Otherwise any number of empty results would fit into the budget."""
-_KEPT_AFTER_SHEDDING = 3, 4
-"""Deleting results beyond the budget goes on down to 3/4 of it, so that not every envelope causes a deletion."""
+RESULT_OVERHEAD_BYTES = 8
+"""What a result counts beyond its length. Otherwise any number of empty results would fit into the budget."""
 
 
 # These Structs are encoded in snapshots and hashed for the sessions root. Another order of fields would give this
@@ -45,10 +38,8 @@ class _Kept(msgspec.Struct, array_like=True, gc=False):
 
     count: int
     height: int
-    results: tuple[Result, ...] | None
-    """None if they were deleted to stay within the budget, or never stored."""
-    too_large: bool = False
-    """Whether the results were never stored because no reply could hold them."""
+    results: tuple[Result, ...]
+    """Those of its first commands, or of all."""
 
 
 class Session(msgspec.Struct, array_like=True):
@@ -67,6 +58,8 @@ class Session(msgspec.Struct, array_like=True):
     """Executed envelopes above `low`, by their first sequence."""
     kept_bytes: int = 0
     """Length of all stored results."""
+    deferred: int = 0
+    """The highest sequence that the budget has stopped. Until it is acknowledged, no envelope overtakes another."""
 
 
 class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -80,6 +73,7 @@ class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True
     executed: bytes
     kept: list[tuple[int, _Kept]]
     kept_bytes: int
+    deferred: int
 
 
 _stored = msgspec.msgpack.Decoder(list[_StoredSession])
@@ -166,6 +160,11 @@ class SessionTable:
         self.last_height: int = 0
         """The last height at which a session was opened or used."""
 
+    def use_limits(self, limits: Limits) -> None:
+        """Apply the limits of another epoch."""
+        self._limits = limits
+        self._eviction = EvictionOrder(limits.max_sessions, self._sessions.values())
+
     def __len__(self) -> int:
         return len(self._sessions)
 
@@ -219,45 +218,62 @@ class SessionTable:
         # first one may be at or below `low` already.
         kept = session.kept.get(first)
         if kept is not None and kept.count == count:
-            if kept.too_large:
-                return Refusal(session.id, first, count, TOO_LARGE)
-            if kept.results is None:
-                return refuse("executed earlier; the results are no longer kept", RefusalCode.EXECUTED)
             return Reply(session.id, first, count, kept.height, kept.results)
         if first <= session.low:
             return refuse("executed and acknowledged earlier, or below the window", RefusalCode.EXECUTED)
         # Use what this envelope acknowledges, not `low`: that rises later, and a refused envelope must never execute.
         if first + count - 1 > min(acknowledged, first - 1) + self._limits.session_window:
-            return refuse("the sequences are beyond the session's window")
+            ahead, window = first + count - 1 - min(acknowledged, first - 1), self._limits.session_window
+            return refuse(f"the sequences are beyond the session's window: {ahead:,}, and session_window is {window:,}")
         if session.executed >> (first - session.low - 1) & ((1 << count) - 1):
             return refuse("some of the sequences were executed in another envelope")
         return None
 
-    def begin(self, session: Session, first: int, count: int, acknowledged: int, height: int) -> None:
-        """Mark an admitted run of sequences as executed, before any of its commands runs."""
-        # `low` rises first, so that the bits above it never span more than the window.
+    def begin(self, session: Session, first: int, acknowledged: int, height: int) -> None:
+        """Take the acknowledgement of an admitted envelope, before any command of its batch runs."""
         # A client cannot have the results of commands that it is only sending now.
         self._acknowledge(session, min(acknowledged, first - 1))
         self.last_height = session.last_height = height
-        session.executed |= ((1 << count) - 1) << (first - session.low - 1)
         self._touch(session.id)
 
-    def finish(self, session: Session, first: int, height: int, results: tuple[Result, ...]) -> Reply | Refusal:
-        """Store the results of an executed run, for repeated requests; return the reply.
+    def room(self, session: Session, first: int) -> int:
+        """Return the bytes of results from which on no further command of an envelope may run; 0 if none may."""
+        room, before = self._limits.session_reply_bytes - session.kept_bytes, first - session.low - 1
+        if before <= 0:
+            # The client cannot acknowledge later results before it has this one, so one command runs in any case.
+            return room if room > 0 else 1
+        if session.deferred > session.low and ~session.executed & ((1 << before) - 1):
+            return 0
+        return room if room > 0 else 0
 
-        If no reply can hold the results, return a refusal, now and for each repetition.
+    def finish(
+        self, session: Session, first: int, count: int, acknowledged: int, height: int, results: tuple[Result, ...]
+    ) -> Reply | Deferred:
+        """Mark the first commands of an envelope as executed and store their results; return the reply.
+
+        The sequences without a result stay unused.
         """
-        count, length = len(results), sum(map(len, results))
-        too_large = length + _RESULT_OVERHEAD_BYTES * count > MAX_RESULTS_BYTES
-        if first + count - 1 > session.low:  # else its client has acknowledged it already
-            session.kept[first] = _Kept(count, height, None if too_large else results, too_large)
-            session.kept_bytes += 0 if too_large else length + _KEPT_OVERHEAD_BYTES * count
-            # This deletes results only. Without the marks in `executed`, a repeated envelope would execute again.
-            self._shed(session)
+        done = len(results)
         self._touch(session.id)
-        if too_large:
-            return Refusal(session.id, first, count, TOO_LARGE)
-        return Reply(session.id, first, count, height, results)
+        if done < count:
+            session.deferred = max(session.deferred, first + count - 1)
+            if not done:
+                return Deferred(session.id, first, count, acknowledged)
+        # A later envelope of this batch may have acknowledged some of the sequences already.
+        before, marks = first - session.low - 1, (1 << done) - 1
+        session.executed |= marks << before if before >= 0 else marks >> -before
+        size, budget = _size(results), self._limits.session_reply_bytes
+        # `apply_batch` is not interrupted, so its results may fill several replies. Each is kept as that of the
+        # envelope in which the client will send its commands again.
+        parts = [results] if size <= budget else _cut(results, budget)
+        reply = Reply(session.id, first, count, height, parts[0])
+        for part in parts:
+            done = len(part)
+            if first + done - 1 > session.low:
+                session.kept[first] = _Kept(count, height, part)
+                session.kept_bytes += size if part is results else _size(part)
+            first, count = first + done, count - done
+        return reply
 
     def _acknowledge(self, session: Session, acknowledged: int) -> None:
         """Raise `low` to the last sequence whose result the client has. It will never send the missing ones below."""
@@ -265,23 +281,8 @@ class SessionTable:
             return
         session.executed >>= acknowledged - session.low
         session.low = acknowledged
-        for first in [first for first, kept in session.kept.items() if first + kept.count - 1 <= acknowledged]:
-            session.kept_bytes -= _size(session.kept.pop(first))
-
-    def _shed(self, session: Session) -> None:
-        """Delete the results of the lowest sequences beyond the budget; these sequences stay marked as executed."""
-        budget = self._limits.session_reply_bytes
-        if session.kept_bytes <= budget:
-            return
-        share, whole = _KEPT_AFTER_SHEDDING
-        # Every replica must delete the same results, because the root covers them. The order of insertion will not do:
-        # it is another one after a restore.
-        for first in sorted(session.kept):
-            kept = session.kept[first]
-            session.kept_bytes -= _size(kept)
-            kept.results = None
-            if session.kept_bytes * whole <= budget * share:
-                return
+        for first in [first for first, kept in session.kept.items() if first + len(kept.results) - 1 <= acknowledged]:
+            session.kept_bytes -= _size(session.kept.pop(first).results)
 
     def _touch(self, session: SessionId) -> None:
         self._digests.pop(session, None)
@@ -340,6 +341,7 @@ class SessionTable:
                 int.from_bytes(entry.executed, "little"),
                 dict(entry.kept),
                 entry.kept_bytes,
+                entry.deferred,
             )
             for entry in stored
         }
@@ -359,8 +361,19 @@ def _are_distinct(stored: list[_StoredSession]) -> bool:
     return len(ids) == len(openers) == len(stored)
 
 
-def _size(kept: _Kept) -> int:
-    return 0 if kept.results is None else sum(map(len, kept.results)) + _KEPT_OVERHEAD_BYTES * kept.count
+def _size(results: tuple[Result, ...]) -> int:
+    return sum(map(len, results)) + RESULT_OVERHEAD_BYTES * len(results)
+
+
+def _cut(results: tuple[Result, ...], budget: int) -> list[tuple[Result, ...]]:
+    """Return the results in parts, each of which ends with the result that reaches the budget."""
+    parts, start, size = [], 0, 0
+    for end, result in enumerate(results, 1):
+        size += len(result) + RESULT_OVERHEAD_BYTES
+        if size >= budget or end == len(results):
+            parts.append(results[start:end])
+            start, size = end, 0
+    return parts
 
 
 def _store(session: Session) -> _StoredSession:
@@ -375,4 +388,5 @@ def _store(session: Session) -> _StoredSession:
         executed.to_bytes((executed.bit_length() + 7) // 8, "little"),
         sorted(session.kept.items()),
         session.kept_bytes,
+        session.deferred,
     )

@@ -48,7 +48,9 @@ class StateMachine(Protocol):
 
         The method must be deterministic: no clock, no randomness, no I/O, no iteration over sets. What it raises is the
         result of the command, equal on every replica: `bftkit.Rejected` with its reason, any other exception as
-        `bftkit.CommandFailed` with the name of its type. What it had changed before it raised stays changed.
+        `bftkit.CommandFailed` with the name of its type. What it had changed before it raised stays changed. The
+        same holds if the result is longer than `max_result_bytes`: the client gets `CommandFailed` of the kind
+        "ResultTooLarge" in its place.
 
         Only an exception that may concern this machine alone stops the node: `MemoryError`, an `OSError` with `errno`
         set, and what is no `Exception`, such as `SystemExit`. Raise such an `OSError` if a database of your own fails.

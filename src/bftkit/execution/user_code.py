@@ -6,7 +6,7 @@ of memory, its disk has failed, or its program ends.
 """
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
@@ -14,9 +14,12 @@ from typing import Any, ParamSpec, TypeVar
 import msgspec
 
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.epoch import Limits
+from bftkit.core.limits import excess
 from bftkit.errors import ApplicationError, Rejected
 from bftkit.execution.context import CommandContext, executing, set_context
 from bftkit.execution.requests import CommandFailure, Result
+from bftkit.execution.sessions import RESULT_OVERHEAD_BYTES
 from bftkit.state.rows import StateFailure
 
 P = ParamSpec("P")
@@ -69,6 +72,9 @@ class FailedCall(msgspec.Struct, frozen=True):
     error: BaseException
 
 
+ClientRun = tuple[bytes, Sequence[bytes], int]
+"""The key of a client, successive commands of it, and the bytes of results from which on no further one may run."""
+
 ReportFailure = Callable[[FailedCall], None]
 """Is called with each failure, on the thread that executes commands."""
 
@@ -105,51 +111,76 @@ class CommandRunner:
 
         Raise ApplicationError if this node must stop.
         """
+        results: list[Result] = []
+        runs, start = [], 0
+        for client, count in batch.clients or ((b"", len(batch.commands)),):
+            runs.append((client, batch.commands[start : start + count], sys.maxsize))
+            start += count
+        self.run_within(batch.height, batch.application_version, batch.limits, runs, results)
+        return results
+
+    def run_within(
+        self, height: int, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]
+    ) -> None:
+        """Execute each run until it has used up its room, and append the results to an empty list; raises as `run`.
+
+        `runs` is read one by one, so a generator finds the results of a run in the list before it yields the next.
+        """
+        self._progress = height, results
         try:
-            return at_fixed_depth(self._run, batch)
+            at_fixed_depth(partial(self._run, height, version, limits, runs), results)
         finally:
             self._progress = None
 
-    def _run(self, batch: CommittedBatch) -> list[Result]:
-        results: list[Result] = []
-        self._progress = batch.height, results
-        with executing(b"", batch.application_version):
-            for client, count in batch.clients or ((b"", len(batch.commands)),):
-                commands = batch.commands[len(results) : len(results) + count]
+    def _run(self, height: int, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]) -> None:
+        with executing(b"", version):
+            for client, commands, room in runs:
                 # No `executing` for each client: that would cost as much as ten quick commands.
-                set_context(CommandContext(client, batch.application_version))
+                set_context(CommandContext(client, version, limits))
                 with localcontext(_DECIMALS):
                     if self._apply_batch is None:
-                        self._run_each(commands, batch.height, results)
+                        self._run_each(commands, room, height, limits, results)
                     else:
-                        self._run_portions(self._apply_batch, commands, batch.height, results)
-        return results
+                        self._run_portions(self._apply_batch, commands, room, height, limits, results)
 
-    def _run_each(self, commands: Sequence[bytes], height: int, results: list[Result]) -> None:
-        apply, skip = self._apply, self.skip
+    def _run_each(
+        self, commands: Sequence[bytes], room: int, height: int, limits: Limits, results: list[Result]
+    ) -> None:
+        apply, skip, longest = self._apply, self.skip, limits.max_result_bytes
         for command in commands:
+            if room <= 0:
+                return
             if skip and (height, len(results)) in skip:
-                results.append(SKIPPED)
-                continue
-            try:
-                result = apply(command)
-                if type(result) is not bytes:
-                    raise TypeError(f"apply() must return bytes, not {type(result).__name__}")
-            except BaseException as error:
-                result = self._failure(error, height, len(results))
+                result: Result = SKIPPED
+            else:
+                try:
+                    result = apply(command)
+                    if type(result) is not bytes:
+                        raise TypeError(f"apply() must return bytes, not {type(result).__name__}")
+                except BaseException as error:
+                    result = self._failure(error, height, len(results))
+            size = len(result)
+            if size > longest:
+                result = _within_limit(result, limits)
+                size = len(result)
+            room -= size + RESULT_OVERHEAD_BYTES
             results.append(result)
 
     def _run_portions(
         self,
         apply_batch: Callable[[Sequence[bytes]], Iterator[Any]],
         commands: Sequence[bytes],
+        room: int,
         height: int,
+        limits: Limits,
         results: list[Result],
     ) -> None:
         first, end = len(results), len(results) + len(commands)
-        while (begin := len(results)) < end:
+        # The room counts between two calls only: a generator may have executed more commands than it has yielded.
+        while (begin := len(results)) < end and room > 0:
             if (height, begin) in self.skip:
                 results.append(SKIPPED)
+                room -= len(SKIPPED) + RESULT_OVERHEAD_BYTES
                 continue
             until = min(
                 [end, begin + MAX_PORTION, *(index for at, index in self.skip if at == height and index > begin)]
@@ -158,17 +189,19 @@ class CommandRunner:
                 for result in apply_batch(commands[begin - first : until - first]):
                     if len(results) == until:
                         raise ValueError("apply_batch() has yielded more results than there are commands")
-                    results.append(self._checked(result, height, len(results)))
+                    is_usual = type(result) is bytes and len(result) <= limits.max_result_bytes
+                    results.append(result if is_usual else self._unusual(result, height, limits, len(results)))
                 if len(results) < until:
                     raise ValueError("apply_batch() has yielded fewer results than there are commands")
             except BaseException as error:
                 # The generator may also raise behind the last result. Then its command has failed.
                 del results[until - 1 :]
                 results.append(self._failure(error, height, len(results)))
+            room -= sum(map(len, results[begin:])) + RESULT_OVERHEAD_BYTES * (len(results) - begin)
 
-    def _checked(self, result: Any, height: int, index: int) -> Result:
+    def _unusual(self, result: Any, height: int, limits: Limits, index: int) -> Result:
         if type(result) is bytes:
-            return result
+            return _within_limit(result, limits)
         return self._failure(TypeError(f"apply_batch() must yield bytes, not {type(result).__name__}"), height, index)
 
     def _failure(self, error: BaseException, height: int, index: int) -> CommandFailure:
@@ -206,6 +239,14 @@ class CommandRunner:
                 self._report(FailedCall(height, None, error))
             return failure_of(error)
         return answer
+
+
+def _within_limit(result: Result, limits: Limits) -> Result:
+    """Return what stands for a result that is too large. A typed class has undone such a command and raised."""
+    if isinstance(result, CommandFailure):
+        return result
+    problem = excess("its result", len(result), limits, "max_result_bytes")
+    return CommandFailure("ResultTooLarge", f"the command was executed, but {problem}")
 
 
 def is_local(error: BaseException) -> bool:

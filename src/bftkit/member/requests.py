@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit.errors import FrameTooLarge, Rejected
+from bftkit.errors import Rejected
 from bftkit.execution.executor import Executor
 from bftkit.execution.ordered_queries import is_well_formed
 from bftkit.execution.requests import (
@@ -30,7 +30,7 @@ from bftkit.execution.requests import (
     SignedCommands,
     decode_commands,
     decode_request,
-    has_longer_command,
+    length_problem,
     missing_session_problem,
     request_claims,
     request_key,
@@ -44,7 +44,7 @@ from bftkit.replica.inputs import Submission, Submitted
 from bftkit.replica.outputs import Refuse
 from bftkit.replica.replica import Replica
 from bftkit.wire.codec import Codec
-from bftkit.wire.framing import FrameType, frame_header
+from bftkit.wire.framing import FrameType, message_header
 from bftkit.wire.priority_channel import CLIENTS
 
 MAX_TOKENS = 65_536
@@ -130,7 +130,6 @@ class Requests:
         self._verifier = verifier
         self._disk = disk
         self._lanes = lanes
-        self._limits = replica.settings.limits
         self._check: Callable[[bytes], None] | None = getattr(executor.application, "check", None)
         self.domain: bytes = executor.domain
         """What the signatures of clients are bound to."""
@@ -294,8 +293,9 @@ class Requests:
         elif isinstance(request, ReadRequest):
             if not is_well_formed(request):
                 return Reason.invalid("the nonce of a read has the wrong length")
-            if len(request.request or b"") > self._limits.max_command_bytes:
-                return Reason.invalid(f"a query is longer than {self._limits.max_command_bytes} bytes")
+            size, limits = len(request.request or b""), self._replica.settings.limits
+            if size > limits.max_command_bytes:
+                return Reason.too_long("a query", size, limits)
         # The signature comes last, because it costs more than all other checks.
         statement = request_statement(self.domain, request)
         if not self._verifier.verify(client.public_key, statement, request.signature):
@@ -303,7 +303,8 @@ class Requests:
         return None
 
     def _envelope_problem(self, client: _Client, envelope: SignedCommands) -> Reason | None:
-        if envelope.first < 1 or not 1 <= envelope.count <= self._limits.session_window or envelope.acknowledged < 0:
+        limits = self._replica.settings.limits
+        if envelope.first < 1 or not 1 <= envelope.count <= limits.session_window or envelope.acknowledged < 0:
             return Reason.invalid("the sequences are out of range")
         try:
             commands = decode_commands(envelope.commands)
@@ -311,10 +312,7 @@ class Requests:
             return Reason.invalid("the commands are not a list of byte strings")
         if len(commands) != envelope.count:
             return Reason.invalid("the envelope does not hold as many commands as it says")
-        longest = self._limits.max_command_bytes
-        if has_longer_command(envelope, commands, longest):
-            return Reason.invalid(f"a command is longer than {longest} bytes")
-        problem = check_problem(self._check, commands)
+        problem = length_problem(envelope, commands, limits) or check_problem(self._check, commands)
         if problem:
             return problem
         # Read the height before the owner: the executor's thread may open the session in between.
@@ -370,13 +368,9 @@ class Requests:
         self._held, self.held_bytes = [], 0
 
     def _frame(self, reply: AnyReply) -> bytes:
-        """Return a reply as a frame; if it is too large, return an error for its client instead."""
+        """Return a reply with its header. A connection over the network cuts a long one into pieces."""
         payload = _encode_reply(reply)
-        try:
-            return frame_header(FrameType.REPLY, len(payload)) + payload
-        except FrameTooLarge as error:
-            self._context.counters.oversized += 1
-            return self._frame(request_id(reply).busy(Reason.invalid(str(error)), 0))
+        return message_header(FrameType.REPLY, len(payload)) + payload
 
     def end_turn(self) -> None:
         """Write to each client once."""

@@ -115,6 +115,8 @@ class FramedConnection:
         """What one of these two functions has raised, for `run`."""
         self._kept: list[Frame] = []
         self._has_kept: anyio.Event | None = None
+        self._written: anyio.Event | None = None
+        """Exists while a task waits for the next write."""
         self._reading: anyio.CancelScope | None = None
         """The scope of the delivery; None while nothing is read."""
         self._resumed: anyio.Event | None = None
@@ -161,6 +163,12 @@ class FramedConnection:
         except CONNECTION_ERRORS as error:
             self.close(loss_reason(error))
 
+    async def wait_until_below(self, waiting_bytes: int) -> None:
+        """Wait until the send queue holds less than so many bytes, which must be more than `DIRECT_WRITE_BYTES`."""
+        while self.outbox.waiting_bytes >= waiting_bytes:
+            self._written = self._written or anyio.Event()
+            await self._written.wait()
+
     def pause_reading(self) -> None:
         """Pass on no more frames until `resume_reading`; the peer's deadlines do not run meanwhile."""
         if self._resumed is None:
@@ -206,6 +214,8 @@ class FramedConnection:
         self._arrived, self._unread = [], b""
         self._stop_reading()
         self._ended.set()
+        if self._written is not None:
+            self._written.set()
         if self._has_kept is not None:
             self._has_kept.set()
 
@@ -332,6 +342,9 @@ class FramedConnection:
                     self._write_began = self._clock.now_ms()
                 await self._stream.send(data)
                 self._sent_at, self._write_began = self._clock.now_ms(), None
+                if self._written is not None:
+                    self._written.set()
+                    self._written = None
         except CONNECTION_ERRORS as error:
             self.close(loss_reason(error))
 

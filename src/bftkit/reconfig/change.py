@@ -12,6 +12,7 @@ from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
 from bftkit.core.ids import canonical, digest_of
+from bftkit.core.limits import raise_problem
 from bftkit.core.membership import Member, name_problem
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
@@ -106,10 +107,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         return f"the change is for epoch {new.epoch}, and the next one is {old.epoch + 1}"
     if (new.cluster, new.group) != (old.cluster, old.group):
         return "the change is for another cluster or group"
-    # An executor takes the limits once, when its node starts. With other limits in a later epoch, members that joined
-    # since would accept other commands than the rest.
-    if new.limits != old.limits:
-        return "the limits of a running group cannot be changed"
+    if problem := raise_problem(old.limits, new.limits):
+        return problem
     if new.application != old.application:
         return "the application of a running group cannot be changed, only its version"
     # The state may hold what only the present version understands.

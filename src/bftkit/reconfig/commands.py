@@ -11,7 +11,7 @@ from typing import NamedTuple, Self
 import msgspec
 
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
-from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER, ReplicaIndex, canonical
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import Statement
@@ -207,11 +207,15 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """
     application_version: int = 1
     """Version of the application in force, see `EpochConfig`. All replicas execute the next height with it."""
+    # None, so that the root of a restored state does not depend on the limits in the genesis file of its new cluster.
+    limits: Limits | None = None
+    """The limits in force; None in the first epoch, whose genesis has them."""
 
     @classmethod
     def at_start(cls, config: EpochConfig) -> Self:
         """Return the state at the start of an epoch."""
-        return cls(config.epoch, application_version=config.application_version)
+        limits = config.limits if config.epoch else None
+        return cls(config.epoch, application_version=config.application_version, limits=limits)
 
 
 class ChangeStateMachine:

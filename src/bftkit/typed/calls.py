@@ -70,7 +70,7 @@ class RowProofs(ABC):
 
         Raises:
             TypeError: `table` is no table of a class, or the key has another type; nothing was sent.
-            Rejected: the application of the cluster is not typed, or the row is too large for a proof.
+            Rejected: the application of the cluster is not typed.
             NotReady: there was no proof within `timeout` seconds.
         """
         field = table_field(table)

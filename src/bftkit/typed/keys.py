@@ -19,9 +19,6 @@ from msgspec import inspect as types
 
 from bftkit.errors import ConfigurationError
 
-MAX_KEY_BYTES = 4_096
-"""Longest encoded key of a row."""
-
 FIELD_ROWS = b"\x00"
 """Beginning of the key of each field's own row."""
 

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
-from bftkit.execution.context import application_version
+from bftkit.execution.context import current_context
 from bftkit.execution.state_machine import StateMachine, application_class, application_name
 from bftkit.execution.user_code import is_local
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
@@ -157,7 +157,9 @@ class TypedMachine:
         """Execute an encoded call of a command; return its encoded result."""
         commands = self.interface.commands
         procedure, arguments = commands.decode(command)
-        version = application_version()
+        context, version = current_context(), None
+        if context is not None:
+            version, self._state.limits = context.application_version, context.limits
         if procedure is None or (version is not None and procedure.since > version):
             # A program that does not know the command yet must give the same answer as one that does.
             raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
@@ -174,7 +176,7 @@ class TypedMachine:
         state: ObjectState = self.application.__dict__[STATE]
         if state is not self._state:
             raise StateFailure(ApplicationError("another node has got the same object: each needs one of its own"))
-        return state.run(procedure.execute, self.application, arguments, may_write=not procedure.is_query)
+        return state.run(procedure.execute, self.application, arguments, state.limits, may_write=not procedure.is_query)
 
     def describe_commands(self, version: int) -> list[Any]:
         """Return what members compare when they connect: the commands that exist in a version, with their arguments."""

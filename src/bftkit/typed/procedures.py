@@ -14,7 +14,9 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
 import msgspec
 
-from bftkit.errors import ConfigurationError
+from bftkit.core.epoch import Limits
+from bftkit.core.limits import excess
+from bftkit.errors import ConfigurationError, Rejected
 from bftkit.state.rows import StateFailure
 from bftkit.typed.transaction import STATE, ObjectState
 from bftkit.typed.values import ValueCodec, may_hide_parts, require_encodable, type_hints
@@ -140,13 +142,16 @@ class Procedure:
         """Whether arguments may have parts that their types ignore, or of any type."""
         self.decode: Callable[[bytes], msgspec.Struct] = msgspec.msgpack.Decoder(self.arguments).decode
 
-    def execute(self, machine: Any, arguments: msgspec.Struct) -> bytes:
-        """Call the method with decoded arguments; return its encoded result."""
+    def execute(self, machine: Any, arguments: msgspec.Struct, limits: Limits) -> bytes:
+        """Call the method with decoded arguments; return its encoded result. Rejected if a command's is too large."""
         if self._by_name:
             value = self.method(machine, **msgspec.structs.asdict(arguments))
         else:
             value = self.method(machine, *msgspec.structs.astuple(arguments))
-        return self.results.encode(value)
+        result = self.results.encode(value)
+        if not self.is_query and len(result) > limits.max_result_bytes:
+            raise Rejected(excess(f"the result of {self.name}", len(result), limits, "max_result_bytes"))
+        return result
 
     def decode_result(self, data: bytes) -> Any:
         """Decode the result of a call; raise msgspec.DecodeError if it does not fit the annotation."""

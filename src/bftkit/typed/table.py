@@ -7,8 +7,9 @@ from collections.abc import Callable, ItemsView, Iterator, KeysView, MutableMapp
 from threading import get_ident
 from typing import Any, TypedDict, TypeVar, Unpack, overload
 
+from bftkit.core.limits import excess
 from bftkit.errors import Rejected
-from bftkit.typed.keys import MAX_KEY_BYTES, KeyCodec, decode_key, field_key
+from bftkit.typed.keys import KeyCodec, decode_key, field_key
 from bftkit.typed.transaction import MISSING, ObjectState
 from bftkit.typed.values import ValueCodec
 
@@ -95,8 +96,8 @@ class Table(MutableMapping[K, V]):
             self._state.run_outside(self.__setitem__, key, value)
             return
         row = self._keys.encode(key)
-        if len(row) > MAX_KEY_BYTES:
-            raise Rejected(f"a key of {self._field} takes {len(row):,} bytes, and the limit is {MAX_KEY_BYTES:,}")
+        if len(row) > self._state.limits.max_key_bytes:
+            raise Rejected(excess(f"a key of {self._field}", len(row), self._state.limits, "max_key_bytes"))
         if self._state.store(row, self._rows, value):
             self._state.store(self._length, _LENGTH, len(self) + 1, _NO_ROWS)
 

@@ -11,9 +11,11 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from bftkit.errors import BftkitError, ConfigurationError, StateDamaged
+from bftkit.core.epoch import Limits
+from bftkit.core.limits import excess
+from bftkit.errors import BftkitError, ConfigurationError, Rejected, StateDamaged
 from bftkit.state.rows import Rows, StateFailure
-from bftkit.typed.keys import shown_key
+from bftkit.typed.keys import decode_key, shown_key
 from bftkit.typed.values import ValueCodec
 
 R = TypeVar("R")
@@ -49,6 +51,8 @@ class ObjectState:
         self.initial: dict[bytes, bytes | None] | None = None
         """The rows that the object had when it was given to a node; None before that."""
         self.report_large_field: ReportLargeField = lambda field, size: None
+        self.limits: Limits = Limits()
+        """Those of the command that runs, or has run last."""
         self.thread: int | None = None
         """The thread in which a call runs."""
         self._may_write = False
@@ -184,10 +188,14 @@ class ObjectState:
 
     def _write(self, key: bytes, data: bytes | None, default: bytes | None) -> bool:
         """Set the bytes of a row; return whether that has added or deleted it. A field with its default has no row."""
+        size = 0 if data is None else len(data)
+        if size > self.limits.max_row_bytes:
+            what = f"{'a row of' if default is None else 'the field'} {decode_key(key)[0]}"
+            raise Rejected(excess(what, size, self.limits, "max_row_bytes"))
         if default is not None and data is not None:
-            if len(data) > LARGE_FIELD_BYTES and key not in self._reported:
+            if size > LARGE_FIELD_BYTES and key not in self._reported:
                 self._reported.add(key)
-                self._large[key] = len(data)
+                self._large[key] = size
             data = None if data == default else data
         old = self.read(key)
         if data != old:

@@ -72,6 +72,8 @@ class FrameType(IntEnum):
     """An `AdminRequest`, of a client or an operator."""
     ADMIN_REPLY = 35
     """The `AdminResponse`."""
+    PIECE = 36
+    """A part of a REPLY or ADMIN_REPLY, which the next frame continues; see `bftkit.wire.pieces`."""
 
 
 CAPS: Final[dict[FrameType, int]] = {
@@ -91,6 +93,7 @@ CAPS: Final[dict[FrameType, int]] = {
     FrameType.REPLY: 1 * _MIB,
     FrameType.ADMIN: 1 * _MIB,
     FrameType.ADMIN_REPLY: 1 * _MIB,
+    FrameType.PIECE: 1 * _MIB,
 }
 """The longest payload of each type, in bytes."""
 
@@ -112,7 +115,7 @@ CLIENT_FRAMES: Final = _ALWAYS | {FrameType.REQUEST, FrameType.ADMIN}
 """What a client may send to a replica: commands, and requests for information."""
 ADMIN_FRAMES: Final = CLIENT_FRAMES
 """What an operator may send to a replica."""
-REPLY_FRAMES: Final = _ALWAYS | {FrameType.ADDRESSES, FrameType.REPLY, FrameType.ADMIN_REPLY}
+REPLY_FRAMES: Final = _ALWAYS | {FrameType.ADDRESSES, FrameType.REPLY, FrameType.ADMIN_REPLY, FrameType.PIECE}
 """What a replica may send to a client or an operator."""
 
 _HEADER = Layout(">II")
@@ -147,6 +150,11 @@ def frame_header(frame_type: FrameType, payload_bytes: int) -> bytes:
     # The receiver would close the connection because of such a frame. The sender must learn of its own mistake here.
     if payload_bytes > CAPS[frame_type]:
         raise _too_large(frame_type, payload_bytes, CAPS[frame_type])
+    return _HEADER.pack(_WORDS[frame_type], payload_bytes)
+
+
+def message_header(frame_type: FrameType, payload_bytes: int) -> bytes:
+    """Return the header of a message to a client, of any length: `pieces_of` cuts a long one into frames."""
     return _HEADER.pack(_WORDS[frame_type], payload_bytes)
 
 

@@ -22,6 +22,7 @@ from bftkit.client.config import client_parts, cluster_of
 from bftkit.client.receipt import Receipt
 from bftkit.client.reconfigure import SwapRequest, cancel
 from bftkit.config.chain_file import ChainFile, verify_chain_file
+from bftkit.config.genesis_schema import LimitsSection
 from bftkit.core.merkle import MerkleTree
 from bftkit.errors import ConfigurationError, OutcomeUnknown, Rejected, UnsupportedFormat
 from bftkit.execution.command_proof import CommandProof
@@ -156,6 +157,15 @@ async def test_a_file_with_tiny_chunks_is_refused_before_they_fill_the_memory(tm
     file.write_bytes(manifest.encode() + state)
     with pytest.raises(ConfigurationError, match="it is damaged"):
         BackupFile(file)
+
+
+async def test_a_cluster_with_lower_limits_is_refused_and_one_with_higher_ones_continues(tmp_path, origin):
+    with pytest.raises(ConfigurationError, match=r"max_row_bytes = 8388608, and the cluster in .* has 1000"):
+        restored_net(origin.file, tmp_path / "low", limits=LimitsSection(max_row_bytes=1_000))
+    net = restored_net(origin.file, tmp_path / "high", limits=LimitsSection(max_command_bytes=100_000))
+    async with running(net), Client.open(net.folder, open_timeout_s=60) as client:
+        await client.submit(add(bytes(70_000), 1), timeout=60)
+        assert await counted(net) == 3
 
 
 async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(tmp_path, origin):

@@ -110,7 +110,7 @@ def _first_reply(original: Any) -> Any:
 
 def _before_its_batch(original: Any) -> Any:
     def execute(self: Any, ref: Any, blob: Any, height: int, **options: Any) -> list[Answer]:
-        early = BatchReads(self.runner, height, 1 << 16)
+        early = BatchReads(self.runner, height, self.limits)
         replies = {
             request.nonce: early.answer(request)
             for request, _ in ([] if ref.control else open_batch(blob, ref.count))

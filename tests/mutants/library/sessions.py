@@ -10,25 +10,31 @@ from bftkit.client.session import ClientSession
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.executor import _Accepted
 from bftkit.execution.requests import OpenSession, SessionOpened, SignedCommands
 from bftkit.execution.sessions import SessionTable
 from bftkit.testing.simulation import seeded_world
 from bftkit.wire.auth import SigningKey
+from tests.client import test_deferred_commands
 from tests.client.test_runtime import Rig
 from tests.client.test_session_pool import open_pool, receivers
+from tests.execution import test_executor, test_sessions
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, POWER_CUTS, REPEATING
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, answering, doing_nothing, fails, rewriting
+from tests.typed import test_limits
+from tests.wire import test_pieces
+
+TIGHT = msgspec.structs.replace(REPEATING, session_reply_bytes=10)
 
 
 def _executes_again(original: Any) -> Any:
-    def begin(self: Any, session: Any, first: int, count: int, acknowledged: int, height: int) -> None:
+    def finish(self: Any, session: Any, *arguments: Any) -> Any:
         executed = session.executed
-        original(self, session, first, count, acknowledged, height)
+        reply = original(self, session, *arguments)
         session.executed = executed
+        return reply
 
-    return begin
+    return finish
 
 
 def _unverified(kind: type) -> Callable[[Any], Any]:
@@ -162,15 +168,7 @@ def _keeping_digests(original: Any) -> Any:
 
 
 def _without_acknowledgements(original: Any) -> Any:
-    return lambda self, session, first, count, acknowledged, height: original(self, session, first, count, 0, height)
-
-
-def _from_the_first_result(original: Any) -> Any:
-    def admit(self: Any, envelope: Any, commands: Any, batch: Any) -> Any:
-        outcome = original(self, envelope, commands, batch)
-        return msgspec.structs.replace(outcome, start=0) if isinstance(outcome, _Accepted) else outcome
-
-    return admit
+    return lambda self, session, first, acknowledged, height: original(self, session, first, 0, height)
 
 
 def _without_openings(original: Any) -> Any:
@@ -201,7 +199,7 @@ MUTANTS = (
     Mutant(
         "sessions: what was executed is not marked",
         "A sequence executes twice where it stands in two envelopes.",
-        "bftkit.execution.sessions:SessionTable.begin",
+        "bftkit.execution.sessions:SessionTable.finish",
         _executes_again,
         (Schedules(profile=REPEATING),),
     ),
@@ -241,11 +239,72 @@ MUTANTS = (
         (Schedules(profile=msgspec.structs.replace(REPEATING, max_sessions=2)),),
     ),
     Mutant(
-        "sessions: results are never let go",
+        "sessions: the budget stops no command",
         "If a session acknowledges nothing, all its results are kept, beyond the budget.",
-        "bftkit.execution.sessions:SessionTable._shed",
+        "bftkit.execution.sessions:SessionTable.room",
+        answering(1 << 30),
+        (Schedules(profile=TIGHT),),
+    ),
+    Mutant(
+        "sessions: a stopped command counts as executed",
+        "The commands behind the budget never run, and their client gets no result.",
+        "bftkit.execution.sessions:SessionTable.finish",
+        rewriting("(1 << done) - 1", "(1 << count) - 1"),
+        fails(test_deferred_commands.test_deferred_commands_keep_their_order_although_more_are_submitted_meanwhile),
+    ),
+    Mutant(
+        "sessions: the lowest envelope waits for room",
+        "Later results fill the budget, and their client can never acknowledge them.",
+        "bftkit.execution.sessions:SessionTable.room",
+        rewriting("room if room > 0 else 1", "room if room > 0 else 0"),
+        fails(test_sessions.test_beyond_the_budget_only_the_lowest_envelope_has_room_and_no_result_is_lost),
+    ),
+    Mutant(
+        "sessions: a deferred envelope is overtaken",
+        "The commands of one call of `submit_many` run in another order.",
+        "bftkit.execution.sessions:SessionTable.room",
+        rewriting("session.deferred > session.low", "False"),
+        fails(test_executor.test_a_deferred_envelope_is_not_overtaken_within_a_batch),
+    ),
+    Mutant(
+        "sessions: a reply holds all results of apply_batch",
+        "The reply is longer than its client accepts.",
+        "bftkit.execution.sessions:_cut",
+        lambda original: lambda results, budget: [results],
+        fails(test_executor.test_apply_batch_is_not_interrupted_and_its_results_come_in_several_replies),
+    ),
+    Mutant(
+        "sessions: the limits of the first epoch stay",
+        "A member that has run since then defers other commands than one that has joined later.",
+        "bftkit.execution.sessions:SessionTable.use_limits",
         doing_nothing,
-        (Schedules(profile=msgspec.structs.replace(REPEATING, session_reply_bytes=40)),),
+        fails(test_executor.test_raised_limits_come_with_a_snapshot_and_outlast_an_abandoned_epoch),
+    ),
+    Mutant(
+        "tables: the result is measured after the transaction",
+        "A command whose result is too large fails, and its changes stay.",
+        "bftkit.typed.procedures:Procedure.execute",
+        rewriting("not self.is_query", "False"),
+        fails(
+            test_limits.test_a_command_beyond_a_limit_changes_nothing,
+            (1, 1, 1, 100),
+            "the result of change has 102",
+            "max_result_bytes",
+        ),
+    ),
+    Mutant(
+        "client: an old copy defers a run",
+        "A Byzantine member orders the old envelope again and again, and the client never turns to the others.",
+        "bftkit.client.session:ClientSession._on_deferred",
+        rewriting("(reply.count, reply.acknowledged)", "(reply.count, run.acknowledged)"),
+        fails(test_deferred_commands.test_one_replica_cannot_defer_a_run_and_neither_can_an_old_copy),
+    ),
+    Mutant(
+        "client: a reply may have any number of pieces",
+        "A Byzantine member fills the memory of a client.",
+        "bftkit.wire.pieces:PieceJoiner.join",
+        rewriting("size > longest", "False"),
+        fails(test_pieces.test_pieces_without_an_end_do_not_fill_the_memory),
     ),
     Mutant(
         "sessions: not in the snapshot",
@@ -334,8 +393,8 @@ MUTANTS = (
     Mutant(
         "executor: a client gets the results of another",
         "Every request of a batch is answered with the results of the batch's first commands.",
-        "bftkit.execution.executor:Executor._admit",
-        _from_the_first_result,
+        "bftkit.execution.executor:Executor._apply",
+        rewriting("results[start:]", "results[: len(results) - start]"),
         (Schedules("raft", 3, REPEATING),),
     ),
     Mutant(

@@ -46,6 +46,20 @@ async def test_requests_and_admin_requests_of_one_read_are_all_answered(runtime)
     assert (Codec(AdminResponse).decode(frames[0].payload).id, channel.is_paused) == (3, False)
 
 
+async def test_a_client_with_unread_replies_is_neither_read_nor_answered_until_it_has_read_them(runtime):
+    channel = connected(runtime)
+    channel.is_backlogged, channel.has_read = True, anyio.Event()
+    runtime.clients.take_frames(channel, [request(runtime, b"a" * 16)])
+    await wait_for(lambda: channel.writes)
+    assert channel.is_paused
+    runtime.clients.take_frames(channel, [ASK])
+    await anyio.wait_all_tasks_blocked()
+    assert len(channel.writes) == 1
+    channel.has_read.set()
+    await wait_for(lambda: not channel.is_paused)
+    assert len(channel.writes) == 2
+
+
 async def test_a_connection_that_names_its_tag_gets_only_its_own_replies(runtime):
     channels = {letter: connected(runtime) for letter in (b"a", b"b")}
     for letter, channel in channels.items():

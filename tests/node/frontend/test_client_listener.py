@@ -10,13 +10,15 @@ from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminResponse
 from bftkit.errors import HandshakeRefused, MalformedMessage, WireError
 from bftkit.network.connection import NetworkTuning
 from bftkit.network.dialer import connect_client
+from bftkit.node.frontend import client_listener
 from bftkit.node.frontend.client_listener import (
     CLIENT_OUTBOX_BYTES,
-    CLIENT_UNREAD_BYTES,
     MAX_CONNECTIONS_PER_KEY,
     ClientListener,
+    reply_frame,
 )
 from bftkit.wire.framing import FrameType, encode_frame
+from bftkit.wire.pieces import PieceJoiner
 from tests.network.tcp_members import GENESIS, QUICK, Cluster
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -178,23 +180,30 @@ async def test_a_client_that_does_not_read_is_disconnected(cluster):
     async with open_port(cluster, tuning=tuning) as (_, handler, connect):
         await connect()
         await handler.until(lambda: handler.ups)
-        answer = encode_frame(FrameType.REPLY, bytes(1024 * 1024))
+        answer = [b"".join(encode_frame(FrameType.REPLY, bytes(1024 * 1024)))]
         while handler.ups[0].send(answer):
             await anyio.sleep(0)
         await handler.until(lambda: handler.downs)
         assert handler.ups[0].reason == "answers are not read quickly enough"
 
 
-async def test_one_write_may_exceed_the_limit_of_unread_bytes(cluster):
-    tuning = NetworkTuning(outbox_bytes=CLIENT_OUTBOX_BYTES)
-    async with open_port(cluster, tuning=tuning) as (_, handler, connect):
+async def test_a_client_with_much_to_read_loses_further_replies_and_keeps_its_connection(cluster, monkeypatch):
+    monkeypatch.setattr(client_listener, "CLIENT_BACKLOG_BYTES", 1 << 20)
+    monkeypatch.setattr(client_listener, "CLIENT_UNREAD_BYTES", 3 << 20)
+    async with open_port(cluster, tuning=NetworkTuning(outbox_bytes=CLIENT_OUTBOX_BYTES)) as (_, handler, connect):
         client = await connect()
         await handler.until(lambda: handler.ups)
-        answer = encode_frame(FrameType.REPLY, bytes(1024 * 1024))
-        count = 2 * CLIENT_UNREAD_BYTES // len(answer[1])
-        assert handler.ups[0].send(answer * count)
-        assert not handler.ups[0].send(answer), "so much was not read yet"
-        del client
+        served, joiner, received = handler.ups[0], PieceJoiner(), []
+        long, news = AdminResponse(1, bytes(2 << 20)), AdminResponse(2)
+        assert not served.send([reply_frame(FrameType.ADMIN_REPLY, long)] * 3)
+        assert served.notify(reply_frame(FrameType.ADMIN_REPLY, news))
+        assert served.is_backlogged
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(served.wait_for_reader)
+            while len(received) < 3:
+                received += joiner.join(await client.receive(), 3 << 20)
+        assert [msgspec.msgpack.decode(each.payload, type=AdminResponse) for each in received] == [long, long, news]
+        assert (served.reason, handler.downs) == (None, [])
 
 
 async def test_operators_may_connect_beyond_the_limit_of_clients(cluster):

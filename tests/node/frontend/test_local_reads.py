@@ -15,8 +15,8 @@ from bftkit.client.admin_messages import (
     LinearizableQuery,
     StaleQuery,
 )
+from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.ordered_queries import ANSWER_TOO_LARGE
 from bftkit.execution.requests import (
     OVERLOADED,
     READS_ARE_ORDERED,
@@ -26,7 +26,6 @@ from bftkit.execution.requests import (
     decode_result,
     encode_result,
 )
-from bftkit.execution.sessions import MAX_RESULTS_BYTES
 from bftkit.member.effects import RefuseRead, RunQueries
 from bftkit.member.reads import NO_READ_INDEX
 from bftkit.node.frontend import local_reads as reads
@@ -47,11 +46,12 @@ class Machine:
     def __init__(self) -> None:
         self.executor = self
         self.height = 0
+        self.limits = Limits(max_answer_bytes=1_000)
         self.calls: list[int] = []
 
     def query(self, request: bytes) -> Result:
         if request == b"large failure":
-            return CommandFailure("", "x" * MAX_RESULTS_BYTES)
+            return CommandFailure("", "x" * 1_000)
         return bytes(int(request)) if request else b"%d" % self.height
 
     async def call(self, function, *arguments):
@@ -122,12 +122,16 @@ async def test_a_failed_query_and_a_large_answer_allow_no_retry():
     async with Running() as rig:
         rig.read(b"large failure")
         rig.release()
-        rig.read(b"%d" % (MAX_RESULTS_BYTES + 1))
+        rig.read(b"1001")
         rig.release()
-        rig.read(b"%d" % MAX_RESULTS_BYTES)
+        rig.read(b"1000")
         rig.release()
         await rig.until(3)
-        assert [outcome.refusal for outcome in rig.outcomes] == [ANSWER_TOO_LARGE, ANSWER_TOO_LARGE, None]
+        failure, refusal, longest = (outcome.refusal for outcome in rig.outcomes)
+        assert failure is longest is None
+        assert refusal is not None
+        assert not refusal.is_temporary
+        assert "1,001 bytes, and the limit is 1,000" in refusal.text
 
 
 async def test_waiting_and_later_reads_are_refused_when_the_node_stops():
@@ -270,8 +274,9 @@ async def test_a_failed_query_raises_in_the_nodes_own_program():
             node.stop()
 
 
-async def test_an_answer_too_large_for_a_frame_is_refused(monkeypatch):
-    monkeypatch.setattr(reads, "MAX_RESULTS_BYTES", 0)
+async def test_an_answer_too_large_is_refused_for_a_stale_read_too(monkeypatch):
+    monkeypatch.setattr(Sum, "query", lambda self, request: bytes(Limits().max_answer_bytes + 1))
     async with Cluster.in_memory(1, Sum, engine="solo") as cluster:
         answer = await admin_answer(cluster.nodes[0], AdminRequest(1, StaleQuery(b"")))
-        assert answer == AdminResponse(1, refusal=ANSWER_TOO_LARGE)
+        assert answer.refusal is not None
+        assert "max_answer_bytes" in answer.refusal.text

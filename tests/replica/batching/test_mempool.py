@@ -100,7 +100,9 @@ def test_a_request_in_progress_is_not_added_twice():
 
 def test_requests_that_are_too_large_or_too_many_are_refused():
     mempool = pool()
-    assert mempool.admit(submission(1, size=101)) == Reason.invalid("the request is larger than a batch")
+    assert mempool.admit(submission(1, size=101)).text.startswith(
+        "a batch of this request alone has 106 bytes, and the limit is 105"
+    )
     for number in range(5):
         assert mempool.admit(submission(number, size=100)) is None
     assert mempool.admit(submission(9, size=1)) == OVERLOADED
@@ -229,7 +231,9 @@ def test_the_largest_envelope_of_a_client_fits_into_a_batch(max_bytes):
 
 
 def test_a_request_with_more_commands_than_a_full_batch_is_refused_for_good():
-    assert pool().admit(submission(1, count=5_000)) == Reason.invalid("the request is larger than a batch")
+    assert pool().admit(submission(1, count=5_000)) == Reason.invalid(
+        "an envelope has 5,000 commands, and the limit is 4,096"
+    )
 
 
 def test_the_requests_of_lost_batches_wait_again_in_their_order_before_newer_ones():

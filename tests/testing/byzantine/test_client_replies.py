@@ -9,6 +9,7 @@ from bftkit.client.replies import decode_reply
 from bftkit.core.ids import canonical
 from bftkit.execution.requests import (
     Busy,
+    Deferred,
     OpenSession,
     ReadReply,
     ReadRequest,
@@ -35,7 +36,7 @@ BUSY = Profile(clients=3, envelopes=12, think_ms=20, reads=0.5)
         (SessionOpened(NONCE, SESSION), {SessionOpened, Busy}),
         (ReadRequest(KEY, NONCE, b"q", b""), {ReadReply, Busy}),
         (ReadReply(NONCE, 9, b"a"), {ReadReply, Busy}),
-        (SignedCommands(SESSION, 3, 2, 0, msgspec.Raw(b"\x90"), b""), {Reply, Refusal, Busy}),
+        (SignedCommands(SESSION, 3, 2, 0, msgspec.Raw(b"\x90"), b""), {Reply, Deferred, Refusal, Busy}),
         (Reply(SESSION, 3, 2, 9, (b"a", b"b")), {Reply, Refusal, Busy}),
         (Refusal(SESSION, 3, 2, Reason.invalid("no")), {Reply, Refusal, Busy}),
     ],

@@ -119,7 +119,7 @@ def keep_results(node) -> None:
 
 
 def keep_long_results(node) -> None:
-    some_session(node).kept_bytes = 41
+    some_session(node).kept_bytes = 10_000
 
 
 def vote_for_checkpoints(node) -> None:
@@ -189,7 +189,7 @@ def hold_outputs(node) -> None:
         (open_sessions, "sessions, and the bound is 2"),
         (execute_far_ahead, "6 sequences in a session's window, and the bound is 5"),
         (keep_results, "kept results of a session, and the bound is 5"),
-        (keep_long_results, "41 bytes of a session's results, and the bound is 40"),
+        (keep_long_results, "10000 bytes of a session's results, and the bound is"),
         (vote_for_checkpoints, "19 own checkpoint votes"),
         (count_checkpoint_votes, "9 checkpoints whose votes are counted, and the bound is 8"),
         (keep_roots, "roots, and the bound"),
@@ -274,8 +274,9 @@ def test_bounds_are_reached():
         "sessions lost",
         "refused: the session is not known",
         "refused: overloaded",
-        "refused: the sequences are beyond the session's window",
-        "refused: executed earlier; the results are no longer kept",
+        "refused: the sequences are beyond the session's window: 6, and session_window is 5",
+        "replies cut at the budget",
+        "envelopes deferred",
     }
     for seed in range(100):
         profile = msgspec.structs.replace(

@@ -44,7 +44,8 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
     """Make a backup the start of the cluster that `testnet new` or `cluster new` has written into a folder.
 
     A call that was interrupted can be repeated. Raises ConfigurationError, and changes nothing, if the file is no
-    intact backup, the cluster has run, has a key of the old one or another application, or the disk has no room.
+    intact backup, the cluster has run, has a key of the old one, another application or lower limits, or the disk has
+    no room.
     """
     if not (directory / GENESIS_FILE).is_file():
         raise ConfigurationError(f"{directory} holds no cluster: write one with `bftkit cluster new` or `testnet new`")
@@ -58,6 +59,7 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
     start = _start_of(backup)
     _require_new_keys(backup, genesis, directory)
     _require_application(backup, genesis, directory)
+    _require_limits(backup, genesis, directory)
     # Clients and operators have copies, too. The one of the whole cluster comes last.
     copies = dict.fromkeys(file.resolve() for file in (*genesis_files, *directory.glob(f"*/{GENESIS_FILE}")))
     files = [*copies, (directory / GENESIS_FILE).resolve()]
@@ -113,6 +115,17 @@ def _require_new_keys(backup: BackupFile, genesis: GenesisConfig, directory: Pat
             raise ConfigurationError(
                 f"{member.name} in {directory} has a key of the cluster that was backed up. A restored cluster needs "
                 "new keys: write one with `bftkit cluster new` or `testnet new`"
+            )
+
+
+def _require_limits(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
+    """Refuse limits under which a part of the backup's state could not be read, or written again."""
+    old = backup.manifest.genesis.config.limits
+    for name in ("max_key_bytes", "max_row_bytes", "max_result_bytes", "max_answer_bytes", "session_reply_bytes"):
+        if getattr(genesis.limits, name) < getattr(old, name):
+            raise ConfigurationError(
+                f"{backup.path} holds a state with {name} = {getattr(old, name)}, and the cluster in {directory} has "
+                f"{getattr(genesis.limits, name)}: raise it in [limits] of every {GENESIS_FILE} there"
             )
 
 

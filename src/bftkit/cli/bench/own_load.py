@@ -118,7 +118,10 @@ class LoadChoice:
                 "--command 'WORDS', as for `bftkit submit`, or with --commands FILE"
             )
         if max(self.payloads) > genesis.limits.max_command_bytes:
-            raise ConfigurationError(f"a command of this cluster has at most {genesis.limits.max_command_bytes} bytes")
+            raise ConfigurationError(
+                f"a command has {max(self.payloads):,} bytes, and the setting max_command_bytes of the cluster's "
+                f"genesis is {genesis.limits.max_command_bytes:,}"
+            )
         return [puts(name, self.keys, each) for each in self.payloads]
 
     def _named(self, name: str, machine: Any, longest: int) -> "UserLoad":

@@ -1,4 +1,4 @@
-"""`bftkit cluster`: create a cluster, look at it, and change its members or its application's version."""
+"""`bftkit cluster`: create a cluster, look at it, and change its members, limits or application's version."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -21,9 +21,10 @@ class ClusterVerbs(LazyGroup):
         "weigh": "cluster.members:weigh",
         "operators": "cluster.members:operators",
         "upgrade": "cluster.upgrade:upgrade",
+        "raise-limits": "cluster.raise_limits:raise_limits",
     }
 
 
 @click.group(cls=ClusterVerbs)
 def cluster() -> None:
-    """Create a cluster, look at it, and change its members or the version of its application."""
+    """Create a cluster, look at it, and change its members, its limits or the version of its application."""

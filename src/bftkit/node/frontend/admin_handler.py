@@ -49,11 +49,9 @@ class AdminHandler:
 
     def read(self, number: int, query: bytes, reply: Reply, client: bytes) -> None:
         """Begin a linearizable read of the client with this key."""
-        longest = self._node.replica.settings.limits.max_command_bytes
-        if len(query) > longest:
-            reply(
-                admin_messages.AdminResponse(number, refusal=Reason.invalid(f"a query is longer than {longest} bytes"))
-            )
+        limits = self._node.replica.settings.limits
+        if len(query) > limits.max_command_bytes:
+            reply(admin_messages.AdminResponse(number, refusal=Reason.too_long("a query", len(query), limits)))
         else:
             self._node.reads.read(query, lambda outcome: reply(outcome.answer(number)), client)
 

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, LinearizableQuery, Listen
+from bftkit.execution.requests import OVERLOADED
 from bftkit.member.effects import Connection, Disconnect, PauseClient, Respond
 from bftkit.member.requests import Requests
 from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
@@ -62,6 +63,9 @@ class ClientFrames:
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
         """Handle the frames of one read; the caller closes the connection on a WireError."""
+        if connection.is_backlogged:
+            self._pause(connection, is_paused=True)
+            self._start_task(self._answer, connection, [])
         requests = [frame.payload for frame in frames if frame.type is FrameType.REQUEST]
         if requests:
             self.take(connection, requests)
@@ -80,8 +84,11 @@ class ClientFrames:
             self._start_task(self._answer, connection, asks)
 
     async def _answer(self, connection: ClientConnection, asks: list[AdminRequest]) -> None:
+        """Answer requests one by one, no faster than their client reads; then end one pause of its connection."""
+        await connection.wait_for_reader()
         for ask in asks:
             await self._admin.take_admin(ask, partial(_reply, connection), connection)
+            await connection.wait_for_reader()
         self._pause(connection, is_paused=False)
 
     def _pause(self, connection: Any, *, is_paused: bool) -> None:
@@ -94,4 +101,6 @@ class ClientFrames:
 
 
 def _reply(connection: ClientConnection, answer: AdminResponse) -> None:
-    connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)])
+    if not connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)]):
+        # A client repeats such a request only after a response.
+        connection.notify(reply_frame(FrameType.ADMIN_REPLY, AdminResponse(answer.id, refusal=OVERLOADED)))

@@ -17,7 +17,8 @@ from bftkit.network.connection import FramedConnection, NetworkTuning
 from bftkit.network.credentials import CredentialFiles
 from bftkit.network.listener import Listener, OnRefused, Refusals, host_and_port
 from bftkit.node.safety.data_folder import room_for_clients
-from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit.wire.framing import Frame, FrameType, message_header
+from bftkit.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 from bftkit.wire.priority_channel import CLIENTS
 
 CLIENT_ROLES: Final = frozenset({"client", "admin"})
@@ -26,10 +27,12 @@ MAX_CONNECTIONS: Final = 1024
 """Default limit of client connections; operators may connect beyond it."""
 MAX_CONNECTIONS_PER_KEY: Final = 64
 """Limit of connections with one key, for clients and operators alike."""
-CLIENT_OUTBOX_BYTES: Final = 64 * 1024 * 1024
-"""Default capacity of a client's outbox."""
-CLIENT_UNREAD_BYTES: Final = 16 * 1024 * 1024
-"""A client with this many unread bytes is disconnected. One write may exceed it: the client has requested all of it."""
+CLIENT_BACKLOG_BYTES: Final = 16 * 1024 * 1024
+"""While a client has this many unread bytes, the node reads no further requests of it."""
+CLIENT_UNREAD_BYTES: Final = 64 * 1024 * 1024
+"""While it has this many, further replies to it are dropped, and it repeats their requests."""
+CLIENT_OUTBOX_BYTES: Final = 1024 * 1024 * 1024
+"""Default capacity of a client's outbox: more than the unread bytes and the longest reply that any limits allow."""
 
 
 class ClientConnection:
@@ -53,14 +56,31 @@ class ClientConnection:
         """Why the connection has ended; None while it is open."""
         return self._connection.reason
 
-    def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Queue whole frames without waiting; return False if they were dropped.
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether the client must read replies before the node does more for it."""
+        return self._connection.outbox.waiting_bytes >= CLIENT_BACKLOG_BYTES
 
-        A client that does not read its replies is disconnected; it can repeat its requests. The buffers must not change
-        afterwards.
+    async def wait_for_reader(self) -> None:
+        """Wait until the client is not backlogged. The connection ends if it reads nothing for `write_timeout_ms`."""
+        await self._connection.wait_until_below(CLIENT_BACKLOG_BYTES)
+
+    def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
+        """Queue replies without waiting; return False if any was dropped, because the client has too much to read.
+
+        Each buffer is one whole message with its header, and must not change afterwards.
         """
-        if self._connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and self._connection.send(buffers, CLIENTS):
-            return True
+        connection = self._connection
+        if connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and sum(map(len, buffers)) <= PIECE_PAYLOAD_BYTES:
+            return connection.send(buffers, CLIENTS) or self._give_up()
+        return all(connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and self.notify(each) for each in buffers)
+
+    def notify(self, message: bytes | memoryview) -> bool:
+        """Queue a message however much the client has to read; return False if the connection has ended."""
+        # One entry of the outbox for each piece, so that the event loop does other work between their writes.
+        return all(self._connection.send(piece, CLIENTS) for piece in pieces_of(message)) or self._give_up()
+
+    def _give_up(self) -> bool:
         self._connection.close("answers are not read quickly enough", tell=True)
         return False
 
@@ -161,7 +181,7 @@ class ClientListener:
         """Send a response to all connections that did not request it, such as a new epoch."""
         frame = reply_frame(FrameType.ADMIN_REPLY, news)
         for connection in self.connections:
-            connection.send([frame])
+            connection.notify(frame)
 
     def announce(self, news: AdminResponse) -> None:
         """Send a response to all connections, and to each new one until the next call with the same id."""
@@ -209,6 +229,6 @@ class ClientListener:
 
 
 def reply_frame(kind: FrameType, message: msgspec.Struct) -> bytes:
-    """Return the frame of a message to a client."""
+    """Return a message to a client with its header."""
     payload = msgspec.msgpack.encode(message)
-    return frame_header(kind, len(payload)) + payload
+    return message_header(kind, len(payload)) + payload

@@ -37,6 +37,7 @@ class LocalClient:
         self._reads = reads
         self._proofs = HeightProofs()
         self._client: Client | None = None
+        self._connector: LocalConnector | None = None
         self._wanted, self._opened = anyio.Event(), anyio.Event()
         self._scope = anyio.CancelScope()
 
@@ -102,8 +103,10 @@ class LocalClient:
         with anyio.move_on_after(timeout) as scope:
             await self._opened.wait()
         self._require_work()
-        if self._client is None:
+        if self._client is None or self._connector is None or self._connector.sink is None:
             raise NotReady(f"the group has opened no session within {timeout:g} s")
+        if self._connector.sink.limits is not self._replica.settings.limits:
+            self._connector.sink.use_limits(self._replica.settings.limits)
         return self._client, scope.deadline - anyio.current_time()
 
     @contextmanager
@@ -140,14 +143,15 @@ class LocalClient:
         await self._wanted.wait()
         settings, key = self._replica.settings, SigningKey.generate()
         config = settings.genesis.config
+        connector = self._connector = LocalConnector(key.public_key, self._edge)
         client = Client(
             key,
             self._requests.domain,
             Quorum.of(FaultModel.CRASH, 1),
-            LocalConnector(key.public_key, self._edge),
+            connector,
             ClientSettings(
                 names=(settings.name,),
-                max_command_bytes=config.limits.max_command_bytes,
+                limits=config.limits,
                 policy=SessionPolicy().fitting(config.limits),
                 open_timeout_s=math.inf,
             ),
@@ -172,7 +176,7 @@ class LocalChannel:
         self._sink = sink
 
     def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Pass replies on; each buffer is one whole REPLY frame."""
+        """Pass replies on; each buffer is one whole reply with its header."""
         self._sink.on_replies(0, [buffer[HEADER_BYTES:] for buffer in buffers])
         return True
 
@@ -192,10 +196,13 @@ class LocalConnector:
         self._public_key = public_key
         self._edge = edge
         self._channel: LocalChannel | None = None
+        self.sink: ClientSink | None = None
+        """The client, once it runs."""
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Stay connected until cancelled."""
         channel = self._channel = LocalChannel(self._public_key, sink)
+        self.sink = sink
         self._edge.connect(channel)
         try:
             sink.on_up(0)

@@ -7,12 +7,11 @@ import anyio
 import msgspec
 
 from bftkit.client.admin_messages import AdminResponse
-from bftkit.client.replies import answer_in, value_of
+from bftkit.client.replies import answer_in
 from bftkit.errors import NotReady, Rejected
 from bftkit.execution.executor import Executor
-from bftkit.execution.ordered_queries import ANSWER_TOO_LARGE
+from bftkit.execution.ordered_queries import answer_problem
 from bftkit.execution.requests import Reason, RefusalCode, encode_result
-from bftkit.execution.sessions import MAX_RESULTS_BYTES
 from bftkit.member.effects import Queried, RefuseRead, RunQueries
 from bftkit.member.reads import NO_READ_INDEX
 from bftkit.node.apply_loop import ApplyLoop
@@ -42,10 +41,10 @@ Done = Callable[[ReadOutcome], None]
 
 
 def query_state(executor: Executor, request: bytes) -> ReadOutcome:
-    """Query the present state; an answer that is too large for a frame is a failure."""
+    """Query the present state; an answer that is too large is refused."""
     answer = executor.query(request)
-    if len(answer) > MAX_RESULTS_BYTES:
-        return ReadOutcome(b"", executor.height, ANSWER_TOO_LARGE)
+    if problem := answer_problem(answer, executor.limits):
+        return ReadOutcome(b"", executor.height, problem)
     return ReadOutcome(encode_result(answer), executor.height)
 
 
@@ -112,7 +111,10 @@ class LocalReads:
         """
         if self._application.is_replaying:
             raise NotReady(REPLAYING)
-        return value_of(await self._application.call(self._application.executor.query, request))
+        outcome = await self._application.call(query_state, self._application.executor, request)
+        if outcome.refusal is not None:
+            raise Rejected(outcome.refusal.text)
+        return answer_in(outcome.body)
 
     def on_due(self, effect: RunQueries) -> None:
         """Queue readers for the state machine."""

@@ -10,6 +10,7 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES
+from bftkit.core.limits import excess, longest_reply
 from bftkit.errors import ClientError, NotReady, Rejected, StorageError
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
@@ -18,10 +19,9 @@ from bftkit.node.state.in_database import StateInDatabase
 from bftkit.reconfig.inclusion_proof import InclusionProof
 from bftkit.replica.replica import Replica
 from bftkit.typed.row_proof import RowEvidence
-from bftkit.wire.framing import CAPS, FrameType
 
-MOST_BYTES = CAPS[FrameType.ADMIN_REPLY] - 64 * 1024
-"""Largest batch with the digests after it; the rest of a frame is for the certificate."""
+CERTIFICATE_BYTES = 64 * 1024
+"""Room in a reply for the certificate of a proof."""
 
 CHECKPOINT_PAUSE_S = 1.0
 """Shortest pause between two checkpoints that this node brings about for proofs: each takes an interval of
@@ -64,9 +64,7 @@ class Prover:
             raise Rejected(f"the batch at height {height} cannot be read: {error}") from error
         if path is None or body is None:
             raise Rejected(f"height {height} is trimmed from the log")
-        size = len(body[1]) + len(path.behind) * (DIGEST_BYTES + 2)
-        if size > MOST_BYTES:
-            raise Rejected(f"the proof of height {height} has {size} bytes, and an answer at most {MOST_BYTES}")
+        self._require_room(f"the proof of height {height}", len(body[1]) + len(path.behind) * (DIGEST_BYTES + 2))
         return InclusionProof(path, stable, body[0], bytes(body[1]))
 
     async def prove_row(self, request: ProveRow) -> RowAnswer:
@@ -89,9 +87,14 @@ class Prover:
             raise NotReady(f"its state cannot be read: {error}") from error
         if steps is None:
             raise NotReady("it does not have the state of its stable checkpoint")
-        if (size := sum(map(len, steps))) > MOST_BYTES:
-            raise Rejected(f"the proof of this row has {size:,} bytes, and an answer at most {MOST_BYTES:,}")
+        self._require_room("the proof of this row", sum(map(len, steps)))
         return RowAnswer(stable, tuple(steps))
+
+    def _require_room(self, what: str, size: int) -> None:
+        """Raise Rejected if a client would take a proof for too long, and close its connection."""
+        limits = self._replica.settings.limits
+        if size + CERTIFICATE_BYTES > longest_reply(limits):
+            raise Rejected(excess(what, size, limits, "max_answer_bytes"))
 
     async def own_proof(self, first: Genesis, row: bytes, timeout: float) -> RowEvidence:
         """Return the evidence for a row, for the node's own program; raises as `Node.prove`."""

@@ -29,7 +29,7 @@ _OF_THE_NODE = {
     "throttled": "Pauses in reading from a member because it has caused more than its share of work.",
     "dropped": "Frames dropped because the outbox was full or closed.",
     "disk_full": "Syncs that failed because the disk was full.",
-    "oversized": "Messages and replies that were too large for a frame.",
+    "oversized": "Messages that were too large for a frame.",
     "deferred": "Messages and requests dropped while the disk lagged; their senders repeat them.",
 }
 """Help texts of `counters_of`, by name."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from bftkit.core.batch import BatchRef, full_us, price_us
+from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, BatchRef, full_us, price_us
 from bftkit.execution.requests import OVERLOADED, Reason
 from bftkit.replica.batching.client_queue import RequestQueue
 from bftkit.replica.inputs import Submission
@@ -61,7 +61,7 @@ class Mempool:
                 self._known_keys[submission.key] = (*repeats, submission.token)
             return None
         if not self._fits(1, submission.count, len(submission.data)):
-            return Reason.invalid("the request is larger than a batch")
+            return self._length_problem(submission)
         size, max_bytes = len(submission.data), self._settings.tuning.collect_bytes
         for displaced in self._collecting.evict_for(submission.client, size, max_bytes):
             self.evicted += self._forget_request(displaced)
@@ -70,6 +70,15 @@ class Mempool:
         self._known_keys[submission.key] = ()
         self._collecting.append(submission)
         return None
+
+    def _length_problem(self, submission: Submission) -> Reason:
+        """Return why no batch can hold a request."""
+        limits, size = self._settings.limits, len(submission.data) + _ARRAY_HEADER_BYTES
+        if size > limits.max_batch_bytes:
+            return Reason.too_long("a batch of this request alone", size, limits, "max_batch_bytes")
+        return Reason.invalid(
+            f"an envelope has {submission.count:,} commands, and the limit is {MAX_ENVELOPE_COMMANDS:,}"
+        )
 
     def _fits(self, requests: int, commands: int, size: int) -> bool:
         """Return whether one batch can hold requests of `size` bytes."""

@@ -8,6 +8,7 @@ from bftkit.execution.requests import (
     AnyReply,
     AnyRequest,
     Busy,
+    Deferred,
     OpenSession,
     ReadReply,
     ReadRequest,
@@ -55,7 +56,10 @@ def false_replies(message: AnyRequest | AnyReply) -> tuple[AnyReply, ...]:
                 Busy((0, 0), 0, FALSE_REASON, nonce=nonce),
                 Busy((0, 0), 0, FALSE_REASON, FOR_EVER_MS, nonce),
             )
-        case SignedCommands() | Reply() | Refusal():
+        case SignedCommands() | Deferred():
+            deferred = Deferred(message.session, message.first, message.count, message.acknowledged)
+            return deferred, *_about_commands(message.session, message.first, message.count)
+        case Reply() | Refusal():
             return _about_commands(message.session, message.first, message.count)
     return ()
 
@@ -64,6 +68,7 @@ def _about_commands(session: SessionId, first: int, count: int) -> tuple[AnyRepl
     return (
         Reply(session, first, count, FALSE_HEIGHT, (FALSE_RESULT,) * count),
         Reply(session, first, count, FALSE_HEIGHT, ()),
+        Reply(session, first, count, FALSE_HEIGHT, (FALSE_RESULT,)),
         Refusal(session, first, count, FALSE_REASON),
         Refusal(session, first, count, Reason(RefusalCode.EXECUTED, FALSE_REASON.text)),
         Busy(session, first, FALSE_REASON, count=count),

@@ -41,6 +41,8 @@ CHECKPOINTS_COUNTED = 8
 SNAPSHOT_FILES = 3
 READERS_AT_ONCE = 2_048
 CHUNKS_IN_MEMORY = 16
+RESULT_OVERHEAD = 8
+PORTION = 256
 """Limits of the product, repeated here on purpose: a limit imported from the code under test would change with it."""
 
 
@@ -140,12 +142,16 @@ class Bounds:
         yield "snapshots on the disk", _snapshot_files(node), files
 
     def _sessions(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
-        sessions, limits = node.executor.sessions, self._limits
+        sessions, limits = node.executor.sessions, node.executor.limits
+        at_once = PORTION if hasattr(node.executor.application, "apply_batch") else 1
         yield "sessions", len(sessions), limits.max_sessions
         for session in sessions:
             yield "sequences in a session's window", session.executed.bit_length(), limits.session_window
             yield "kept results of a session", len(session.kept), limits.session_window
-            yield "bytes of a session's results", session.kept_bytes, limits.session_reply_bytes
+            # One command may exceed the budget, and so may one more that the client waits for first.
+            longest = max((len(result) for kept in session.kept.values() for result in kept.results), default=0)
+            excess = 2 * at_once * (longest + RESULT_OVERHEAD)
+            yield "bytes of a session's results", session.kept_bytes, limits.session_reply_bytes + excess
 
     def _states(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         kept, durable = node.application.kept, node.replica.serving.snapshot

@@ -219,8 +219,8 @@ class Checkers:
         self.note_known_height(height)
 
     def _compare_results(self, reply: Reply, commands: tuple[bytes, ...]) -> None:
-        """Check that the commands of one request were executed together, with the results that the client received."""
-        held = self._commands[reply.height]
+        """Check that the commands of one request were executed together, as far as the client has their results."""
+        held, commands = self._commands[reply.height], commands[: max(1, len(reply.results))]
         first = held.index(commands[0])
         if held[first : first + len(commands)] != commands:
             raise Violation(f"{commands!r} were acknowledged at height {reply.height}, but not executed together")

@@ -342,7 +342,7 @@ _SMALL = 0.25
 _BOUNDS = {
     "max_sessions": (2, 3, 4),
     "session_window": (5, 8, 12),
-    "session_reply_bytes": (40, 80, 160),
+    "session_reply_bytes": (10, 40, 160),
     "open_batches": (1, 2, 4, 8),
     "collect_requests": (1, 2),
 }

@@ -7,7 +7,8 @@ import msgspec
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
+from bftkit.core.limits import raise_problem
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
@@ -57,6 +58,9 @@ RIVALS = 0.1
 LATEST_MS = 150
 """How far ahead a change is scheduled at most."""
 
+RAISED_LIMITS = 0.3
+"""Share of engine changes that also raise limits."""
+
 AT_A_TIME = 0.1
 """Share of changes scheduled for a time of day."""
 
@@ -86,6 +90,7 @@ class SimulatedOperators:
         """How many Byzantine members the run may have."""
         self._random = context.choices.random("swap")
         self._times = context.choices.random("times of day")
+        self._raises = context.choices.random("raised limits")
 
     def plan(self) -> None:
         """Schedule the reconfigurations of a run."""
@@ -182,6 +187,8 @@ class SimulatedOperators:
         options = with_distinct_timeouts(usual_options(spec), config.epoch + 1)
         version = min(config.application_version + 1, self._newest_version)
         after = msgspec.structs.replace(config_after(config, spec, options, fallback), application_version=version)
+        if self._raises.random() < RAISED_LIMITS:
+            after = msgspec.structs.replace(after, limits=_raised(config.limits))
         if msgspec.structs.replace(after, epoch=config.epoch) == config:
             # The engine has no timeout to vary, and replicas refuse a change that changes nothing.
             other = present_engine(config, LEAST_PATIENCE_MS) if fallback is None else None
@@ -216,6 +223,14 @@ class SimulatedOperators:
             for spec in library_specs()
             if spec.min_members <= len(config.members) and (not byzantine or spec.fault_model is FaultModel.BYZANTINE)
         ]
+
+
+def _raised(limits: Limits) -> Limits:
+    """Return slightly higher limits, so that runs with small ones still reach them; the same if they cannot rise."""
+    higher = msgspec.structs.replace(
+        limits, session_reply_bytes=limits.session_reply_bytes + 10, max_batch_bytes=limits.max_batch_bytes + 256
+    )
+    return limits if raise_problem(limits, higher) else higher
 
 
 def with_distinct_timeouts(options: Any, epoch: int) -> Any:

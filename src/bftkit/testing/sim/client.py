@@ -15,6 +15,7 @@ from bftkit.client.session import (
     ClientSession,
     CommandRun,
     NotAccepted,
+    RunExecuted,
     RunRefused,
     Split,
     Transmit,
@@ -24,6 +25,7 @@ from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.execution.requests import (
     AnyReply,
     Busy,
+    Deferred,
     ReadReply,
     Reason,
     Refusal,
@@ -319,6 +321,8 @@ class SimulatedClient:
             return
         if not isinstance(reply, SessionOpened) and reply.session != session.id:
             return
+        if isinstance(reply, Deferred):
+            self._context.counters["envelopes deferred"] += 1
         payload = canonical(reply)
         was_open = session.is_open
         self._post(session.on_reply(member, cast(SessionReply, decode_reply(payload)), payload, self._now_ms))
@@ -335,8 +339,9 @@ class SimulatedClient:
         for run in runs:
             match run.outcome:
                 case Split():
-                    for part in run.outcome.parts:
-                        self._versions.setdefault((part.first, 1), []).append(tuple(part.commands))
+                    self._split(run, run.outcome.parts, reply)
+                case RunExecuted() if isinstance(reply, Reply) and len(reply.results) < reply.count:
+                    pass  # the first part of a run that `_split` has reported
                 case NotAccepted():
                     self._left += 1
                     self._refused(run, run.outcome.reason)
@@ -346,6 +351,18 @@ class SimulatedClient:
                     self._answered(run, reply)
                 case _:
                     self._left += 1  # its session is lost, and its outcome stays unknown
+
+    def _split(self, run: CommandRun, parts: tuple[CommandRun, ...], reply: AnyReply) -> None:
+        """Note the commands of the parts of a run, and report the results of the first part if it has some."""
+        for part in parts:
+            self._versions.setdefault((part.first, len(part.commands)), []).append(tuple(part.commands))
+        if isinstance(reply, Reply):
+            self._context.counters["replies cut at the budget"] += 1
+            self._answered(run, reply)
+            rest, done = parts[1], len(reply.results)
+            # Members may hold further results of a two-faced client's other commands.
+            others = [each[done:] for each in self._versions[run.first, reply.count] if each != tuple(run.commands)]
+            self._versions[rest.first, len(rest.commands)] += others
 
     def _refused(self, run: CommandRun, reason: Reason) -> None:
         """Check the session's claim that no member accepted a run, unless members received copies unknown to it."""
@@ -366,7 +383,8 @@ class SimulatedClient:
             self.latencies_us.append(self._context.events.now_us - sent_us)
         if isinstance(reply, Reply):
             self.height = max(self.height, reply.height)
-        if isinstance(reply, Reply) or reply.executed:
+            self.acknowledged_commands += len(reply.results)
+        elif reply.executed:
             self.acknowledged_commands += reply.count
 
     def _replace(self, lost: ClientSession) -> None:
