@@ -103,6 +103,21 @@ def settled_height(state: State, branch: Sequence[BlockNode]) -> int:
     return max(filled - window_length(state.context), branch[0].height - state.longest_branch)
 
 
+def voted_position(state: State) -> int | None:
+    """Return the height of the last block with batches on the branch of the newest QC; None if its block is missing.
+
+    A block is committed only after a quorum has voted for a descendant. Each of these voters has kept the block's QC
+    or a newer one, and every newer QC is on a branch that contains the block (Jolteon, Lemma 2). Empty blocks do not
+    count: those at the top of an idle group stay undecided.
+    """
+    certified = block_of(state.high_qc)
+    branch = list(state.tree.branch(certified))
+    if not branch:
+        return None if state.tree.header(certified) is None else state.committed
+    # Blocks below the lowest one are committed, or missing and may have batches.
+    return next((node.height for node in branch if node.block.refs), branch[-1].height - 1)
+
+
 # --- Proofs of decisions ----------------------------------------------------------------------------------------------
 
 

@@ -28,7 +28,7 @@ from bftkit.core.statement import MemberSignature
 from bftkit_hotstuff.block_sync import on_blocks, on_fetch_blocks
 from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.checkpointing import on_sealed, on_stable, on_synced
-from bftkit_hotstuff.commit import commit_problem, decide
+from bftkit_hotstuff.commit import commit_problem, decide, voted_position
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.leader_reputation import leader, next_leader
 from bftkit_hotstuff.messages import (
@@ -221,6 +221,7 @@ SPEC = EngineSpec(
     commit_problem=commit_problem,
     is_redundant=is_redundant,
     suspects_leaders=True,
+    voted_position=lambda engine: voted_position(engine.state),
     signing={
         PROPOSAL_KIND: SigningRule(guarded=True),
         VOTE_KIND: SigningRule(guarded=True, raises_floor=0),

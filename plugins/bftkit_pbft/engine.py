@@ -175,6 +175,15 @@ def is_redundant(engine: PbftEngine, sender: ReplicaIndex, message: PbftMessage)
     return isinstance(message, Prepare | CommitVote) and is_redundant_vote(engine.state, sender, message)
 
 
+def voted_position(engine: PbftEngine) -> int:
+    """Return the last position for which this replica has sent a COMMIT: a decision needs a quorum of those."""
+    # PBFT §4.2: a replica sends COMMIT only with a prepared certificate. It keeps that through view changes and
+    # restarts, until a stable checkpoint covers the position.
+    state = engine.state
+    prepared = [slot.position for slot in state.slots.values() if slot.prepared is not None]
+    return max(state.committed, state.low, *prepared)
+
+
 def build(
     context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[PbftRecord]
 ) -> PbftEngine:
@@ -198,6 +207,7 @@ SPEC = EngineSpec(
     commit_problem=commit_problem,
     is_redundant=is_redundant,
     suspects_leaders=True,
+    voted_position=voted_position,
     signing={
         PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),
         COMMIT_KIND: SigningRule(guarded=True, raises_floor=0),

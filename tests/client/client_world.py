@@ -93,6 +93,7 @@ class World:
         self.diaries = [Diary() for _ in range(members)]
         self.executors = [Executor(diary, genesis, verify) for diary in self.diaries]
         self.log = []
+        self.positions = [0] * members
         self.to_replicas = []
         self.to_client = []
         self.busy: dict[int, tuple[Reason, int] | None] = dict.fromkeys(range(members))
@@ -142,13 +143,16 @@ class World:
                 problem = missing_session_problem(request.session, executor.height)
                 self.to_client.append((replica, canonical(Busy(*place, problem, 100, count=count))))
                 return
-        self.log.append(make_batch(0, replica, [bytes(data)], count or 1))
+        self.log.append(make_batch(0, replica, [bytes(data)], count or 1, reads=isinstance(request, ReadRequest)))
 
     def execute(self, replica):
         executor = self.executors[replica]
-        while executor.height < len(self.log):
-            body = self.log[executor.height]
-            for answer in executor.execute(body.ref, body.blob, executor.height + 1):
+        while self.positions[replica] < len(self.log):
+            ref, blob = self.log[self.positions[replica]].ref, self.log[self.positions[replica]].blob
+            self.positions[replica] += 1
+            for answer in (
+                executor.read(ref, blob) or () if ref.reads else executor.execute(ref, blob, executor.height + 1)
+            ):
                 if replica not in self.silent:
                     self.to_client.append((replica, canonical(answer.reply)))
 

@@ -19,15 +19,15 @@ from bftkit.client.admin_messages import (
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.connector import NO_ANSWER
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.errors import ClientError, NotReady, Rejected
-from bftkit.execution.requests import Reason, RefusalCode
+from bftkit.errors import ClientError
+from bftkit.execution.requests import STILL_READING, Reason, RefusalCode
 from bftkit.observability.node_status import Silence, SilentNode
 from tests.cli.node_statuses import replica
-from tests.node.patience import refusal_says
 
 pytestmark = pytest.mark.anyio
 
 SILENT = object()
+STALE, LINEARIZABLE = StaleQuery(b"q"), LinearizableQuery(b"q", 0)
 
 
 class Later:
@@ -90,12 +90,8 @@ async def test_f_plus_one_equal_answers_are_returned():
 
 
 async def test_one_answer_is_not_enough_in_a_byzantine_group():
-    await refusal_says(
-        NotReady,
-        "2 equal answers are needed; there were answers from n1",
-        lambda seconds: run([[None], [b"alone"], [None], [None]], partial(_agree, timeout=seconds)),
-        0.3,
-    )
+    result, sent = await run([[None], [b"alone"], [None], [None]], partial(_agree, timeout=0.3))
+    assert (result, [replica for replica, _ in sent].count(1)) == (SILENT, 1)
 
 
 async def test_replicas_that_disagree_are_queried_again():
@@ -105,15 +101,14 @@ async def test_replicas_that_disagree_are_queried_again():
 
 
 async def test_f_plus_one_refusals_reject_the_request():
-    with pytest.raises(Rejected, match="no queries here"):
-        await run([["no queries here"], ["no queries here"], [b"x"], [None]], _agree)
+    result, _ = await run([["no queries here"], ["no queries here"], [b"x"], [None]], _agree)
+    assert result == Reason.invalid("no queries here")
 
 
 async def test_a_temporary_failure_is_no_refusal():
     result, _ = await run([[Later(), b"a"], [Later()], [b"b", b"a"], [None]], _agree)
     assert result == b"a"
-    with pytest.raises(NotReady):
-        await run([[Later()]] * 4, partial(_agree, timeout=0.3))
+    assert (await run([[Later()]] * 4, partial(_agree, timeout=0.3)))[0] is SILENT
 
 
 async def test_all_replicas_are_queried_and_missing_answers_are_none():
@@ -147,14 +142,52 @@ async def test_a_query_does_not_wait_for_disconnected_replicas():
     assert result == [None] * 4
 
 
-async def _agree(queries, send, timeout=60.0):
-    return await queries.quorum_reply(StaleQuery(b"q"), send, timeout)
+async def _agree(queries, send, timeout=60.0, query=STALE):
+    with anyio.move_on_after(timeout):
+        answer = await queries.equal_reply(query, send, [].append)
+        return answer and (answer.refusal or answer.body)
+    return SILENT
 
 
-async def first(answers, timeout=60.0):
+async def test_a_linearizable_read_needs_a_quorum_and_is_sent_once():
+    linearizable = partial(_agree, query=LINEARIZABLE)
+    assert (await run([[b"a"], [b"a"], [SILENT], [b"a"]], linearizable))[0] == b"a"
+    for others in ([[b"b"], [SILENT]], [[None], [Later()]]):
+        result, sent = await run([[b"a"], [b"a"], *others], linearizable)
+        assert (result, len(sent)) == (None, 4)
+
+
+async def test_a_stale_read_is_ordered_if_a_quorum_disagrees():
+    result, sent = await run([[b"0"], [b"1"], [b"2"], [SILENT]], _agree)
+    assert (result, len(sent)) == (None, 4)
+
+
+async def test_a_replica_that_is_still_reading_keeps_the_read(monkeypatch):
+    monkeypatch.setattr(admin_queries, "NEXT_REPLICA_S", 1_000)
+    queries, send, _, sent = make([[SILENT]] * 4)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(queries.first_reply, LINEARIZABLE, send, [].append, lambda: True)
+        await anyio.wait_all_tasks_blocked()
+        ((replica, request),) = sent
+        monkeypatch.setattr(admin_queries, "NEXT_REPLICA_S", 1_000_000)
+        queries.on_answer(replica, AdminResponse(request.id, refusal=STILL_READING))
+        await anyio.wait_all_tasks_blocked()
+        assert queries._pending[request.id].patience.deadline > anyio.current_time() + 10_000
+        queries.on_answer(replica, AdminResponse(request.id, b"a"))
+    assert len(sent) == 1
+
+
+async def test_a_single_answer_does_not_count_once_the_epoch_has_ended():
+    def ask(queries, send):
+        return queries.first_reply(LINEARIZABLE, send, [].append, iter([True, False, False]).__next__)
+
+    assert (await run([[b"a"]] * 4, ask))[0] is None
+
+
+async def first(answers):
     async def query_twice(queries, send):
         queries._preferred = 0
-        result = [await queries.first_reply(LinearizableQuery(b"q"), send, timeout) for _ in range(2)]
+        result = [await queries.first_reply(LINEARIZABLE, send, [].append, lambda: True) for _ in range(2)]
         assert not queries._pending
         return [answer.refusal or answer.body for answer in result]
 
@@ -183,10 +216,15 @@ async def test_the_client_pauses_after_all_replicas_refused(monkeypatch):
             counted.append(replica)
             return send(replica, request)
 
-        return await queries.first_reply(LinearizableQuery(b"q"), counting, 0.1)
+        with anyio.CancelScope() as scope:
 
-    with pytest.raises(NotReady, match="not yet"):
-        await run([[Later()]] * 4, ask_once)
+            def on_refusal(reason):
+                if reason.text == "not yet" and len(counted) == 4:
+                    scope.deadline = anyio.current_time() + 0.1
+
+            await queries.first_reply(LINEARIZABLE, counting, on_refusal, lambda: True)
+
+    await run([[Later()]] * 4, ask_once)
     assert sorted(counted) == [0, 1, 2, 3]
 
 
@@ -194,18 +232,6 @@ async def test_one_final_refusal_suffices_for_a_first_reply():
     result, sent = await first([["no queries here"], [b"a"], [b"a"], [b"a"]])
     assert result == [Reason.invalid("no queries here")] * 2
     assert [replica for replica, _ in sent] == [0, 0]
-
-
-async def test_a_timeout_names_the_last_refusal(monkeypatch):
-    monkeypatch.setattr(admin_queries, "RETRY_S", 0.01)
-    await refusal_says(
-        NotReady,
-        "no answer in time: not yet",
-        lambda seconds: first([[None], [Later()], [None], [Later()]], seconds),
-        0.1,
-    )
-    with pytest.raises(NotReady, match="no replica answers"):
-        await first([[None]] * 4, 0.05)
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b'{"id": "\xff"}', b"7", b"[" * 100_000, b'{"view": 1}', b'{"id": 7}'])

@@ -360,7 +360,7 @@ async def test_an_ordered_query_reflects_all_acknowledged_commands():
     async with client:
         await client.submit_many([b"a", b"b"])
         reading = await client.read(b"q")
-        assert reading == QueryResult(b"2 entries, q", len(world.log), ordered=True)
+        assert reading == QueryResult(b"2 entries, q", len(world.log) - 1, ordered=True)
         assert await client.query(b"q") == b"2 entries, q"
     assert world.executors[0].sessions.root() == world.executors[1].sessions.root()
     assert world.diaries[0].entries == [b"a", b"b"], "a read is no command"
@@ -444,7 +444,7 @@ async def test_a_read_whose_answer_did_not_fit_is_ordered_again(monkeypatch):
     execute = world.execute
 
     def widen(replica):
-        if replica == 0 and world.executors[0].height < len(world.log):
+        if replica == 0 and world.positions[0] < len(world.log):
             monkeypatch.setattr(log_reads, "MAX_ANSWERS_BYTES", next(rooms))
         execute(replica)
 

@@ -75,11 +75,12 @@ async def test_clients_continue_through_changes_of_the_fault_model(tmp_path, eng
 
 
 async def test_a_single_reply_suffices_only_after_members_confirmed_the_epoch(tmp_path):
-    async with loopback_net(tmp_path, "raft") as net:
-        async with Client.open(net.folder) as client:
-            assert await client._runtime._epochs.single_reply_suffices()
-            assert not (await client.read(get(b"k"))).ordered
-            await swap(net, "hotstuff")
-            assert (await client.read(get(b"k"))).ordered
-        async with Client.open(net.folder, sessions=0) as second:
-            assert (await second.read(get(b"k"))).ordered
+    async with loopback_net(tmp_path, "raft") as net, Client.open(net.folder) as client:
+        epochs = client._runtime._epochs
+        for engine, is_one_enough in (("", True), ("hotstuff", False), ("raft", True)):
+            if engine:
+                await swap(net, engine)
+            with anyio.fail_after(60):
+                while epochs.single_answer_suffices() != is_one_enough:
+                    await anyio.sleep(0.01)
+            await client.read(get(b"k"), timeout=60)

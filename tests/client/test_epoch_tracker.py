@@ -84,8 +84,6 @@ def test_a_reconnected_member_has_to_confirm_the_epoch_again():
     assert tracker.quorum.weak == 2
     tracker.on_history(3, history(0))
     assert tracker.quorum == CRASH
-    tracker.recheck()
-    assert tracker.quorum.weak == 2
 
 
 def test_a_member_in_a_later_epoch_does_not_confirm_the_present_one():
@@ -123,12 +121,13 @@ async def test_only_the_first_read_waits_for_unresponsive_members(monkeypatch):
     for member in range(3):
         tracker.on_up(member)
     tracker.on_history(0, history(0))
-    assert not await tracker.single_reply_suffices()
+    await tracker.settle()
     monkeypatch.setattr(epoch_tracker, "SETTLE_S", math.inf)
-    assert not await tracker.single_reply_suffices()
+    await tracker.settle()
+    assert not tracker.single_answer_suffices()
     for member in (1, 2):
         tracker.on_history(member, history(0))
-    assert await tracker.single_reply_suffices()
+    assert tracker.single_answer_suffices()
 
 
 def config_with(*numbers: int):

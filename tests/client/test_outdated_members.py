@@ -9,7 +9,6 @@ from bftkit.client.config import ClientSettings
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.runtime import ClientRuntime
 from bftkit.core.ids import canonical
-from bftkit.errors import NotReady
 from bftkit.execution.requests import SessionOpened, decode_request
 from tests.client.epoch_chain import chain_of
 from tests.client.test_epoch_tracker import CRASH, history
@@ -62,10 +61,7 @@ async def test_its_stale_reads_do_not_count_either():
     client = client_with(Answering())
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(answer)
-        try:
-            accepted = await client._queries.quorum_reply(StaleQuery(b""), client._send_query, 60)
-        except NotReady:
-            accepted = None
+        accepted = await client._queries.equal_reply(StaleQuery(b""), client._send_query, [].append)
     assert accepted is None
 
 

@@ -77,7 +77,7 @@ class Rig:
             await self.client.commands.submit(b"command", 60)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self.client._flush.run)
-            tasks.start_soon(self.client.read, b"query", 60, False)
+            tasks.start_soon(self.client._reads.read, b"query", 60)
             await anyio.wait_all_tasks_blocked()
             tasks.cancel_scope.cancel()
         return self.connector.receivers
@@ -105,7 +105,7 @@ async def test_a_read_leaves_a_member_that_stalls():
     rig = Rig()
     rig.open_session()
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(rig.client.read, b"query", 60, False)
+        tasks.start_soon(rig.client._reads.read, b"query", 60)
         await anyio.wait_all_tasks_blocked()
         assert rig.announce(0, is_available=False) == [1]
         tasks.cancel_scope.cancel()

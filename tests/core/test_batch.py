@@ -124,6 +124,6 @@ def test_the_longest_reference_that_a_peer_can_send_has_at_most_the_stated_lengt
 
 @pytest.mark.parametrize("field", BatchRef.__struct_fields__)
 def test_the_digest_of_a_reference_covers_each_of_its_fields(field):
-    ref, other = make_batch(0, 1, [b"x"], 1).ref, make_batch(1, 2, [b"xy"], 2, control=True, number=2).ref
+    ref, other = make_batch(0, 1, [b"x"], 1).ref, make_batch(1, 2, [b"xy"], 2, control=True, reads=True, number=2).ref
     assert matches_digest(ref)
     assert not matches_digest(msgspec.structs.replace(ref, **{field: getattr(other, field)}))

@@ -1,10 +1,11 @@
-"""Reads through the log: they see their batch, change nothing, and cannot stop a replica."""
+"""Reads through the log: they run once, change nothing, and cannot stop a replica."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
 
+from bftkit.core.batch import make_batch
 from bftkit.core.ids import canonical
 from bftkit.core.limits import excess
 from bftkit.execution import ordered_queries as log_reads
@@ -15,8 +16,6 @@ from bftkit.execution.requests import (
     ReadReply,
     ReadRequest,
     Reason,
-    Reply,
-    SessionOpened,
     decode_request,
     request_key,
 )
@@ -59,6 +58,8 @@ def executor_of(application: Journal | None = None) -> Executor:
 
 def run(executor: Executor, *requests):
     body = batch_of(*requests)
+    if body.ref.reads:
+        return [answer.reply for answer in executor.read(body.ref, body.blob) or ()]
     return [answer.reply for answer in executor.execute(body.ref, body.blob, executor.height + 1)]
 
 
@@ -66,21 +67,41 @@ def named(number: int, request: bytes = b"q") -> ReadRequest:
     return read_request(request, number.to_bytes(16, "big"))
 
 
-def test_a_read_sees_every_command_of_its_batch_wherever_it_stands_there():
+def test_a_read_is_answered_from_the_present_state_and_names_its_height():
     executor = executor_of()
-    assert run(executor, named(1), open_session()) == [
-        ReadReply(named(1).nonce, 1, b"0 q"),
-        SessionOpened(bytes(16), (1, 1)),
-    ]
-    first, answer, second = run(executor, envelope((1, 1), 1, [b"a"]), named(2), envelope((1, 1), 2, [b"b"]))
-    assert answer == ReadReply(named(2).nonce, 2, b"2 q")
-    assert [type(reply) for reply in (first, second)] == [Reply, Reply]
-    assert run(executor, named(3)) == [ReadReply(named(3).nonce, 3, b"2 q")]
+    run(executor, open_session())
+    run(executor, envelope((1, 0), 1, [b"a", b"b"]))
+    assert run(executor, named(1)) == [ReadReply(named(1).nonce, 2, b"2 q")]
+
+
+def test_a_batch_with_reads_and_other_requests_is_invalid():
+    executor, data = executor_of(), [canonical(named(1)), canonical(open_session())]
+    reads, others = (make_batch(0, 1, data, 2, reads=reads) for reads in (True, False))
+    assert executor.read(reads.ref, reads.blob) is None
+    assert (executor.execute(others.ref, others.blob, 1), executor.invalid_height, len(executor.sessions)) == ([], 1, 0)
+
+
+def test_a_read_that_is_ordered_again_gets_its_first_answer():
+    executor = executor_of()
+    first = run(executor, named(1))
+    run(executor, open_session())
+    run(executor, envelope((1, 0), 1, [b"a"]))
+    assert run(executor, named(1)) == first
+    assert run(executor, read_request(b"q", named(1).nonce, key=KEYS[0]))[0].answer == b"1 q"
+
+
+@pytest.mark.parametrize(("bound", "value"), [("RECENT_READS", 2), ("RECENT_BYTES", 6)])
+def test_only_the_latest_answers_are_kept(monkeypatch, bound, value):
+    monkeypatch.setattr(log_reads, bound, value)
+    executor = executor_of()
+    run(executor, named(1), named(2), named(3))
+    run(executor, open_session())
+    assert [reply.height for reply in run(executor, named(3), named(2), named(1))] == [0, 0, 1]
 
 
 def test_the_answer_is_for_the_client_that_signed():
     body = batch_of(read_request(key=KEYS[3]))
-    (answer,) = executor_of().execute(body.ref, body.blob, 1)
+    (answer,) = executor_of().read(body.ref, body.blob)
     assert answer.public_key == KEYS[3].public_key
 
 
@@ -91,7 +112,7 @@ def test_a_read_changes_neither_state_nor_sessions():
     roots = executor.roots()
     run(executor, named(1), named(2, b"raise"), named(3, b"x" * 1000))
     assert executor.roots() == roots
-    assert executor.height == 3
+    assert executor.height == 2
 
 
 @pytest.mark.parametrize(
@@ -103,18 +124,18 @@ def test_a_read_changes_neither_state_nor_sessions():
 )
 def test_what_cannot_be_answered_is_said_in_the_same_words_everywhere(request_, problem):
     replies = [run(executor_of(), named(1, request_)) for _ in range(2)]
-    assert replies[0] == replies[1] == [ReadReply(named(1).nonce, 1, b"", problem)]
+    assert replies[0] == replies[1] == [ReadReply(named(1).nonce, 0, b"", problem)]
 
 
 @pytest.mark.parametrize(
     ("request_", "kind"), [(b"raise", "ValueError"), (b"recurse", "RecursionError"), (b"text", "TypeError")]
 )
 def test_an_exception_in_a_query_is_its_answer(request_, kind):
-    assert run(executor_of(), named(1, request_)) == [ReadReply(named(1).nonce, 1, CommandFailure(kind))]
+    assert run(executor_of(), named(1, request_)) == [ReadReply(named(1).nonce, 0, CommandFailure(kind))]
 
 
 def test_a_state_machine_without_queries_says_so():
-    assert run(executor_of(Journal()), named(1)) == [ReadReply(named(1).nonce, 1, CommandFailure("", NO_QUERIES))]
+    assert run(executor_of(Journal()), named(1)) == [ReadReply(named(1).nonce, 0, CommandFailure("", NO_QUERIES))]
 
 
 def test_the_longest_answer_and_the_longest_question_are_answered():
@@ -165,8 +186,7 @@ def test_a_read_with_an_invalid_signature_is_not_answered(bad):
 def test_a_read_counts_as_one_command_of_its_batch():
     executor = executor_of()
     body = batch_of(named(1), named(2), count=3)
-    assert executor.execute(body.ref, body.blob, 1) == []
-    assert executor.height == 1
+    assert executor.read(body.ref, body.blob) is None
 
 
 def test_reads_have_names_of_their_own():

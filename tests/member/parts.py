@@ -205,6 +205,8 @@ class Driven:
             )
             for offset, ref in enumerate(job.refs)
         ]
+        for ref in job.reads:
+            batches.append(effects.BatchAnswers(self.executor.read(ref, self.bodies[ref.digest].blob) or []))
         roots = self.executor.roots() if job.roots else (None, None)
         self.member.done(effects.Applied(batches, [Executed(self.now, job.position, *roots)]))
 

@@ -220,7 +220,8 @@ def read_request(request: bytes = b"", nonce: bytes = bytes(16), *, key: Signing
 def batch_of(*requests: Any, origin: int = 1, count: int | None = None, number: int = 1, epoch: int = 0) -> BatchBody:
     total = sum(getattr(request, "count", 1) for request in requests)
     data = [canonical(request) for request in requests]
-    return make_batch(epoch, origin, data, total if count is None else count, number=number)
+    reads = any(isinstance(request, ReadRequest) for request in requests)
+    return make_batch(epoch, origin, data, total if count is None else count, number=number, reads=reads)
 
 
 class Journal:

@@ -112,7 +112,7 @@ class ClientAdmin:
         return await self._proofs.fetch(command, timeout)
 
     async def barrier(self, *, timeout: float = 10.0) -> int:
-        """Order a request without any effect; return its height, which is above every command acknowledged before.
+        """Order a read without a query; return the height there, which covers every command acknowledged before.
 
         Raises NotReady if it is not decided within `timeout` seconds.
         """

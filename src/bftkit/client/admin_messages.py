@@ -65,9 +65,11 @@ class StaleQuery(_Operation, frozen=True, tag=4):
 
 
 class LinearizableQuery(_Operation, frozen=True, tag=5):
-    """Return the application's answer, after executing everything that was decided before."""
+    """Return the application's answer, from a state that has reached the read index: see `bftkit.member.reads`."""
 
     query: bytes
+    epoch: _Number
+    """A node in another epoch refuses: its answer would mean something else than the client thinks."""
 
 
 class ProveBatch(_Operation, frozen=True, tag=6):
@@ -141,7 +143,10 @@ NodeOperation = (
 )
 """The operations that do not query the application."""
 
-AdminOperation = NodeOperation | StaleQuery | LinearizableQuery | Listen
+AnyQuery = StaleQuery | LinearizableQuery
+"""The operations that do. Responses with the code `STILL_READING` may come before the answer."""
+
+AdminOperation = NodeOperation | AnyQuery | Listen
 """Everything that a node does for one client, outside its sessions."""
 
 

@@ -9,16 +9,19 @@ from bftkit.client.admin_messages import (
     AdminOperation,
     AdminRequest,
     AdminResponse,
+    AnyQuery,
+    StaleQuery,
 )
-from bftkit.client.reply_quorum import has_reply_quorum
+from bftkit.client.equal_answers import EqualAnswers
+from bftkit.clock import SystemClock
 from bftkit.core.quorum import Quorum
-from bftkit.errors import NotReady, Rejected
+from bftkit.execution.requests import Reason, RefusalCode
 
 RETRY_S = 0.05
-"""Pause before all replicas are queried again after they disagreed: some had executed less of the log than others."""
+"""Pause before replicas that could not answer are queried again."""
 
 NEXT_REPLICA_S = 0.5
-"""How long one replica may take to respond before another one is queried too."""
+"""How long one replica may be silent before another one is queried too."""
 
 LAST_REPLIES_S = 0.25
 """How long at least to wait for the last replicas after a quorum has responded."""
@@ -35,6 +38,8 @@ class _PendingQuery:
         """Replicas that have the request and have not responded."""
         self.responses: dict[int, AdminResponse] = {}
         self.changed = anyio.Event()
+        self.patience: anyio.CancelScope | None = None
+        """Ends the wait for a single replica, unless that says that it is still reading."""
 
     def notify(self) -> None:
         """Wake the task that waits for responses."""
@@ -58,13 +63,19 @@ class AdminQueries:
         self._pending: dict[int, _PendingQuery] = {}
         self._last_number = 0
         self._closed = False
+        self._clock = SystemClock()
         # Queries that need one response start at the replica that responded last; at first, at a random one.
         self._preferred = secrets.randbelow(quorum.members)
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
         """Store the first response of a replica to a request; ignore further ones."""
         query = self._pending.get(answer.id)
-        if query is not None and replica in query.missing:
+        if query is None or replica not in query.missing:
+            return
+        if answer.refusal is not None and answer.refusal.code is RefusalCode.STILL_READING:
+            if query.patience is not None:
+                query.patience.deadline = anyio.current_time() + NEXT_REPLICA_S
+        else:
             query.missing.discard(replica)
             query.responses[replica] = answer
             query.notify()
@@ -118,86 +129,75 @@ class AdminQueries:
             del self._pending[number]
         return [query.responses.get(replica) for replica in range(self.quorum.members)]
 
-    async def quorum_reply(self, operation: AdminOperation, send: SendQuery, timeout: float) -> bytes:
-        """Query all replicas until enough of them give equal answers, and return that answer.
+    async def equal_reply(
+        self, operation: AnyQuery, send: SendQuery, on_refusal: Callable[[Reason], None]
+    ) -> AdminResponse | None:
+        """Query all replicas, and return what enough of them answer alike; None if the read should be ordered.
 
-        Raises:
-            Rejected: enough replicas refuse the request.
-            NotReady: there was no agreement within `timeout` seconds.
+        A stale read needs f + 1 answers, and is repeated instead while too few replicas respond to order anything.
+        `on_refusal` gets the reasons of replicas that cannot answer now.
         """
-        responses: dict[int, AdminResponse] = {}
-        with anyio.move_on_after(timeout):
+        is_stale, weak = isinstance(operation, StaleQuery), self.quorum.weak
+        answers = EqualAnswers(weak if is_stale else self.quorum.quorum, weak, self._clock.now_ms())
+        number, query = self._send_to_all(operation, send)
+        try:
             while not self._closed:
-                number, query = self._send_to_all(operation, send)
-                try:
-                    answer = await self._agreed(query)
-                finally:
-                    # If the time is over, the error message names the replicas that have responded.
-                    responses = query.responses
-                    del self._pending[number]
-                if answer is not None:
-                    return _body_of(answer)
-                await anyio.sleep(RETRY_S)
-        names = ", ".join(self.names[replica] for replica in sorted(responses) if replica < len(self.names))
-        raise NotReady(f"{self.quorum.weak} equal answers are needed; there were answers from {names or 'no replica'}")
+                counted = {replica: each for replica, each in query.responses.items() if replica not in self._outdated}
+                answers.update(counted, len(query.missing), now := self._clock.now_ms())
+                if answers.accepted is not None:
+                    return answers.accepted
+                for refusal in filter(None, (each.refusal for each in counted.values())):
+                    on_refusal(refusal)
+                if answers.gives_up_at is None or now < answers.gives_up_at:
+                    with anyio.move_on_after(answers.gives_up_at and (answers.gives_up_at - now) / 1000):
+                        await query.changed.wait()
+                elif not is_stale or (answers.differ and answers.count >= self.quorum.quorum):
+                    break
+                else:
+                    # Different answers are no use. A replica that lags catches up, also without a quorum.
+                    kept = () if answers.differ else (each for each in counted.items() if each[1].is_final)
+                    query.responses = dict(kept)
+                    await anyio.sleep(RETRY_S)
+                    for replica in range(self.quorum.members):
+                        has_it = replica in query.missing or replica in query.responses
+                        if not has_it and send(replica, AdminRequest(number, operation)):
+                            query.missing.add(replica)
+        finally:
+            del self._pending[number]
+        return None
 
-    async def _agreed(self, query: _PendingQuery) -> AdminResponse | None:
-        """Return the first answer that enough replicas give; None once all have responded without agreement."""
-        while True:
-            # A replica that cannot answer yet has no opinion, so its response is not compared.
-            answers = {
-                replica: (response.refusal, response.body)
-                for replica, response in query.responses.items()
-                if response.is_final and replica not in self._outdated
-            }
-            for replica, answer in answers.items():
-                if has_reply_quorum(answers, answer, self.quorum):
-                    return query.responses[replica]
-            if not query.missing:
-                return None
-            await query.changed.wait()
+    async def first_reply(
+        self, operation: AnyQuery, send: SendQuery, on_refusal: Callable[[Reason], None], is_valid: Callable[[], bool]
+    ) -> AdminResponse | None:
+        """Return the first answer or final refusal of any replica; query one at a time, and the next when it is silent.
 
-    async def first_reply(self, operation: AdminOperation, send: SendQuery, timeout: float) -> AdminResponse:
-        """Return the first answer or final refusal of any replica; query one at a time, and the next when it is slow.
-
-        Only for groups in which a single reply suffices.
-
-        Raises:
-            NotReady: no replica answered within `timeout` seconds.
+        Only for groups in which a single reply suffices: return None once `is_valid` says that this has ended.
         """
         number, query = self._open()
-        reason, refusals = "no replica answers", 0
+        refusals = 0
         in_turn = ((self._preferred + step) % self.quorum.members for step in range(self.quorum.members))
         self._preferred = min(in_turn, key=lambda replica: replica in self._unavailable)
         try:
-            with anyio.move_on_after(timeout):
-                while not self._closed:
-                    replica = self._preferred
-                    # After a round through all members, a slow replica may still be working on the request: do not
-                    # repeat it.
-                    if replica not in query.missing and send(replica, AdminRequest(number, operation)):
-                        query.missing.add(replica)
-                    # Without an open request no response can come, so try the next replica soon.
-                    with anyio.move_on_after(NEXT_REPLICA_S if query.missing else RETRY_S):
-                        while not query.responses:
-                            await query.changed.wait()
-                    for response in query.responses.values():
-                        if response.refusal is None or response.is_final:
-                            return response
-                        reason = response.refusal.text or reason
-                    refusals += len(query.responses)
-                    if query.responses and refusals % self.quorum.members == 0:
-                        # Every reachable replica has refused, and would do so again at once.
-                        await anyio.sleep(RETRY_S)
-                    query.responses.clear()
-                    self._preferred = (replica + 1) % self.quorum.members
+            while not self._closed and is_valid():
+                replica = self._preferred
+                # After a round through all members, a slow replica may still have the request: do not repeat it.
+                if replica not in query.missing and send(replica, AdminRequest(number, operation)):
+                    query.missing.add(replica)
+                # Without an open request no response can come, so try the next replica soon.
+                with anyio.move_on_after(NEXT_REPLICA_S if query.missing else RETRY_S) as query.patience:
+                    while not query.responses:
+                        await query.changed.wait()
+                for other, response in query.responses.items():
+                    if response.is_final and other not in self._outdated and is_valid():
+                        return response
+                    if response.refusal is not None:
+                        on_refusal(response.refusal)
+                refusals += len(query.responses)
+                if query.responses and refusals % self.quorum.members == 0:
+                    # Every reachable replica has refused, and would do so again at once.
+                    await anyio.sleep(RETRY_S)
+                query.responses.clear()
+                self._preferred = (replica + 1) % self.quorum.members
         finally:
             del self._pending[number]
-        raise NotReady(f"no answer in time: {reason}")
-
-
-def _body_of(response: AdminResponse) -> bytes:
-    """Return the answer; raise `Rejected` if the response is a refusal."""
-    if response.refusal is not None:
-        raise Rejected(response.refusal.text)
-    return response.body
+        return None

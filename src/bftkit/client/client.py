@@ -134,9 +134,9 @@ class Client(Openable, TypedCalls, RowProofs):
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
         """Query the state machine, linearizably: the answer reflects every command acknowledged before the call.
 
-        If the engine supports it and members are trusted not to be Byzantine, one replica answers (read index). Else
-        the read is ordered in the log, and the answer is the one on which enough replicas agree. With `stale_ok` they
-        answer from their present state at once, which may be arbitrarily old.
+        Where members only crash, one of them answers. In a Byzantine fault-tolerant group all answer, and a quorum
+        must agree; only otherwise the read is ordered in the log. With `stale_ok` members answer from their present
+        state at once, which may be arbitrarily old, and f + 1 must agree.
 
         Raises:
             Rejected: the state machine or the replicas refuse the request.

@@ -38,7 +38,6 @@ from bftkit.network.connection import FramedConnection
 from bftkit.network.credentials import CredentialFiles, read_credentials, read_signing_key
 from bftkit.plugins import load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.sync.read_index import single_reply_suffices
 from bftkit.storage.plain_file import reading_files
 from bftkit.wire.handshake import LocalIdentity
 
@@ -68,8 +67,6 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Genesis of the first epoch; without it, the client does not follow later epochs and their members."""
     links: tuple[EpochTransition, ...] = ()
     """The epoch transitions that are known when the client opens; it fetches later ones itself."""
-    single_reply_suffices: bool = False
-    """Whether a single replica can serve a linearizable read (read index); other engines order reads in the log."""
     open_timeout_s: float = 15.0
     """How long opening may take, seconds."""
 
@@ -217,7 +214,6 @@ def client_parts(where: Path, address: str = "") -> dict[str, Any]:
             limits=first.config.limits,
             genesis=first,
             links=links,
-            single_reply_suffices=single_reply_suffices(engines[genesis.cluster.engine]),
         ),
     }
 

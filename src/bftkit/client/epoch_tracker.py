@@ -5,7 +5,7 @@ members and drops removed ones.
 
 A single reply suffices only in a group whose members are trusted not to be Byzantine. A client that began in such a
 group waits for f + 1 matching replies until a Byzantine quorum of the members has confirmed that no later epoch
-tolerates Byzantine members. Once there was such an epoch, the client needs f + 1 for good: too many replies are safe.
+tolerates Byzantine members. Once there was such an epoch, commands need f + 1 for good: too many replies are safe.
 
 A member that has missed the end of a crash-tolerant epoch may repeat the lies of a Byzantine one. So its replies count
 only once it has reported the epoch that followed, or a later one (decision 0053).
@@ -125,11 +125,6 @@ class EpochTracker:
         self._unresponsive.discard(replica)
         self._update()
 
-    def recheck(self) -> None:
-        """Poll all members again, as one of them behaved as if in another epoch."""
-        self._confirmed.clear()
-        self._update()
-
     def on_history(self, replica: int, answer: AdminResponse) -> None:
         """Verify and apply a member's epoch history; raises `MalformedMessage` if the chain does not hold."""
         newest = self._newest
@@ -193,18 +188,39 @@ class EpochTracker:
             else:
                 await self._changed.wait()
 
-    async def single_reply_suffices(self) -> bool:
-        """Return whether one reply is enough, after waiting up to `SETTLE_S` for connected members to confirm."""
+    @property
+    def epoch(self) -> int | None:
+        """Return the newest known epoch; None if the client cannot follow epochs."""
+        return None if self._newest is None else self._newest.config.epoch
+
+    def is_in(self, epoch: int | None) -> bool:
+        """Return whether an epoch is still the newest known one."""
+        return self.epoch == epoch
+
+    def single_answer_suffices(self) -> bool:
+        """Return whether one member's answer to a read counts: no later epoch can tolerate Byzantine members."""
+        if self._newest is None:
+            return self.quorum.weak == 1
+        byzantine = Quorum.of(FaultModel.BYZANTINE, len(self._members))
+        return self.is_crash_tolerant() and (byzantine.weak == 1 or len(self._confirmed) >= byzantine.quorum)
+
+    async def settle(self) -> None:
+        """Wait up to `SETTLE_S` until enough members have confirmed the epoch for a read, or no more of them can."""
+        if self._is_settled():
+            return
         with anyio.move_on_after(SETTLE_S) as scope:
-            while (
-                self.quorum.weak > 1
-                and not self._was_byzantine
-                and self._connected - self._confirmed - self._unresponsive
-            ):
+            while not self._is_settled():
                 await self._changed.wait()
         if scope.cancelled_caught:
-            self._unresponsive = self._connected - self._confirmed
-        return self.quorum.weak == 1
+            self._unresponsive = self._unconfirmed()
+
+    def _is_settled(self) -> bool:
+        needed = Quorum.of(FaultModel.BYZANTINE, len(self._members)).quorum if self._members else 0
+        return (
+            len(self._confirmed) >= needed
+            or self.single_answer_suffices()
+            or not self._unconfirmed() - self._unresponsive
+        )
 
     async def wait_until_known(self) -> None:
         """Wait up to `SETTLE_S` until every member has confirmed the epoch or is known to be unreachable.

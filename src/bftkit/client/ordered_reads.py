@@ -1,7 +1,7 @@
 """Reads through the log, on the client's side.
 
-`OrderedReads` is the protocol, sans-I/O; `ClientReads` lets tasks wait for its outcomes. A read needs no session, as
-executing it twice does no harm. It is signed once, sent to one replica, and retransmitted to all of them.
+`OrderedReads` is the protocol, sans-I/O; `ClientReads` lets tasks wait for its outcomes. A read needs no session. It
+is signed once, sent to one replica, and retransmitted to all of them; a replica runs it once.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -35,7 +35,7 @@ class QueryResult(msgspec.Struct, frozen=True):
     height: int | None
     """Height up to which the log was executed before; None for a stale read, whose state may be of any height."""
     ordered: bool = False
-    """Whether the read went through the log, in the batch of that height."""
+    """Whether the read went through the log."""
 
 
 class OrderedRead(RequestInFlight, eq=False):
@@ -43,11 +43,13 @@ class OrderedRead(RequestInFlight, eq=False):
 
     nonce: bytes
     done: Callable[[], None]
-    """Called once, when `outcome` is set or the client closes."""
+    """Called once, when the read ends."""
     outcome: ReadReply | Busy | None = None
-    """The reply that enough replicas sent, or their refusal."""
+    """The reply that enough replicas sent, or their refusal; None if the read must begin again."""
     refusal: str = ""
     """Reason of the latest refusal."""
+    heights: dict[int, int] = msgspec.field(default_factory=dict)
+    """Height in the reply of each replica."""
 
 
 class OrderedReads(RequestSender[OrderedRead]):
@@ -74,14 +76,16 @@ class OrderedReads(RequestSender[OrderedRead]):
         return bool(self._open)
 
     def start(
-        self, nonce: bytes, request: bytes | None, done: Callable[[], None], now: int
+        self, nonce: bytes, request: bytes | None, done: Callable[[], None], now: int, took_ms: int = 0
     ) -> tuple[OrderedRead, list[Transmit]]:
-        """Sign a read and return it with what to send; the nonce must be a new one."""
+        """Sign a read and return it with what to send; the nonce must be a new one.
+
+        `took_ms` is how long the replicas have needed for the same query before.
+        """
         public_key = self._key.public_key
         signature = self._key.sign(read_statement(self._domain, public_key, nonce, request))
-        read = OrderedRead(
-            nonce, done, data=canonical(ReadRequest(public_key, nonce, request, signature)), retry_ms=RETRY_MS
-        )
+        data = canonical(ReadRequest(public_key, nonce, request, signature))
+        read = OrderedRead(nonce, done, data=data, retry_ms=RETRY_MS + 2 * took_ms)
         self._open[nonce] = read
         return read, self._send(read, self._next_contact(read), now)
 
@@ -107,8 +111,13 @@ class OrderedReads(RequestSender[OrderedRead]):
             self.replicas.preferred = (self.replicas.preferred + 1) % self.quorum.members
         sends: list[Transmit] = []
         for read in due:
+            # A replica that has missed the read's first position runs it at a later one. Each replica then repeats its
+            # own reply, and only another nonce helps.
+            if len(set(read.heights.values())) > 1:
+                self._conclude(read, None)
+                continue
             read.refusals.clear()
-            read.retry_ms = min(2 * read.retry_ms, LONGEST_RETRY_MS)
+            read.retry_ms = max(read.retry_ms, min(2 * read.retry_ms, LONGEST_RETRY_MS))
             sends += self._send(read, tuple(sorted(self.replicas.reachable)), now)
         return sends
 
@@ -117,10 +126,10 @@ class OrderedReads(RequestSender[OrderedRead]):
     def on_reply(self, replica: int, reply: ReadReply, payload: bytes | memoryview) -> None:
         """Handle one replica's reply; `payload` is its encoding, which is compared."""
         read = self._open.get(reply.nonce)
-        # A read that was sent to several replicas may be executed at several heights, and each replica replies for
-        # every one of them. Only its newest reply counts.
-        if read is not None and self._accepts(read, replica, payload):
-            self._conclude(read, reply)
+        if read is not None:
+            read.heights[replica] = reply.height
+            if self._accepts(read, replica, payload):
+                self._conclude(read, reply)
 
     def on_busy(self, replica: int, busy: Busy, now: int) -> list[Transmit]:
         """Handle a replica's refusal: send the read to another replica, or retry after a pause."""
@@ -165,8 +174,11 @@ class ClientReads:
         self._closed = True
         self.ordered.close()
 
-    async def read(self, request: bytes | None, timeout: float) -> QueryResult:
-        """Order a read and return its result, within `timeout` seconds; raises as `Client.query`."""
+    async def read(self, request: bytes | None, timeout: float, took_s: float = 0) -> QueryResult:
+        """Order a read and return its result, within `timeout` seconds; raises as `Client.query`.
+
+        `took_s` is how long the replicas have needed for the same query before.
+        """
         reason = "no answer in time: no replica answers"
         with anyio.move_on_after(timeout):
             while not self._closed:
@@ -174,7 +186,9 @@ class ClientReads:
                 # Each attempt needs a new nonce. With the old one, replicas would take it for the read that they have
                 # executed.
                 nonce = self._new_nonce()
-                read, sends = self.ordered.start(nonce, request, concluded.set, self._clock.now_ms())
+                read, sends = self.ordered.start(
+                    nonce, request, concluded.set, self._clock.now_ms(), int(1000 * took_s)
+                )
                 try:
                     self._send(sends)
                     await concluded.wait()
@@ -183,7 +197,7 @@ class ClientReads:
                     self.ordered.drop(read)
                     if read.refusal:
                         reason = f"no answer in time: {read.refusal}"
-                    if is_disputed(read.replies, self.ordered.quorum):
+                    if len(set(read.heights.values())) == 1 and is_disputed(read.replies, self.ordered.quorum):
                         reason = DISPUTED
                 match read.outcome:
                     case ReadReply(nonce=_, height=height, answer=answer, problem=None):

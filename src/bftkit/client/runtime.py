@@ -1,6 +1,8 @@
 """A client at work: it connects to all replicas, sends what callers submit, and retransmits."""
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import anyio
 import msgspec
@@ -14,6 +16,7 @@ from bftkit.client.admin_messages import (
     NOTIFICATION,
     AdminRequest,
     AdminResponse,
+    AnyQuery,
     LinearizableQuery,
     Listen,
     StaleQuery,
@@ -186,18 +189,40 @@ class ClientRuntime:
         )
 
     async def _read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
-        if stale_ok:
-            body = await self._queries.quorum_reply(StaleQuery(request), self._send_query, timeout)
-            return QueryResult(answer_in(body), None)
-        if self._settings.single_reply_suffices and await self._epochs.single_reply_suffices():
-            answer = await self._queries.first_reply(LinearizableQuery(request), self._send_query, timeout)
-            if answer.refusal is None:
-                return QueryResult(answer_in(answer.body), answer.height)
-            if answer.refusal.code is not RefusalCode.READS_ARE_ORDERED:
-                raise Rejected(answer.refusal.text)
-            # The group has changed its engine since this client opened.
-            self._epochs.recheck()
-        return await self._reads.read(request, timeout)
+        """Ask the replicas directly, and order the read if that has no result."""
+        refusals, answer, began = deque[Reason](maxlen=1), None, anyio.current_time()
+        with anyio.move_on_after(timeout) as scope:
+            answer = await self._ask_directly(request, stale_ok, refusals.append)
+        if scope.cancelled_caught:
+            why = [refusal.text for refusal in refusals] or self._replicas.problems() or ["too few replicas answer"]
+            raise NotReady(f"no answer in time: {'; '.join(why)}")
+        if answer is not None and answer.refusal is None:
+            return QueryResult(answer_in(answer.body), None if stale_ok else answer.height)
+        if answer is not None and answer.refusal and answer.refusal.code is not RefusalCode.READS_ARE_ORDERED:
+            raise Rejected(answer.refusal.text)
+        took_s = anyio.current_time() - began
+        return await self._reads.read(request, timeout - took_s, took_s)
+
+    async def _ask_directly(
+        self, request: bytes, stale_ok: bool, on_refusal: Callable[[Reason], None]
+    ) -> AdminResponse | None:
+        epochs, queries, send = self._epochs, self._queries, self._send_query
+        while True:
+            await epochs.settle()
+            epoch = epochs.epoch
+            if stale_ok:
+                query: AnyQuery = StaleQuery(request)
+            elif epoch is None:
+                return None
+            else:
+                query = LinearizableQuery(request, epoch)
+            if not epochs.single_answer_suffices():
+                # Replicas of a crash-tolerant epoch that the client cannot confirm may be fewer than a quorum.
+                is_useful = stale_ok or not epochs.is_crash_tolerant()
+                return await queries.equal_reply(query, send, on_refusal) if is_useful else None
+            answer = await queries.first_reply(query, send, on_refusal, partial(epochs.is_in, epoch))
+            if answer is not None or epochs.is_in(epoch):
+                return answer
 
     # -- replicas ---------------------------------------------------------------------------------
 

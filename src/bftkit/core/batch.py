@@ -13,7 +13,7 @@ import msgspec
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
 
-REF_BYTES = 101
+REF_BYTES = 102
 """Upper limit for the encoded size of a reference that `ref_problem` accepts."""
 
 BATCH_US = 150
@@ -61,6 +61,8 @@ class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """Its place among the batches of its origin in that epoch, from 1. Each number takes effect once."""
     content: bytes = b""
     """SHA-256 over header and blob."""
+    reads: bool = False
+    """Whether the batch holds reads and nothing else. It changes no state, and gets no height."""
 
 
 class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -74,6 +76,7 @@ class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     # The digest covers it, so no member can pass on a batch with another signature than its origin gave it.
     signature: bytes = b""
     """The origin's signature of `batch_statement`; empty in an epoch that tolerates no Byzantine member."""
+    reads: bool = False
 
 
 # Replica and engine only handle references. The node keeps the bodies, in memory or in its log.
@@ -113,7 +116,7 @@ _header_decoder = msgspec.msgpack.Decoder(BatchHeader)
 def batch_statement(domain: bytes, header: BatchHeader, blob_digest: bytes) -> bytes:
     """Return the bytes that an origin signs; `domain` is `Genesis.domain()` of the epoch, `blob_digest` a SHA-256."""
     # No `Statement`: two of those for one slot prove a fault, but after a crash a correct origin may reuse a number.
-    fields = header.origin, header.count, header.control, header.number, blob_digest
+    fields = header.origin, header.count, header.control, header.number, blob_digest, header.reads
     return b"bftkit/batch\x00" + domain + canonical(fields)
 
 
@@ -124,6 +127,7 @@ def make_batch(
     count: int,
     *,
     control: bool = False,
+    reads: bool = False,
     number: int = 1,
     signer: tuple[bytes, Callable[[bytes], bytes]] | None = None,
 ) -> BatchBody:
@@ -131,7 +135,7 @@ def make_batch(
 
     `signer` is the epoch's domain, and the function that signs with the origin's key.
     """
-    fields = BatchHeader(epoch, origin, count, control, number)
+    fields = BatchHeader(epoch, origin, count, control, number, reads=reads)
     # The requests arrive encoded. An array header before them gives the same bytes as encoding the list, without
     # decoding what each client has signed.
     blob = array_header(len(envelopes)) + b"".join(envelopes)
@@ -165,7 +169,8 @@ def _body(fields: BatchHeader, header: bytes, blob: bytes | memoryview) -> Batch
     # `parse_body` rejects any byte behind it. So no other header and blob have the same bytes when joined.
     content = sha256(header)
     content.update(blob)
-    rest = fields.origin, fields.count, len(blob), fields.control, fields.epoch, fields.number, content.digest()
+    place = fields.epoch, fields.number
+    rest = fields.origin, fields.count, len(blob), fields.control, *place, content.digest(), fields.reads
     return BatchBody(BatchRef(sha256(canonical(rest)).digest(), *rest), header, blob)
 
 
@@ -229,7 +234,7 @@ def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
         return "a batch is empty or too large"
     if not (0 <= ref.epoch < _MAX_COUNT and 0 <= ref.number < _MAX_NUMBER):
         return "the epoch or the number of a batch is out of range"
-    return None
+    return "a control batch says that it holds reads" if ref.control and ref.reads else None
 
 
 def refs_problem(what: str, refs: Sequence[BatchRef], most: int, members: int, max_bytes: int) -> str | None:

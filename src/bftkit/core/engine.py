@@ -261,11 +261,17 @@ class EngineSpec(msgspec.Struct, frozen=True):
     """Return how many successive views with live leaders the engine needs to decide anything, given its options."""
     min_members: int = 1
     """Minimum number of members."""
-    # Raft thesis §6.4. This needs replicas that trust each other: a client of a Byzantine group cannot believe a single
-    # answer (decision 0017).
+    # Raft thesis §6.4. This needs replicas that trust each other.
     answers_reads: bool = False
-    """Whether the engine answers `ReadIndexRequest` with `ReadIndexReady`. If not, linearizable reads go through the
-    log."""
+    """Whether a crash-tolerant engine answers `ReadIndexRequest` with `ReadIndexReady`. If not, linearizable reads go
+    through the log."""
+    voted_position: Callable[[Any], int | None] | None = None
+    """For a Byzantine engine, which is the argument: return the last position with batches that a vote of this member
+    may have helped to decide, in any view and any run; None while it cannot know.
+
+    Whenever a position with batches is decided anywhere, so many members must return it or a later one that every
+    quorum has a correct one of them. Reads rely on that (decision 0017), and wait until the position is executed.
+    Without this function, linearizable reads go through the log."""
     transfers_lead: bool = False
     """Whether `TransferLeadership` lets another member lead. A leading node then transfers the lead before it stops."""
     replaces_leader: bool = True
@@ -281,6 +287,8 @@ class EngineSpec(msgspec.Struct, frozen=True):
             raise ValueError(f"{self.name} needs `claims`, or no signature of its messages is verified")
         if is_byzantine and self.commit_problem is empty_proof_problem:
             raise ValueError(f"{self.name} needs `commit_problem`: a Byzantine member may invent decisions")
+        if is_byzantine and self.answers_reads:
+            raise ValueError(f"{self.name} cannot have `answers_reads`: a Byzantine engine has `voted_position`")
 
     def window_problem(self, context: EngineContext) -> str | None:
         """Return why a group with this configuration would stop before its first checkpoint, or None."""

@@ -20,9 +20,10 @@ from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.external_state import DurableState
 from bftkit.execution.library_rows import LibraryRows, library_changes
-from bftkit.execution.ordered_queries import BatchReads, is_well_formed
+from bftkit.execution.ordered_queries import OrderedQueries
 from bftkit.execution.requests import (
     AnyReply,
+    AnyRequest,
     OpenSession,
     ReadRequest,
     Reason,
@@ -116,6 +117,7 @@ class Executor:
         """Those of the batch that was executed last, which `sessions` has too."""
         self.runner: CommandRunner = CommandRunner(application, skip, report)
         """Executes the commands."""
+        self._reads = OrderedQueries(self.runner)
         self._observer = observer
         self.domain: bytes = client_domain(first or genesis)
         """What the signatures of clients are bound to."""
@@ -198,23 +200,38 @@ class Executor:
         """Return the signatures to verify in a batch; raise msgspec.DecodeError if it is malformed."""
         return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
 
-    def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
-        if (limits := self.limits) is not self._limits:
-            self._limits = limits
-            self.sessions.use_limits(limits)
-        requests = open_batch(blob, ref.count)
+    def read(self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool = False) -> list[Answer] | None:
+        """Answer a batch of reads from the present state; return None if it is invalid, as in `execute`."""
+        requests = self._open(ref, blob, is_verified=is_verified)
+        if requests is None:
+            return None
+        reads = (request for request, _ in requests if isinstance(request, ReadRequest))
+        replies = self._reads.answer(reads, self.height, self.sessions.last_height, self.limits)
+        return [Answer(public_key, reply, reply.nonce[-TAG_BYTES:]) for public_key, reply in replies]
+
+    def _open(
+        self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool
+    ) -> list[tuple[AnyRequest, list[bytes]]] | None:
+        """Return the requests of a batch as `open_batch` does; None if it is malformed or has an invalid signature."""
+        requests = open_batch(blob, ref.count, reads=ref.reads)
         # All signatures come before the first command. Those of sessions that are not open cannot be verified.
         claims = (
             () if is_verified else request_claims([one for one, _ in requests], self.domain, self.sessions.owner_of)
         )
-        if (ref.count and not requests) or not all(starmap(self._verify, claims)):
+        return None if (ref.count and not requests) or not all(starmap(self._verify, claims)) else requests
+
+    def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
+        if (limits := self.limits) is not self._limits:
+            self._limits = limits
+            self.sessions.use_limits(limits)
+        requests = self._open(ref, blob, is_verified=is_verified)
+        if requests is None:
             self.invalid_height = height
             return []
         # One place for each request, so that the replies have the order of the requests although they are known at
         # different times.
         answers: list[Answer | None] = [None] * len(requests)
         accepted: list[tuple[int, _Accepted]] = []
-        reads: list[tuple[int, ReadRequest]] = []
         batch = _CurrentBatch(height)
         for index, (request, commands) in enumerate(requests):
             if isinstance(request, SignedCommands):
@@ -225,28 +242,9 @@ class Executor:
                     answers[index] = outcome
             elif isinstance(request, OpenSession):
                 answers[index] = self._open_session(request, height, index)
-            else:
-                reads.append((index, request))
         if accepted:
             self._apply(height, accepted, answers)
-        for index, answer in self._read(height, reads) if reads else ():
-            answers[index] = answer
         return [answer for answer in answers if answer is not None]
-
-    def _read(self, height: int, reads: list[tuple[int, ReadRequest]]) -> Iterator[tuple[int, Answer]]:
-        """Answer each read of a batch once, from the state after the batch's commands.
-
-        Reads do not change the state.
-        """
-        batch = BatchReads(self.runner, height, self._limits, self.sessions.last_height)
-        answered: set[tuple[bytes, bytes]] = set()
-        for index, request in reads:
-            identity = request.public_key, request.nonce
-            # A Byzantine member may repeat a read in its batch. Each repetition would take room that `BatchReads` has
-            # for the reads of others.
-            if identity not in answered and is_well_formed(request):
-                answered.add(identity)
-                yield index, Answer(request.public_key, batch.answer(request), request.nonce[-TAG_BYTES:])
 
     def _open_session(self, request: OpenSession, height: int, index: int) -> Answer | None:
         if public_key_problem(request.public_key) is not None or len(request.nonce) != NONCE_BYTES:

@@ -1,9 +1,12 @@
-"""Reads that are ordered through the log, and answered from the state after their batch.
+"""Reads that are ordered through the log, and answered from the state after their position.
 
 Such a read is linearizable: the place of its batch in the log lies between the client's call and the answer. The client
 accepts an answer that enough replicas return in equal bytes. So every answer here depends on the log alone, and
 contains no text of an exception.
 """
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
 
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import PUBLIC_KEY_BYTES
@@ -13,7 +16,10 @@ from bftkit.execution.sessions import NONCE_BYTES
 from bftkit.execution.user_code import CommandRunner
 
 MAX_ANSWERS_BYTES = 4 * 1024 * 1024
-"""Length of the answers of one batch from which on its further reads do not run; it may hold a thousand."""
+"""Length of the answers for one batch from which on its other reads do not run; it may hold hundreds."""
+
+RECENT_READS, RECENT_BYTES = 16_384, 32 * 1024 * 1024
+"""Replies that are kept for reads that are ordered again, and the length of their answers."""
 
 CROWDED = Reason(RefusalCode.OVERLOADED, "the other reads of this batch took all the room for answers")
 """The one refusal after which the client may try again, with another nonce."""
@@ -31,36 +37,49 @@ def answer_problem(answer: Result, limits: Limits) -> Reason | None:
     return None
 
 
-class BatchReads:
-    """Answers the reads of one batch, within one budget of bytes."""
+class OrderedQueries:
+    """Answers the ordered reads of one replica. A read that is ordered again gets its first answer, and does not run.
 
-    def __init__(self, runner: CommandRunner, height: int, limits: Limits, changed_at: int = 0) -> None:
-        """`changed_at` is the last height at which a command may have changed the state."""
-        self._changed_at = changed_at
+    That answer is still linearizable: its place in the log lies after the client's call, too.
+    """
+
+    def __init__(self, runner: CommandRunner) -> None:
         self._runner = runner
-        self._height = height
-        self._limits = limits
-        # Every replica answers the reads in the order of the batch. So the budget ends at the same read everywhere, and
-        # the answers stay equal.
-        self._room = MAX_ANSWERS_BYTES
+        self._recent: OrderedDict[tuple[bytes, bytes], ReadReply] = OrderedDict()
+        """The latest replies by key and nonce. They are no part of the replicated state."""
+        self._recent_bytes = 0
 
-    def answer(self, request: ReadRequest) -> ReadReply:
-        """Return the state machine's answer, or the reason why there is none.
+    def answer(
+        self, reads: Iterable[ReadRequest], height: int, changed_at: int, limits: Limits
+    ) -> Iterator[tuple[bytes, ReadReply]]:
+        """Yield the client's key and the reply for each read of one batch; raise only errors of the database.
 
-        Only an error of the database is raised: the batch is executed already.
+        `changed_at` is the last height at which a command may have changed the state.
         """
-        answer, problem = self._ask(request.request)
-        problem = problem or answer_problem(answer, self._limits)
-        if problem is not None:
-            return ReadReply(request.nonce, self._height, b"", problem)
-        self._room -= len(answer)
-        return ReadReply(request.nonce, self._height, answer)
+        room = MAX_ANSWERS_BYTES
+        # A Byzantine member may repeat a read in its batch.
+        for identity, read in {(read.public_key, read.nonce): read for read in filter(is_well_formed, reads)}.items():
+            reply = self._recent.get(identity)
+            # Every replica takes the reads in the order of the batch, so the room ends at the same one everywhere.
+            if room <= 0:
+                reply = reply or ReadReply(read.nonce, height, b"", CROWDED)
+            elif reply is None:
+                reply = ReadReply(read.nonce, height, *self._ask(read.request, height, changed_at, limits))
+                self._keep(identity, reply)
+            room -= len(reply.answer)
+            yield read.public_key, reply
 
-    def _ask(self, request: bytes | None) -> tuple[Result, Reason | None]:
-        if request is None:
-            return b"%d" % self._changed_at, None
-        if len(request) > self._limits.max_command_bytes:
-            return b"", Reason.too_long("a query", len(request), self._limits)
-        if self._room <= 0:
-            return b"", CROWDED
-        return self._runner.query(request, self._height), None
+    def _ask(self, query: bytes | None, height: int, changed_at: int, limits: Limits) -> tuple[Result, Reason | None]:
+        if query is None:
+            return b"%d" % changed_at, None
+        if len(query) > limits.max_command_bytes:
+            return b"", Reason.too_long("a query", len(query), limits)
+        answer = self._runner.query(query, height)
+        problem = answer_problem(answer, limits)
+        return b"" if problem else answer, problem
+
+    def _keep(self, identity: tuple[bytes, bytes], reply: ReadReply) -> None:
+        self._recent[identity] = reply
+        self._recent_bytes += len(reply.answer)
+        while len(self._recent) > RECENT_READS or (self._recent_bytes > RECENT_BYTES and len(self._recent) > 1):
+            self._recent_bytes -= len(self._recent.popitem(last=False)[1].answer)

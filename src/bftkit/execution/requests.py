@@ -80,7 +80,7 @@ class RefusalCode(IntEnum):
     EXECUTED = 2
     """The commands were executed before, and their client has acknowledged the results."""
     READS_ARE_ORDERED = 3
-    """A replica of this engine cannot know whether its own state is recent: the read must go through the log."""
+    """The replica cannot find out whether its own state is recent: the read must go through the log."""
     OVERLOADED = 4
     """The replica has too much work."""
     UNAVAILABLE = 5
@@ -95,6 +95,8 @@ class RefusalCode(IntEnum):
     """Made by the client: the replica has not answered in time."""
     NOT_DIALLED = 10
     """Made by the client: it could not even connect to the replica's port."""
+    STILL_READING = 11
+    """No refusal: the state machine is busy with this query or an earlier one, and the answer will follow."""
     TOO_LONG = 15
     """The request is longer than the limits of the replica's epoch allow."""
 
@@ -138,7 +140,8 @@ _FINAL = (
 OVERLOADED = Reason(RefusalCode.OVERLOADED, "overloaded")
 UNKNOWN_SESSION = Reason(RefusalCode.UNKNOWN_SESSION, "the session is not known")
 SESSION_NOT_OPEN_YET = Reason(RefusalCode.SESSION_NOT_OPEN_YET, "the session is not open here yet")
-READS_ARE_ORDERED = Reason(RefusalCode.READS_ARE_ORDERED, "the engine orders reads in the log")
+READS_ARE_ORDERED = Reason(RefusalCode.READS_ARE_ORDERED, "the read must be ordered in the log")
+STILL_READING = Reason(RefusalCode.STILL_READING, "the query is running")
 
 
 class ReplyMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -234,7 +237,7 @@ class ReadReply(ReplyMessage, frozen=True, tag=4):
 
     nonce: bytes
     height: int
-    """Height of the batch that contained the read. The answer includes this whole batch, and nothing after it."""
+    """Height of the state that was read: the last one of the position at which the read was ordered."""
     answer: Result
     problem: Reason | None = None
     """Why there is no answer, equal on every replica; None if there is one."""
@@ -342,12 +345,13 @@ def decode_batch(blob: bytes | memoryview) -> list[AnyRequest]:
     return _requests.decode(blob)
 
 
-def open_batch(blob: bytes | memoryview, count: int) -> list[tuple[AnyRequest, list[bytes]]]:
+def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> list[tuple[AnyRequest, list[bytes]]]:
     """Return the requests of a batch, each with its commands; a malformed batch has none.
 
     Requests other than envelopes have an empty list of commands. A batch is malformed if it does not hold `count`
-    commands, if it has more than `MAX_REQUESTS`, or if the commands of any envelope are not a list of byte strings. All
-    replicas must agree on that, because the batch is ordered already.
+    commands, if it has more than `MAX_REQUESTS`, or if the commands of any envelope are not a list of byte strings. A
+    batch of `reads` must hold nothing else, and no other batch may hold one. All replicas must agree on that, because
+    the batch is ordered already.
     """
     # Deep nesting may fail in either of the two decoders, depending on the interpreter. So both void the whole batch.
     try:
@@ -359,7 +363,8 @@ def open_batch(blob: bytes | memoryview, count: int) -> list[tuple[AnyRequest, l
         return []
     # The node plans its work by the count in the reference, so a batch must not hold more commands than that.
     held = sum([request.count if isinstance(request, SignedCommands) else 1 for request in requests])
-    return list(zip(requests, commands, strict=True)) if held == count else []
+    is_one_kind = list(map(type, requests)).count(ReadRequest) == (len(requests) if reads else 0)
+    return list(zip(requests, commands, strict=True)) if held == count and is_one_kind else []
 
 
 def length_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:

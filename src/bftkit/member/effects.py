@@ -92,6 +92,12 @@ class RefuseRead(msgspec.Struct, frozen=True):
     reason: Reason
 
 
+class StillReading(msgspec.Struct, frozen=True):
+    """Tell these readers that the state machine is busy with queries, and that their answers will follow."""
+
+    readers: list[Any]
+
+
 class Announce(msgspec.Struct, frozen=True, gc=False):
     """Tell all clients, also later ones, whether they should send commands here."""
 

@@ -4,7 +4,7 @@ A driver passes in what has happened, which only queues it, and then calls `turn
 
     member.ingress.receive(peer, frames)
     member.requests.receive(connection, requests)
-    member.read(reader, client)
+    member.read(read)
     member.done(result)
     for effect in member.turn(now): ...
     member.deadline()  # when to call `turn` again, if nothing else happens
@@ -31,7 +31,7 @@ from bftkit.member.handover import Handover
 from bftkit.member.health import Health
 from bftkit.member.ingress import Ingress
 from bftkit.member.lanes import FEWEST, Lanes
-from bftkit.member.reads import Readers
+from bftkit.member.reads import Read, Readers
 from bftkit.member.requests import Requests
 from bftkit.replica import outputs
 from bftkit.replica.engine_io import ENGINE_TIMER
@@ -138,9 +138,9 @@ class MemberMachine:
         self.ingress.drop(peer, only_in_debt=not is_up)
         self._done.append(partial(self._on_link, peer, is_up))
 
-    def read(self, reader: Any, client: bytes = b"") -> None:
-        """Take a linearizable read; `client` is the key of the client, for fairness, and empty for the own program."""
-        self._done.append(partial(self.reads.add, reader, client))
+    def read(self, read: Read) -> None:
+        """Take a read that is not ordered in the log."""
+        self._done.append(partial(self.reads.add, read))
 
     def done(self, *results: effects.Result | ReplicaInput) -> None:
         """Take results of effects, and other inputs of the replica."""

@@ -263,7 +263,8 @@ class Requests:
                 self._tokens[self._next_token] = _Token(client, place)
                 if len(self._tokens) > MAX_TOKENS:
                     self._tokens.popitem(last=False)
-                accepted.append(Submission(self._next_token, key, bytes(data), place.count or 1, client.public_key))
+                commands, is_read = place.count or 1, type(request) is ReadRequest
+                accepted.append(Submission(self._next_token, key, bytes(data), commands, client.public_key, is_read))
 
     def _overload_ms(self, client: _Client, key: bytes, size: int) -> int:
         """Return after which delay a client may repeat a request, or 0 if the replica accepts it now."""

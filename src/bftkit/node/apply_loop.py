@@ -209,7 +209,8 @@ class ApplyLoop:
                 if commands >= max(self.answered_at_once, self._quick_commands):
                     return commands
                 commands += most_commands(ref)
-            if job.roots or job.snapshot:
+            # Queries run in the thread: the time of commands says nothing about theirs.
+            if job.roots or job.snapshot or job.reads:
                 return 0
         return max(1, commands)
 
@@ -258,7 +259,7 @@ class ApplyLoop:
         return near_fixed_depth(self._work, jobs)
 
     def _work(self, jobs: list[Any]) -> ApplyResult:
-        result = ApplyResult()
+        result, applied = ApplyResult(), self.executor.applied
         for number, job in enumerate(jobs):
             if self._stopped:
                 break
@@ -269,6 +270,7 @@ class ApplyLoop:
             if not is_done:
                 result.undone = jobs[number:]
                 break
+        result.applied = self.executor.applied - applied
         if (not result.undone or result.is_full) and not self._stopped:
             self.state.before_replies(self._payloads.sync)
         return result
@@ -341,9 +343,23 @@ class ApplyLoop:
             if self.executor.durable is not None or self.executor.rows is not None:
                 self._report(result, job.position, self.state.roots_at(job.position))
             return True
+        if job.reads:
+            self._read(job, result)
         self._report(result, job.position, self.state.checkpoint(job) if job.roots else None)
         result.executed.append(job)
         return True
+
+    def _read(self, job: Execute, result: ApplyResult) -> None:
+        """Answer the reads of a position whose batches are executed."""
+        for ref in job.reads:
+            body = self._payloads.get(ref.digest)
+            if body is None:
+                continue  # a snapshot has overtaken the position, and its client has other members' answers
+            answers = self.executor.read(ref, body[1], is_verified=job.trusts_members)
+            if answers is None:
+                result.invalid.append((self.executor.height, BatchBody(ref, *body)))
+            else:
+                result.batches.append(BatchAnswers(answers, ref.origin if job.trusts_members else None, job.epoch))
 
     def _report(self, result: ApplyResult, position: int, roots: tuple[bytes, bytes] | None) -> None:
         """Report that everything up to a position is executed; replaces a preceding report without roots."""

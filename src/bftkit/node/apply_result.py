@@ -19,7 +19,9 @@ class ApplyResult(msgspec.Struct):
     events: list[Any] = []
     """Inputs for the replica."""
     commands: int = 0
-    """Number of executed commands."""
+    """Number of commands and other requests in the executed batches."""
+    applied: int = 0
+    """Number of commands that the application has executed."""
     executed: list[Execute] = []
     """Positions whose batches are all executed."""
     begun: list[Execute] = []

@@ -18,6 +18,7 @@ from bftkit.embedding.scheduled_call import ScheduledCall
 from bftkit.member import effects
 from bftkit.member.codec import Encoded, body_frame
 from bftkit.member.member import MemberMachine
+from bftkit.member.reads import Read
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
@@ -120,9 +121,9 @@ class MemberDriver:
         self.member.link(peer, is_up=is_up)
         self.handle()
 
-    def read(self, reader: Any, client: bytes) -> None:
-        """Take a linearizable read."""
-        self.member.read(reader, client)
+    def read(self, read: Read) -> None:
+        """Take a read that is not ordered in the log."""
+        self.member.read(read)
         self._next_turn.schedule()
 
     def done(self, result: Any) -> None:
@@ -232,7 +233,7 @@ class MemberDriver:
 
     def _execute(self, output: outputs.Execute) -> None:
         self.counters.blocks += bool(output.refs)
-        for ref in output.refs:
+        for ref in output.refs + output.reads:
             made = self._made.pop(ref.digest, None)
             if made is not None:
                 self._on_final(self.member.context.now - made)

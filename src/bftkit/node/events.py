@@ -42,7 +42,7 @@ class Committed(_Event, frozen=True):
     height: int
     """Height of the last batch."""
     commands: int
-    """Number of commands; the beginning of a client's session counts as one."""
+    """Number of commands. Reads, and sessions that begin or end, cause no event."""
 
     def __str__(self) -> str:
         return f"executed {self.commands} commands up to height {self.height}"

@@ -15,7 +15,7 @@ import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskGroup, TaskStatus
 
-from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse
+from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse, AnyQuery
 from bftkit.errors import ApplicationError, NotReady
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
@@ -210,6 +210,7 @@ class NodeRuntime:
         driver.performers |= self.clients.performers() | {
             effects.RunQueries: self.reads.on_due,
             effects.RefuseRead: self.reads.on_refused,
+            effects.StillReading: self.reads.on_still_reading,
             effects.Verify: self.workers.verify,
             effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
             effects.AnnounceLead: lambda effect: self._announce(LEADERSHIP, "" if effect.leads else "it does not lead"),
@@ -398,7 +399,7 @@ class NodeRuntime:
                 self._on_report(reports.RejectedReport(f"its batch at height {height} is invalid", body.ref.origin))
         executed = result.executed + result.begun
         self.local.executed(executed)
-        self._events.committed(self.apply_loop.executor.height, result.commands)
+        self._events.committed(self.apply_loop.executor.height, result.applied)
         self.changes.executed(executed)
         if result.batches:
             self._parts.hit("application.before_reply")
@@ -435,9 +436,9 @@ class NodeRuntime:
             raise NotReady("the node is not running")
         return await status_of(self._view)
 
-    def read(self, number: int, query: bytes, reply: Reply, client: bytes) -> None:
-        """Begin a linearizable read; see `AdminHandler.read`."""
-        self._admin.read(number, query, reply, client)
+    def read(self, number: int, query: AnyQuery, reply: Reply, asker: ClientConnection) -> None:
+        """Begin a read; see `AdminHandler.read`."""
+        self._admin.read(number, query, reply, asker)
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle an administrative request; see `AdminHandler.take`."""

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from bftkit.core.log import CommitEntry
 from bftkit.reconfig.epoch_chain import epoch_at
 from bftkit.replica.batching.body_index import BodyIndex
@@ -29,6 +31,10 @@ class Decisions:
     _budget: LogBudget
     _checkpoints: Checkpoints
 
+    def __post_init__(self) -> None:
+        self._old_reads = {ref.digest for ref in self._bodies.held if ref.reads}
+        """Batches of reads that were in the log at the start. A client that still waits sends its read again."""
+
     def decide(self, entry: CommitEntry) -> None:
         """Log the next decided position, whether the engine decided it or a peer proved it, and execute it."""
         refs = self._commits.add(entry, self._context.append(RecordKind.COMMIT, entry, barrier=False))
@@ -53,5 +59,9 @@ class Decisions:
             execute = commits.execute_next(self._budget.schedule(), epoch, trusted, self._checkpoints.stable.position)
             if execute.snapshot:
                 self._pending_snapshots.add(execute.position)
-            self._mempool.on_executing(execute.refs)
+            self._mempool.on_executing(execute.refs + execute.reads)
+            if execute.reads:
+                # Reads delay no command: the voters for their position have the bodies, and enough of them answer.
+                reads = (ref for ref in execute.reads if self._bodies.holds(ref) and ref.digest not in self._old_reads)
+                execute = replace(execute, reads=tuple(reads))
             self._context.emit(execute)

@@ -27,6 +27,8 @@ class Submission(msgspec.Struct, frozen=True, gc=False):
     """Number of commands in the request."""
     client: bytes = b""
     """Public key of the client. Clients take turns."""
+    is_read: bool = False
+    """Whether it is a read. Those get batches of their own."""
 
 
 class Submitted(msgspec.Struct, frozen=True, gc=False):

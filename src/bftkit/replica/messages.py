@@ -55,6 +55,19 @@ class Probe(ReplicaMessage, frozen=True, tag="probe"):
     is_echo: bool = False
 
 
+class FetchVotedPosition(ReplicaMessage, frozen=True, tag="fetch-voted"):
+    """Request a `VotedPosition`, for the reads of the sender's own program."""
+
+    token: int
+
+
+class VotedPosition(ReplicaMessage, frozen=True, tag="voted"):
+    """The sender's `EngineSpec.voted_position` when the request with this token arrived."""
+
+    token: int
+    position: int
+
+
 class CheckpointVote(
     SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="checkpoint"
 ):
@@ -219,6 +232,8 @@ AnyReplicaMessage = (
     FetchBodies
     | OfferBodies
     | Probe
+    | FetchVotedPosition
+    | VotedPosition
     | CheckpointVote
     | StableCheckpoint
     | PeerStatus
@@ -253,7 +268,7 @@ inside names its epoch."""
 LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions, PeerStatus)
 """Broadcasts that learners receive too."""
 
-VOTER_ONLY_MESSAGES = (CheckpointVote, TimeReachedVote, OfferBodies, Probe, NoProgress)
+VOTER_ONLY_MESSAGES = (CheckpointVote, TimeReachedVote, OfferBodies, Probe, NoProgress, VotedPosition)
 """Messages that only members may send, because they count as votes."""
 
 BULK_MESSAGES = (Commits, SnapshotChunk, Probe)

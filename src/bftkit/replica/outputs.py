@@ -59,6 +59,8 @@ class Execute(msgspec.Struct, frozen=True, gc=False):
     """Whether the members of this epoch trust each other. Then the signatures of clients are not verified again."""
     stable: int = 0
     """Position of the stable checkpoint. The states of earlier ones are needed only for snapshots."""
+    reads: tuple[BatchRef, ...] = ()
+    """Batches of reads, which have no height. They are answered after all others."""
 
 
 class SendBody(msgspec.Struct, frozen=True, gc=False):

@@ -81,8 +81,8 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 def split_body(payload: bytes) -> tuple[bytes, memoryview]:
     """Split a stored batch body into header and blob. Raise ValueError if the payload is too short."""
-    end = 1  # the header is a msgpack array of six scalars, behind one byte for its length
-    for _ in range(6):
+    end = 1  # the header is a msgpack array of seven scalars, behind one byte for its length
+    for _ in range(7):
         end = _skip_scalar(payload, end)
     return payload[:end], memoryview(payload)[end:]
 

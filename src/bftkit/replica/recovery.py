@@ -257,9 +257,9 @@ class _History:
         return [ref for ref in refs if ref.epoch == settings.epoch and ref not in self.commits.used]
 
     def bodies(self, settings: ReplicaSettings) -> BodyIndex:
-        """Return those batches, and the ones that have a height behind the snapshot."""
+        """Return those batches, and the ones that were decided behind the snapshot."""
         bodies, undecided = BodyIndex(settings), set(self.undecided(settings))
-        for position, ref in self.commits.batches():
+        for position, ref in self.commits.batches(with_reads=True):
             bodies.record_commits((ref,), position)
         for body, index in sorted(self._bodies.values(), key=itemgetter(1)):
             if body.ref in undecided or bodies.is_committed(body.ref.digest):

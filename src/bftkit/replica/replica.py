@@ -50,6 +50,7 @@ from bftkit.replica.messages import (
     FetchCommits,
     FetchSnapshot,
     FetchState,
+    FetchVotedPosition,
     NoProgress,
     PeerStatus,
     ReadyVote,
@@ -57,6 +58,7 @@ from bftkit.replica.messages import (
     StableCheckpoint,
     TimeReachedVote,
     TransitionVote,
+    VotedPosition,
 )
 from bftkit.replica.outputs import ReplicaOutput
 from bftkit.replica.reports import (
@@ -76,6 +78,7 @@ from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.serving import SyncServer
 from bftkit.replica.sync.state_transfer import StateTransfer
 from bftkit.replica.sync.timers import CHUNKS_TIMER, PROGRESS_TIMER, SYNC_TIMER, arm, arm_progress, arm_sync
+from bftkit.replica.sync.voted_positions import VotedPositions
 
 
 class Replica:
@@ -117,6 +120,7 @@ class Replica:
         budget = LogBudget(context, commits)
         self.log_budget: LogBudget = budget
         self.peers: Peers = Peers(context, host, commits, checkpoints, incarnations)
+        self.voted_positions: VotedPositions = VotedPositions(context, host, commits)
         self.serving: SyncServer = SyncServer(context, commits, self.peers)
         self.dissemination: Dissemination = Dissemination(
             context, host, commits, bodies, self.tracks, self.mempool, self.serving, budget
@@ -288,7 +292,7 @@ class Replica:
             inputs.DiskMeasured: self.log_budget.on_measured,
             # clients and operators
             inputs.Submitted: lambda event: self.dissemination.on_submitted(event, self.checkpoints.divergence),
-            ReadIndexRequest: self.host.queue,
+            ReadIndexRequest: self.voted_positions.on_request,
             TransferLeadership: self.host.queue,
             SuspectLeader: self.host.queue,
             inputs.OrderControlCommand: self.readiness.on_control_command,
@@ -309,6 +313,8 @@ class Replica:
         return {
             PeerStatus: self.detector.on_peer_status,
             FetchCommits: self.serving.on_fetch_commits,
+            FetchVotedPosition: self.voted_positions.on_fetch,
+            VotedPosition: self.voted_positions.on_position,
             FetchState: self.checkpointing.on_fetch_state,
             Commits: self.catch_up.on_commits,
             FetchSnapshot: self.serving.on_fetch_snapshot,
@@ -376,6 +382,8 @@ class Replica:
                 self.dissemination.close_batches()
             if not (self.dissemination.has_news or (self.host.inputs and self.host.deliver())):
                 break
+        if self.voted_positions.open:
+            self.voted_positions.end_step()
         self.checkpointing.end_step()
         return self.context.take_outputs()
 
@@ -478,6 +486,7 @@ class Replica:
         for part in (
             self.commits,
             self.serving,
+            self.voted_positions,
             self.dissemination,
             self.readiness,
             self.epoch_end,

@@ -1,8 +1,10 @@
 """What makes reads recent and believable, broken on purpose."""
 
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
+from msgspec.structs import replace
 
 from bftkit.core.batch import make_batch
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
@@ -12,14 +14,16 @@ from bftkit.core.membership import Member
 from bftkit.core.outputs import ReadIndexReady
 from bftkit.core.quorum import FaultModel
 from bftkit.execution import requests as client_messages
-from bftkit.execution.executor import Answer, Executor
-from bftkit.execution.ordered_queries import BatchReads
-from bftkit.execution.requests import ReadReply, ReadRequest, client_domain, open_batch
+from bftkit.execution.executor import Executor
+from bftkit.execution.requests import ReadReply, ReadRequest, client_domain
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.faults.profile import Profile
 from bftkit.wire.auth import SigningKey, verify
+from tests.client import test_equal_answers
+from tests.execution import test_ordered_queries
+from tests.member import test_reads
 from tests.mutants.library.schedules import BYZANTINE_REPLIES, READING
-from tests.mutants.runner import DirectCheck, Mutant, Schedules
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules
 
 KEY = SigningKey(bytes(range(32)))
 NONCE = bytes(16)
@@ -35,10 +39,15 @@ LATE_ANSWERS = Profile(
 )
 """Many clients read while some answers of the leader take very long."""
 
+LYING = replace(LATE_ANSWERS, byzantine=1, cuts=4)
+"""The same in a group with broken links, and with a member that confirms the oldest state."""
+
+OWN = "bftkit.replica.sync.voted_positions:VotedPositions.own"
+
 
 def _at_once(original: Any) -> Any:
-    def add(self: Any, reader: Any, now: int, client: bytes = b"") -> Any:
-        question = original(self, reader, now, client)
+    def add(self: Any, reader: Any, now: int, *more: Any) -> Any:
+        question = original(self, reader, now, *more)
         return None if question is None else self.ready(ReadIndexReady(question.token, 0), now)
 
     return add
@@ -49,8 +58,8 @@ def _before_execution(original: Any) -> Any:
 
 
 def _joins_late(original: Any) -> Any:
-    def add(self: Any, reader: Any, now: int, client: bytes = b"") -> Any:
-        question = original(self, reader, now, client)
+    def add(self: Any, reader: Any, now: int, *more: Any) -> Any:
+        question = original(self, reader, now, *more)
         if question is None and self._asked is not None:
             self._asked.readers.append(self._gathering.pop())
         return question
@@ -78,8 +87,8 @@ def _look_at_exchanged_questions() -> str | None:
     executor = Executor(_Echo(), genesis, verify)
     statement = client_messages.read_statement(client_domain(genesis), KEY.public_key, NONCE, b"mine")
     asked = ReadRequest(KEY.public_key, NONCE, b"mine", KEY.sign(statement))
-    batch = make_batch(0, 0, [canonical(msgspec.structs.replace(asked, request=b"another"))], 1)
-    answers = executor.execute(batch.ref, batch.blob, 1)
+    batch = make_batch(0, 0, [canonical(msgspec.structs.replace(asked, request=b"another"))], 1, reads=True)
+    answers = executor.read(batch.ref, batch.blob)
     return "a question that was exchanged on its way is answered" if answers else None
 
 
@@ -108,20 +117,62 @@ def _first_reply(original: Any) -> Any:
     return on_reply
 
 
-def _before_its_batch(original: Any) -> Any:
-    def execute(self: Any, ref: Any, blob: Any, height: int, **options: Any) -> list[Answer]:
-        early = BatchReads(self.runner, height, self.limits)
-        replies = {
-            request.nonce: early.answer(request)
-            for request, _ in ([] if ref.control else open_batch(blob, ref.count))
-            if isinstance(request, ReadRequest)
-        }
-        return [
-            Answer(each.public_key, replies[each.reply.nonce]) if isinstance(each.reply, ReadReply) else each
-            for each in original(self, ref, blob, height, **options)
-        ]
+def _before_its_position(original: Any) -> Any:
+    def execute(self: Any, job: Any, result: Any) -> bool:
+        height, self.executor.height = self.executor.height, job.first_height + len(job.refs) - 1
+        self._read(job, result)
+        self.executor.height = height
+        return bool(original(self, msgspec.structs.replace(job, reads=()), result))
 
     return execute
+
+
+def _decided_only(original: Any) -> Any:
+    return lambda self: None if original(self) is None else self._commits.position
+
+
+def _this_view_only(original: Any) -> Any:
+    def own(self: Any) -> int | None:
+        state = self._host.engine.state
+        voted = [slot.position for slot in state.slots.values() if slot.commit_voted]
+        return None if original(self) is None else int(max(state.committed, state.low, *voted))
+
+    return own
+
+
+def _regardless_of(flag: str) -> Any:
+    def make(original: Any) -> Any:
+        def own(self: Any) -> Any:
+            holder = self._host if flag == "is_pending" else self._host.guard
+            with patch.object(holder, flag, False):
+                return original(self)
+
+        return own
+
+    return make
+
+
+def _weak_suffices(original: Any) -> Any:
+    return lambda self, needed, weak, now: original(self, weak, weak, now)
+
+
+def _any_epoch(original: Any) -> Any:
+    def queue_up(self: Any, read: Any) -> Any:
+        return original(self, read if read.epoch is None else replace(read, epoch=self._replica.settings.epoch))
+
+    return queue_up
+
+
+def _position_ignored(original: Any) -> Any:
+    return lambda self, sender, message: original(self, sender, replace(message, position=0))
+
+
+def _any_token(original: Any) -> Any:
+    return lambda self, sender, message: original(self, sender, replace(message, token=self.open.stop - 1))
+
+
+def _forgetful(original: Any) -> Any:
+    return lambda self, identity, reply: None
 
 
 MUTANTS = (
@@ -147,10 +198,10 @@ MUTANTS = (
         (Schedules("raft", 3, LATE_ANSWERS), DirectCheck(_look_at_late_readers)),
     ),
     Mutant(
-        "reads: answered before the commands of their batch",
+        "reads: answered before the commands of their position",
         "A read says that it saw a height, and did not see the commands of that height.",
-        "bftkit.execution.executor:Executor.execute",
-        _before_its_batch,
+        "bftkit.node.apply_loop:ApplyLoop._execute",
+        _before_its_position,
         (Schedules(profile=READING),),
     ),
     Mutant(
@@ -166,6 +217,71 @@ MUTANTS = (
         "bftkit.execution.requests:read_statement",
         _any_question,
         (DirectCheck(_look_at_exchanged_questions),),
+    ),
+    *(
+        Mutant(
+            f"reads: {engine} awaits only what it has decided",
+            "A member answers without the positions that its votes may have decided elsewhere.",
+            OWN,
+            _decided_only,
+            (Schedules(engine, profile=LYING),),
+        )
+        for engine in ("pbft", "hotstuff")
+    ),
+    Mutant(
+        "reads: a view change ends the votes",
+        "A member answers without the positions for which it has sent a COMMIT in an earlier view.",
+        OWN,
+        _this_view_only,
+        (GroupTest(test_reads.test_the_commit_votes_of_pbft_count_beyond_their_view),),
+    ),
+    *(
+        Mutant(
+            f"reads: votes count {when}",
+            "A member takes part in reads although others may have decided without its votes.",
+            OWN,
+            _regardless_of(flag),
+            (GroupTest(test_reads.test_a_member_that_cannot_know_its_votes_takes_no_part_in_reads, (why,)),),
+        )
+        for when, flag, why in (
+            ("after the end of the epoch", "epoch_closed", "end of the epoch"),
+            ("on a disk that may be rolled back", "is_pending", "marks"),
+        )
+    ),
+    Mutant(
+        "reads: f + 1 equal answers suffice without the log",
+        "A liar and a member that lags make a client accept an old state.",
+        "bftkit.client.equal_answers:EqualAnswers.__init__",
+        _weak_suffices,
+        (Schedules(profile=LYING), GroupTest(test_equal_answers.test_only_a_quorum_of_equal_answers_counts)),
+    ),
+    Mutant(
+        "reads: the epoch of the client does not matter",
+        "A client counts an answer by the rules and the members of another epoch.",
+        "bftkit.member.reads:Readers._queue_up",
+        _any_epoch,
+        (GroupTest(test_reads.test_a_client_of_another_epoch_is_refused),),
+    ),
+    Mutant(
+        "reads: the positions of other members are not awaited",
+        "A node answers its own program once a quorum has responded, whatever it has voted for.",
+        "bftkit.replica.sync.voted_positions:VotedPositions.on_position",
+        _position_ignored,
+        (Schedules(profile=LYING),),
+    ),
+    Mutant(
+        "reads: positions from before the read count",
+        "A member's answer to an earlier request serves a later read.",
+        "bftkit.replica.sync.voted_positions:VotedPositions.on_position",
+        _any_token,
+        (GroupTest(test_reads.test_positions_from_before_a_read_do_not_count),),
+    ),
+    Mutant(
+        "reads: a retransmitted read runs again",
+        "A slow query runs once more for each retransmission of its client.",
+        "bftkit.execution.ordered_queries:OrderedQueries._keep",
+        _forgetful,
+        (GroupTest(test_ordered_queries.test_a_read_that_is_ordered_again_gets_its_first_answer),),
     ),
 )
 """All of them."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 import anyio
+import msgspec
 import pytest
 
 from bftkit.admin.cluster import Cluster
@@ -17,6 +18,7 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
+from bftkit.execution.ordered_queries import MAX_ANSWERS_BYTES
 from bftkit.execution.requests import (
     OVERLOADED,
     READS_ARE_ORDERED,
@@ -29,7 +31,7 @@ from bftkit.execution.requests import (
 from bftkit.member.effects import RefuseRead, RunQueries
 from bftkit.member.reads import NO_READ_INDEX
 from bftkit.node.frontend import local_reads as reads
-from bftkit.node.frontend.local_reads import LocalReads, ReadOutcome
+from bftkit.node.frontend.local_reads import AT_ONCE, LocalReads, ReadOutcome, RemoteReader
 from bftkit.replica.sync import read_index as read_queue
 from bftkit.testing.sim.workload import Sum
 from bftkit.wire.codec import Codec
@@ -64,7 +66,7 @@ class Rig:
     def __init__(self) -> None:
         self.machine = Machine()
         self.readers: list[object] = []
-        self.stage = LocalReads(self.machine, lambda reader, client: self.readers.append(reader), lambda result: None)
+        self.stage = LocalReads(self.machine, lambda read: self.readers.append(read.reader), lambda result: None)
         self.outcomes: list[ReadOutcome] = []
 
     def read(self, request: bytes = b"") -> None:
@@ -161,6 +163,20 @@ async def test_a_read_in_progress_gets_one_outcome_when_the_node_stops():
     assert rig.outcomes == [ReadOutcome(refusal=Reason.unavailable("the node has failed"))]
 
 
+async def test_a_client_that_does_not_read_gets_no_further_answers():
+    rig = Rig()
+    for _ in range(AT_ONCE):
+        remote = RemoteReader(lambda: None, lambda: bool(rig.outcomes))
+        rig.stage.read(b"%d" % MAX_ANSWERS_BYTES, rig.outcomes.append, remote=remote)
+    rig.read(b"1")
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(rig.stage.run)
+        rig.release()
+        await anyio.wait_all_tasks_blocked()
+        tasks.cancel_scope.cancel()
+    assert [outcome.refusal for outcome in rig.outcomes] == [None, *[OVERLOADED] * (AT_ONCE - 1), None]
+
+
 # --- On a node -------------------------------------------------------------------------------------------------------
 
 
@@ -173,7 +189,7 @@ async def test_reads_need_no_log_entry_if_the_engine_supports_it():
         assert await node.query(b"", stale_ok=True) == b"5"
         assert node.runtime.replica.commits.height == height
         assert (await node.status()).counters["reads"] == 1
-        answer = await admin_answer(node, AdminRequest(7, LinearizableQuery(b"")))
+        answer = await admin_answer(node, AdminRequest(7, LinearizableQuery(b"", 0)))
         assert answer == AdminResponse(7, encode_result(b"5"), height)
 
 
@@ -185,20 +201,22 @@ async def test_the_limit_of_reads_is_fair_between_clients(monkeypatch):
         answers: list[AdminResponse] = []
         for number, key in enumerate((CLIENT, CLIENT, CLIENT, KEYS[0])):
             await node.runtime._admin.take(
-                AdminRequest(number, LinearizableQuery(b"")), answers.append, Channel(key.public_key)
+                AdminRequest(number, LinearizableQuery(b"", 0)), answers.append, Channel(key.public_key)
             )
         node.runtime.driver.turn()
         assert [(answer.id, answer.refusal) for answer in answers] == [(2, OVERLOADED)]
 
 
-async def test_other_engines_order_reads_in_the_log():
+async def test_engines_without_a_rule_for_reads_order_them_in_the_log():
     async with Cluster.in_memory(4, Sum) as cluster:
         await cluster.nodes[0].submit(b"5")
         for node in cluster.nodes:
-            height = node.runtime.replica.commits.height
+            settings = node.runtime.replica.settings
+            settings.spec = msgspec.structs.replace(settings.spec, voted_position=None)
+            position = node.runtime.replica.commits.position
             assert await node.query(b"") == b"5"
-            assert node.runtime.replica.commits.height > height
-        answer = await admin_answer(cluster.nodes[0], AdminRequest(1, LinearizableQuery(b"")))
+            assert node.runtime.replica.commits.position > position
+        answer = await admin_answer(cluster.nodes[0], AdminRequest(1, LinearizableQuery(b"", 0)))
         assert answer.refusal == READS_ARE_ORDERED
 
 
@@ -229,10 +247,10 @@ async def test_requests_behind_a_read_do_not_wait_for_it():
         channel = Channel(CLIENT.public_key)
         codec = Codec(AdminRequest)
         asks = [
-            AdminRequest(1, LinearizableQuery(b"")),
+            AdminRequest(1, LinearizableQuery(b"", 0)),
             AdminRequest(2, GetExplanation()),
-            AdminRequest(3, LinearizableQuery(b"x" * (1 << 17))),
-            AdminRequest(4, LinearizableQuery(b"?")),
+            AdminRequest(3, LinearizableQuery(b"x" * (1 << 17), 0)),
+            AdminRequest(4, LinearizableQuery(b"?", 0)),
         ]
         frames = [Frame(FrameType.ADMIN, codec.encode(ask)) for ask in asks]
         node.runtime.clients.take_frames(channel, frames)

@@ -27,8 +27,8 @@ def close(mempool: Mempool, places: int = 4, most_bytes: int = 1 << 30) -> list[
     """Make the batches that are due, as a replica does whose track has so many places."""
     bodies: list[BatchBody] = []
 
-    def make(data: list[bytes], count: int) -> BatchRef:
-        bodies.append(make_batch(0, 0, data, count, number=next(NUMBERS)))
+    def make(data: list[bytes], count: int, reads: bool) -> BatchRef:
+        bodies.append(make_batch(0, 0, data, count, number=next(NUMBERS), reads=reads))
         return bodies[-1].ref
 
     while mempool.waiting_requests and mempool.in_flight < places and mempool.is_batch_due(most_bytes):

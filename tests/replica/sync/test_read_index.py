@@ -10,17 +10,13 @@ from hypothesis import strategies as st
 
 from bftkit.core.inputs import ReadIndexRequest
 from bftkit.core.outputs import ReadIndexReady
-from bftkit.core.quorum import FaultModel
-from bftkit.plugins import load_engine
 from bftkit.replica.sync import read_index as read_queue
 from bftkit.replica.sync.read_index import (
     READ_RETRY_MS,
     READ_TIMEOUT_MS,
     ReadQueue,
-    single_reply_suffices,
 )
-from bftkit.testing.solo import solo_spec
-from tests.replica.parts import Host, scripted_spec, settings_of
+from tests.replica.parts import Host, settings_of
 
 
 def test_a_reader_is_served_when_its_read_index_is_executed():
@@ -157,12 +153,6 @@ def test_each_reader_leaves_exactly_once_and_never_reads_a_stale_state(steps):
     assert sorted(left) == sorted(called)
 
 
-def test_a_single_reply_suffices_with_a_crash_fault_engine_that_answers_reads():
-    assert single_reply_suffices(solo_spec())
-    assert not single_reply_suffices(load_engine("pbft"))
-    assert not single_reply_suffices(scripted_spec(FaultModel.CRASH))
-
-
 def test_a_read_index_of_an_ended_epoch_serves_no_reader():
     """Others may have begun the next epoch, and ordered there what a reader knows of, long before this replica does."""
     replica = Host(settings_of()).replica
@@ -176,8 +166,9 @@ def test_a_read_index_of_an_ended_epoch_serves_no_reader():
     assert queue.due(replica.readable_position(0)) == []
     replica.epoch_end.position = None
     assert queue.due(replica.readable_position(1)) == [], "the shell and the replica are in two epochs"
-    assert queue.restart(7) == ReadIndexRequest(7, 3), "the next epoch has begun"
+    assert queue.clear() == ["ready", "asked", "later"]
+    assert queue.add("again", 7) == ReadIndexRequest(7, 3), "the next epoch has begun"
     assert queue.ready(ReadIndexReady(2, 0), 7) is None, "an answer of the engine before"
     assert queue.due(replica.readable_position(0)) == []
     queue.ready(ReadIndexReady(3, 0), 8)
-    assert queue.due(replica.readable_position(0)) == ["ready", "asked", "later"]
+    assert queue.due(replica.readable_position(0)) == ["again"]

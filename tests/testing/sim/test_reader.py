@@ -22,10 +22,12 @@ from bftkit.execution.requests import (
     encode_result,
     request_statement,
 )
+from bftkit.member.reads import Read
 from bftkit.plugins import installed_engines, load_engine
 from bftkit.replica.sync import read_index as read_queue
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
+from bftkit.testing.sim import reader
 from bftkit.testing.sim.reader import MOST_OPEN, RETRY_MS, SimulatedReader
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource, Workload
@@ -39,13 +41,14 @@ class Watched:
 
     def __init__(self, engine: str = "pbft") -> None:
         spec = solo_spec() if engine == "solo" else load_engine(engine)
+        spec = msgspec.structs.replace(spec, voted_position=None)  # so that every read of PBFT is ordered
         self.world = make_world(1, spec, 1 if engine == "solo" else 4, Profile(clients=0))
         self.key = self.world.signatures.public_key("reader")
         self.sent: list[tuple[int, bytes]] = []
         self.asked: list[tuple[int, bytes]] = []
         self.judged: list[tuple] = []
         self.world.links.request = lambda member, client, data, **_: self.sent.append((member, data))
-        self.world.links.read = lambda member, client, number, query: self.asked.append((number, query))
+        self.world.links.read = lambda member, client, number, query, epoch: self.asked.append((number, query))
         self.world.checkers.read = lambda *judged: self.judged.append(judged)
         self.reader = self.make_reader(3)
 
@@ -105,12 +108,12 @@ def test_a_read_from_one_member_is_retried_until_answered():
     watched = Watched("solo")
     watched.reader.read()
     ((number, query),) = watched.asked
-    watched.reader.answered(AdminResponse(number, refusal=Reason.unavailable("not yet")))
+    watched.reader.answered(0, AdminResponse(number, refusal=Reason.unavailable("not yet")))
     assert not watched.reader.idle
     watched.run(3 * RETRY_MS)
     assert len(watched.asked) > 1
-    watched.reader.answered(AdminResponse(number, encode_result(b"a"), 5))
-    watched.reader.answered(AdminResponse(number, encode_result(b"a"), 6))
+    watched.reader.answered(0, AdminResponse(number, encode_result(b"a"), 5))
+    watched.reader.answered(0, AdminResponse(number, encode_result(b"a"), 6))
     assert watched.judged == [(query, b"a", 5, 0)]
 
 
@@ -118,7 +121,7 @@ def test_a_read_refused_for_good_is_a_violation():
     watched = Watched("solo")
     watched.reader.read()
     with pytest.raises(Violation, match="was not answered: it raised"):
-        watched.reader.answered(AdminResponse(1, refusal=Reason.invalid("it raised")))
+        watched.reader.answered(0, AdminResponse(1, refusal=Reason.invalid("it raised")))
 
 
 READS = Profile(clients=2, envelopes=6, think_ms=20, reads=1.0)
@@ -178,7 +181,7 @@ class Member:
         return [one for one in outputs if not isinstance(one, ReadIndexReady)]
 
     def ask(self, number: int = 1) -> None:
-        self.node.read(self.client, number, b"q")
+        self.node.read(Read((self.client, number, b"q"), self.client.public_key, 0))
         self.run(5)
 
     def run(self, ms: int) -> None:
@@ -259,3 +262,24 @@ def test_false_read_replies_of_a_byzantine_member_are_not_accepted():
     outcome = finish(world)
     assert outcome.ok, outcome.violations
     assert outcome.faults_hit["invented answers"] > 0
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_ordered_reads_alone_let_the_log_be_trimmed_and_members_catch_up(monkeypatch, engine):
+    """Their checkpoints and snapshots all have the same height."""
+    monkeypatch.setattr(reader, "WAYS", ("ordered",))
+    profile = Profile(
+        clients=0, duration_ms=4_000, crashes=6, down_ms=(200, 900), checkpoint_interval=2, snapshot_positions=4
+    )
+    transfers = 0
+    for seed in range(3):
+        world = make_world(seed, load_engine(engine), 4, profile)
+        client = world.add_client("reader", 1)
+        for ms in range(200, 4_000, 20):
+            world.events.after(1_000 * ms, client.reader.read)
+        outcome = finish(world)
+        assert outcome.ok, outcome.violations
+        commits = world.nodes[0].replica.commits
+        assert commits.height < 10 < commits.base
+        transfers += outcome.counters.get("state transfers", 0)
+    assert transfers

@@ -6,8 +6,9 @@ the roots of a state but not its bytes, so the bytes are those that f + 1 member
 For a typed application the roots cover the bytes too.
 """
 
-from collections.abc import AsyncIterator, Container, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from shutil import disk_usage
 from typing import NamedTuple
@@ -119,20 +120,32 @@ async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIt
         chain = Operator(client.admin, settings.genesis)
         await chain.refresh()
         request = signed_snapshot_request(chain.first, client.public_key, keys_of_operators(chain.genesis, keys)[0])
-        yield _Members(client.admin, chain, request, path, options)
+        yield _Members(client.admin, chain, request, path, options, partial(_open_session, where, options))
+
+
+async def _open_session(where: Path, options: BackupOptions) -> None:
+    async with Client.open(where, address=options.address, open_timeout_s=options.timeout_s):
+        pass
 
 
 class _Members:
     """The members of a cluster as the sources of one backup."""
 
     def __init__(
-        self, admin: ClientAdmin, chain: Operator, request: GetSnapshot, path: Path, options: BackupOptions
+        self,
+        admin: ClientAdmin,
+        chain: Operator,
+        request: GetSnapshot,
+        path: Path,
+        options: BackupOptions,
+        open_session: Callable[[], Awaitable[None]],
     ) -> None:
         self._admin = admin
         self._chain = chain
         self._request = request
         self._path = path
         self._options = options
+        self._open_session = open_session
         self._problems: dict[str, str] = {}
         """The last problem with each member, for the error message."""
 
@@ -145,7 +158,9 @@ class _Members:
                 height = await self._admin.barrier(timeout=self._options.timeout_s)
             except NotReady as error:
                 raise NotReady(f"the cluster decides nothing ({error}). {_way_on(lists)}") from error
-            saved = await self._save_from_height(height)
+            if not height:  # a snapshot needs one, and barriers have none
+                await self._open_session()
+            saved = await self._save_from_height(max(1, height))
             if saved is not None:
                 return msgspec.structs.replace(saved, is_complete=True)
         raise NotReady(f"no member has delivered a certified state: {self._described_problems()}")

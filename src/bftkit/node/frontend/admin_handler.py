@@ -1,16 +1,19 @@
 """Administrative requests to one node: status, explanation, reads, proofs, changes, backups."""
 
+from functools import partial
+
 import anyio
 import msgspec
 
 from bftkit.client import admin_messages
-from bftkit.errors import BftkitError, MalformedMessage, NotReady, Rejected
-from bftkit.execution.requests import Reason
+from bftkit.errors import MalformedMessage, NotReady, Rejected
+from bftkit.execution.requests import STILL_READING, Reason
 from bftkit.execution.state_machine import application_name
 from bftkit.member.disk import DISK_IS_FULL
+from bftkit.member.reads import Read
 from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
-from bftkit.node.frontend.local_reads import REPLAYING, ReadOutcome, query_state
+from bftkit.node.frontend.local_reads import REPLAYING, RemoteReader
 from bftkit.node.health.monitor import CHECK_S
 from bftkit.node.monitoring.metrics import NodeMetrics, counters_of
 from bftkit.node.monitoring.stages import stages_of
@@ -39,53 +42,49 @@ class AdminHandler:
     async def take(self, ask: admin_messages.AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle a request; `asker` is None if it comes from the program that the node runs in.
 
-        The reply to a linearizable read comes after this has returned.
+        The reply to a read comes after this has returned.
         """
         operation = ask.operation
-        if isinstance(operation, admin_messages.LinearizableQuery):
-            self.read(ask.id, operation.query, reply, b"" if asker is None else asker.public_key)
+        if isinstance(operation, admin_messages.AnyQuery):
+            self.read(ask.id, operation, reply, asker)
         elif not isinstance(operation, admin_messages.Listen):
             reply(await self._answer_now(ask.id, operation, asker))
 
-    def read(self, number: int, query: bytes, reply: Reply, client: bytes) -> None:
-        """Begin a linearizable read of the client with this key."""
-        limits = self._node.replica.settings.limits
-        if len(query) > limits.max_command_bytes:
-            reply(admin_messages.AdminResponse(number, refusal=Reason.too_long("a query", len(query), limits)))
+    def read(
+        self, number: int, operation: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None
+    ) -> None:
+        """Begin a read; `asker` is as in `take`."""
+        node, query, client = self._node, operation.query, b"" if asker is None else asker.public_key
+        limits, problem = node.replica.settings.limits, None
+        if isinstance(operation, admin_messages.LinearizableQuery):
+            read = Read(None, client, operation.epoch)
         else:
-            self._node.reads.read(query, lambda outcome: reply(outcome.answer(number)), client)
+            read = Read(None, client, is_stale=True)
+            if doubt := REPLAYING if node.apply_loop.is_replaying else node.replica.doubt():
+                problem = Reason.unavailable(doubt)
+        # The limits of the client's epoch count. A member in another one refuses a linearizable read anyway.
+        if len(query) > limits.max_command_bytes and read.epoch in (None, node.replica.settings.epoch):
+            problem = Reason.too_long("a query", len(query), limits)
+        if problem is not None:
+            reply(admin_messages.AdminResponse(number, refusal=problem))
+        else:
+            notice = partial(reply, admin_messages.AdminResponse(number, refusal=STILL_READING))
+            remote = asker and RemoteReader(notice, lambda: asker.is_backlogged)
+            node.reads.read(query, lambda outcome: reply(outcome.answer(number)), read, remote)
 
     async def _answer_now(
-        self,
-        number: int,
-        operation: admin_messages.NodeOperation | admin_messages.StaleQuery,
-        asker: ClientConnection | None,
+        self, number: int, operation: admin_messages.NodeOperation, asker: ClientConnection | None
     ) -> admin_messages.AdminResponse:
         node = self._node
         height = node.apply_loop.executor.height
         try:
             if node.member.requests.closed and not isinstance(operation, _ALWAYS_SERVED):
                 raise NotReady(node.member.requests.closed)
-            if isinstance(operation, admin_messages.StaleQuery):
-                outcome = await self._query(operation.query)
-                return admin_messages.AdminResponse(number, outcome.body, outcome.height, outcome.refusal)
             return admin_messages.AdminResponse(number, await self._perform(operation, asker, height), height)
         except NotReady as error:
             return admin_messages.AdminResponse(number, b"", height, Reason.unavailable(str(error)))
         except (MalformedMessage, Rejected) as error:
             return admin_messages.AdminResponse(number, b"", height, Reason.invalid(str(error)))
-
-    async def _query(self, query: bytes) -> ReadOutcome:
-        apply_loop = self._node.apply_loop
-        if apply_loop.is_replaying:
-            raise NotReady(REPLAYING)
-        if doubt := self._node.replica.doubt():
-            raise NotReady(doubt)
-        try:
-            outcome: ReadOutcome = await apply_loop.call(query_state, apply_loop.executor, query)
-        except BftkitError as error:  # of the database: the apply loop stops the node
-            raise NotReady(str(error)) from error
-        return outcome
 
     async def _perform(
         self, operation: admin_messages.NodeOperation, asker: ClientConnection | None, height: int

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, LinearizableQuery, Listen
+from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, AnyQuery, Listen
 from bftkit.execution.requests import OVERLOADED
 from bftkit.member.effects import Connection, Disconnect, PauseClient, Respond
 from bftkit.member.requests import Requests
@@ -19,8 +19,8 @@ Reply = Callable[[AdminResponse], None]
 class Administration(Protocol):
     """Answers the administrative requests of clients."""
 
-    def read(self, number: int, query: bytes, reply: Reply, client: bytes) -> None:
-        """Begin a linearizable read."""
+    def read(self, number: int, query: AnyQuery, reply: Reply, asker: ClientConnection) -> None:
+        """Begin a read."""
         ...
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection) -> None:
@@ -75,8 +75,8 @@ class ClientFrames:
         for ask in (ADMIN_REQUESTS.decode(frame.payload) for frame in frames if frame.type is not FrameType.REQUEST):
             if isinstance(ask.operation, Listen):
                 self.requests.listen(connection, ask.operation.tag, one_suffices=ask.operation.one_suffices)
-            elif isinstance(ask.operation, LinearizableQuery):
-                self._admin.read(ask.id, ask.operation.query, partial(_reply, connection), connection.public_key)
+            elif isinstance(ask.operation, AnyQuery):
+                self._admin.read(ask.id, ask.operation, partial(_reply, connection), connection)
             else:
                 asks.append(ask)
         if asks:

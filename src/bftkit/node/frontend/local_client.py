@@ -70,10 +70,11 @@ class LocalClient:
             return await self._reads.stale_answer(request)
         self._require_vote()
         with self._explained():
-            answer = await self._reads.answer(request, timeout) if self._replica.settings.spec.answers_reads else None
+            deadline = anyio.current_time() + timeout
+            answer = await self._reads.answer(request, timeout)
             if answer is not None:
                 return answer
-            client, timeout = await self._open(timeout)
+            client, timeout = await self._open(deadline - anyio.current_time())
             return await client.query(request, timeout=timeout)
 
     async def barrier(self, timeout: float) -> int:

@@ -1,7 +1,6 @@
 """Reads that one node answers without a log entry; the member says when its state is recent enough for each."""
 
 from collections.abc import Callable
-from typing import Any
 
 import anyio
 import msgspec
@@ -10,10 +9,10 @@ from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.replies import answer_in
 from bftkit.errors import NotReady, Rejected
 from bftkit.execution.executor import Executor
-from bftkit.execution.ordered_queries import answer_problem
-from bftkit.execution.requests import Reason, RefusalCode, encode_result
-from bftkit.member.effects import Queried, RefuseRead, RunQueries
-from bftkit.member.reads import NO_READ_INDEX
+from bftkit.execution.ordered_queries import MAX_ANSWERS_BYTES, answer_problem
+from bftkit.execution.requests import OVERLOADED, Reason, RefusalCode, encode_result
+from bftkit.member.effects import Queried, RefuseRead, RunQueries, StillReading
+from bftkit.member.reads import NO_READ_INDEX, Read
 from bftkit.node.apply_loop import ApplyLoop
 
 REPLAYING = "the node executes its log again after a restart: try again later"
@@ -21,6 +20,9 @@ REPLAYING = "the node executes its log again after a restart: try again later"
 
 AT_ONCE = 64
 """Readers that are served by one call into the application's thread."""
+
+_OWN = Read(None)
+"""A linearizable read of this process."""
 
 
 class ReadOutcome(msgspec.Struct, frozen=True, gc=False):
@@ -39,6 +41,8 @@ class ReadOutcome(msgspec.Struct, frozen=True, gc=False):
 
 Done = Callable[[ReadOutcome], None]
 
+_REFUSED = ReadOutcome(refusal=OVERLOADED)
+
 
 def query_state(executor: Executor, request: bytes) -> ReadOutcome:
     """Query the present state; an answer that is too large is refused."""
@@ -48,18 +52,26 @@ def query_state(executor: Executor, request: bytes) -> ReadOutcome:
     return ReadOutcome(encode_result(answer), executor.height)
 
 
+class RemoteReader(msgspec.Struct, frozen=True):
+    """The connection that a read has come by."""
+
+    notify: Callable[[], None]
+    """Tells the client that queries are slow, and that its answer will follow."""
+    is_backlogged: Callable[[], bool]
+    """Returns whether it has too much to read already."""
+
+
 class _Reader(msgspec.Struct, eq=False):
     request: bytes
     done: Done
+    remote: RemoteReader | None
 
 
 class LocalReads:
     """Serves the reads of one node. `done` of each read is called exactly once, also when the node stops."""
 
-    def __init__(
-        self, application: ApplyLoop, wait: Callable[[Any, bytes], None], done: Callable[[Queried], None]
-    ) -> None:
-        """`wait` passes a reader and the key of its client to the member, and `done` a result."""
+    def __init__(self, application: ApplyLoop, wait: Callable[[Read], None], done: Callable[[Queried], None]) -> None:
+        """`wait` passes a read to the member, and `done` a result."""
         self._application = application
         self._wait, self._done = wait, done
         self._open: dict[_Reader, None] = {}
@@ -69,22 +81,22 @@ class LocalReads:
         self.count: int = 0
         """Reads answered since the start."""
 
-    def read(self, request: bytes, done: Done, client: bytes = b"") -> None:
+    def read(self, request: bytes, done: Done, read: Read = _OWN, remote: RemoteReader | None = None) -> None:
         """Query the state machine once it is recent enough; calls `done` then, or with a refusal.
 
-        `client` is the public key of the client, for fairness; empty for a caller in this process.
+        `read` has the kind of the read and its client.
         """
         if self._closed is not None:
             done(ReadOutcome(refusal=self._closed))
             return
-        reader = _Reader(request, done)
+        reader = _Reader(request, done, remote)
         self._open[reader] = None
-        self._wait(reader, client)
+        self._wait(msgspec.structs.replace(read, reader=reader))
 
     async def answer(self, request: bytes, timeout: float) -> bytes | None:
         """Answer a linearizable read of this process; raises `Rejected`, or `NotReady` after `timeout` seconds.
 
-        Returns None if the group has switched meanwhile to an engine that orders reads in the log.
+        Returns None if the read has to be ordered in the log.
         """
         outcomes: list[ReadOutcome] = []
         is_done = anyio.Event()
@@ -125,6 +137,12 @@ class LocalReads:
         """Pass a refusal on to its reader."""
         self._finish(effect.reader, ReadOutcome(refusal=effect.reason))
 
+    def on_still_reading(self, effect: StillReading) -> None:
+        """Pass a notice on to the readers that have no answer yet."""
+        for reader in effect.readers:
+            if reader in self._open and reader.remote is not None:
+                reader.remote.notify()
+
     def _finish(self, reader: _Reader, outcome: ReadOutcome) -> None:
         if reader in self._open:  # else `close` has answered it
             del self._open[reader]
@@ -136,15 +154,25 @@ class LocalReads:
             await self._wake.wait()
             self._wake = anyio.Event()
             while self._due and self._closed is None:
-                readers, self._due = self._due[:AT_ONCE], self._due[AT_ONCE:]
-                outcomes = await self._application.call(self._answer, [reader.request for reader in readers])
-                self.count += len(readers)
-                self._done(Queried(len(readers)))
-                for reader, outcome in zip(readers, outcomes, strict=True):
+                readers = self._due[:AT_ONCE]
+                # A client that is refused before its query has run loses nothing: it asks again.
+                requests = [None if each.remote and each.remote.is_backlogged() else each.request for each in readers]
+                outcomes = await self._application.call(self._answer, requests)
+                del self._due[: len(outcomes)]
+                self.count += len(outcomes)
+                self._done(Queried(len(outcomes)))
+                for reader, outcome in zip(readers, outcomes, strict=False):
                     self._finish(reader, outcome)
 
-    def _answer(self, requests: list[bytes]) -> list[ReadOutcome]:
-        return [query_state(self._application.executor, request) for request in requests]
+    def _answer(self, requests: list[bytes | None]) -> list[ReadOutcome]:
+        """Answer the first requests, until the answers are long together."""
+        outcomes, room = list[ReadOutcome](), MAX_ANSWERS_BYTES
+        for request in requests:
+            outcomes.append(_REFUSED if request is None else query_state(self._application.executor, request))
+            room -= len(outcomes[-1].body)
+            if room <= 0:
+                break
+        return outcomes
 
     def close(self, reason: str) -> None:
         """Refuse all waiting and all later readers. This needs no turn of the member, which may have failed."""

@@ -73,10 +73,10 @@ class Prover:
         Raises NotReady if that is older than the request allows, and Rejected if the application is not typed or the
         proof is too large to be sent.
         """
-        state, stable, height = self._apply_loop.state, self._replica.checkpoints.stable, max(1, request.height)
+        state, stable, height = self._apply_loop.state, self._replica.checkpoints.stable, request.height
         if not isinstance(state, StateInDatabase):
             raise Rejected("the application of this cluster is no typed class, so it has no rows")
-        if stable.checkpoint.height < height:
+        if stable.checkpoint.height < height or not stable.position:
             if height <= self._replica.commits.height:
                 self._wanted_height = max(self._wanted_height, height)
                 self._wanted.set()
@@ -116,7 +116,7 @@ class Prover:
             await self._wanted.wait()
             last = commits.position - commits.position % commits.interval
             height, *_ = commits.roots_at(last) or (0,)
-            if max(height, self._replica.checkpoints.stable.checkpoint.height) < self._wanted_height:
+            if not last or max(height, self._replica.checkpoints.stable.checkpoint.height) < self._wanted_height:
                 with suppress(ClientError):  # the client of the proof asks again, and learns why there is none
                     while commits.position < last + commits.interval:
                         await self._local.barrier(BARRIER_S)

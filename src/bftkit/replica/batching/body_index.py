@@ -53,7 +53,7 @@ class BodyIndex:
         self._index: dict[bytes, int] = {}
         """Index of each body in the durable log, in ascending order."""
         self._decided_at: dict[bytes, int] = {}
-        """Position of each batch that has a height."""
+        """Position of each decided batch that is not void."""
         self._needed_before = 0
         """Lowest log index that anything but bodies needed at the last call of `stale_bodies`."""
 
@@ -70,6 +70,11 @@ class BodyIndex:
         # The digest alone does not suffice: a Byzantine leader can name a batch correctly and claim a false size.
         return self._held.get(ref.digest) == ref
 
+    @property
+    def held(self) -> Iterable[BatchRef]:
+        """Return the batches whose bodies are here."""
+        return self._held.values()
+
     def is_known(self, digest: bytes) -> bool:
         """Return whether a body with this digest is here."""
         return digest in self._held
@@ -79,7 +84,7 @@ class BodyIndex:
         return digest in self._wanted
 
     def is_committed(self, digest: bytes) -> bool:
-        """Return whether a batch has a height, at a position that is not discarded yet."""
+        """Return whether a batch takes effect, at a position that is not discarded yet."""
         return digest in self._decided_at
 
     def is_undecided(self, digest: bytes) -> bool:

@@ -67,6 +67,15 @@ class RequestQueue:
         queue.requests.insert(queue.returned, queue.requests.pop())
         queue.returned += 1
 
+    def appendleft(self, request: Submission) -> None:
+        """Undo the `popleft` of a request: it is the very next one again."""
+        self.append(request)
+        queue = self._queues[request.client]
+        queue.requests.rotate()
+        queue.returned += 1
+        queue.credit += len(request.data)
+        self._queues.move_to_end(request.client, last=False)
+
     def first(self) -> Submission:
         """Return the next request without removing it; the queue must not be empty."""
         while True:

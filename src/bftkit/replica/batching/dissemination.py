@@ -159,10 +159,14 @@ class Dissemination:
         number = self._tracks.free_number(is_control=True)
         return self._make(number, [encode_control(command)], 1, control=True).digest if number else b""
 
-    def _make(self, number: int, data: Sequence[bytes], count: int, *, control: bool = False) -> BatchRef:
+    def _make(
+        self, number: int, data: Sequence[bytes], count: int, reads: bool = False, *, control: bool = False
+    ) -> BatchRef:
         settings = self._context.settings
         signer = (settings.domain, partial(self._sign, settings)) if settings.distrusts else None
-        body = make_batch(settings.epoch, settings.own, data, count, control=control, number=number, signer=signer)
+        body = make_batch(
+            settings.epoch, settings.own, data, count, control=control, reads=reads, number=number, signer=signer
+        )
         self._store(body)
         # Peers may receive it before it is durable here (decision 0007): a number that is used twice does no harm.
         self._context.emit(Broadcast(body, early=True))
@@ -326,9 +330,10 @@ class Dissemination:
     # -- Follow the log -----------------------------------------------------------------------------
 
     def on_decided(self, entry: CommitEntry, refs: tuple[BatchRef, ...]) -> None:
-        """Record that a position gives these batches a height; fetch missing bodies from the signers of its proof."""
+        """Record that these batches take effect at a position; fetch missing bodies from the signers of its proof."""
         if missing := self._bodies.record_commits(refs, entry.position):
-            self._fetch(missing, entry.proof.certificate.signers if entry.proof.certificate else ())
+            signers = entry.proof.certificate.signers if entry.proof.certificate else ()
+            self._fetch([ref for ref in missing if not ref.reads], signers)
         if void := self._tracks.on_decided(entry.position, refs):
             self._discard(void)
             self._settle(void)

@@ -7,6 +7,7 @@ would keep clients waiting for long (decision 0041). Clients take turns, so a fa
 
 import sys
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -29,6 +30,8 @@ members wait behind it."""
 
 MAX_REPEATS = 8
 """Retransmissions of one request whose tokens are stored, to refuse each of them if the request is evicted."""
+
+_is_read = attrgetter("is_read")
 
 
 class Mempool:
@@ -109,9 +112,10 @@ class Mempool:
         load = self._collecting.commands + self._commands_in_flight
         return min(load // (self._settings.limits.open_batches + 1), self._most_commands)
 
-    def close_batch(self, most_bytes: int, make: Callable[[list[bytes], int], BatchRef]) -> None:
-        """Have `make` build a batch from the next requests and their number of commands.
+    def close_batch(self, most_bytes: int, make: Callable[[list[bytes], int, bool], BatchRef]) -> None:
+        """Have `make` build a batch from the next requests, their number of commands, and whether they are reads.
 
+        Of the requests that would fit, those of the first one's kind are taken: reads, or all others.
         If the next request alone is longer than `most_bytes`, the batch is empty: its position earns the room for it.
         """
         waiting, room, share = self._collecting, most_bytes - self._bytes_in_flight, self._share()
@@ -127,7 +131,13 @@ class Mempool:
                 break
             chosen.append(waiting.popleft())
             count, size = commands, length
-        ref = make([submission.data for submission in chosen], count)
+        are_reads = bool(chosen) and chosen[0].is_read
+        if any(map(_is_read, chosen)):
+            for other in reversed([each for each in chosen if each.is_read != are_reads]):
+                waiting.appendleft(other)
+                count -= other.count
+            chosen = [each for each in chosen if each.is_read == are_reads]
+        ref = make([submission.data for submission in chosen], count, are_reads)
         self._in_flight[ref.digest] = ref, chosen
         self._bytes_in_flight += ref.size
         self._commands_in_flight += count

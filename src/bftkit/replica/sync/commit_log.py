@@ -2,11 +2,13 @@
 
 A position is one decision of the engine, and holds one or more batches; a height is one batch. Both continue from epoch
 to epoch, so the log can hold entries of several. A reference whose number is used already is *void*: it stays in its
-entry, which a proof covers, but has no height and needs no body.
+entry, which a proof covers, but has no height and needs no body. A batch of reads has no height either.
 """
 
 from collections import deque
 from collections.abc import Iterator
+from itertools import filterfalse
+from operator import attrgetter
 from typing import NamedTuple
 
 from bftkit.core.batch import BatchRef
@@ -18,6 +20,8 @@ from bftkit.replica.outputs import Execute
 
 POSITION_BYTES = 16_384
 """Cost of executing a position again, beside its bodies: bytes of a snapshot that are read in that time."""
+
+_is_reads = attrgetter("reads")
 
 
 def logged_bytes(positions: int, batch_bytes: int) -> int:
@@ -47,6 +51,8 @@ class _Unexecuted(NamedTuple):
     log_root: bytes
     ends_epoch: bool = False
     """Whether it is the last one of an epoch; no checkpoint is certified there."""
+    reads: tuple[BatchRef, ...] = ()
+    """Its batches of reads, which `entry` does not have."""
 
 
 class CommitLog:
@@ -72,7 +78,7 @@ class CommitLog:
         self._record_index: dict[int, int] = {}
         self._waiting: deque[_Unexecuted] = deque()
         self._partial: dict[int, tuple[BatchRef, ...]] = {}
-        """The batches that have a height, by position, where those are not all that the entry names."""
+        """The batches that take effect, by position, where those are not all that the entry names."""
         self.used: UsedNumbers = UsedNumbers(base.tracks)
         """The numbers that the entries of this epoch have used."""
         self._roots: dict[int, tuple[int, bytes, bytes]] = {base.position: (base.height, base.log_root, base.tracks)}
@@ -128,11 +134,14 @@ class CommitLog:
         self._record_index[position] = record_index
         refs = tuple(filter(self.used.use, entry.refs))
         if len(refs) < len(entry.refs):
-            self._partial[position], entry = refs, CommitEntry(position, refs, entry.proof)
+            self._partial[position] = refs
+        reads = tuple(filter(_is_reads, refs))
+        if reads or len(refs) < len(entry.refs):
+            entry = CommitEntry(position, tuple(filterfalse(_is_reads, refs)), entry.proof)
         # Before `_extend`: `truncate_at_epoch_end` restores the height and the root from before the entry.
-        self._waiting.append(_Unexecuted(entry, self.height, self.log_root))
+        self._waiting.append(_Unexecuted(entry, self.height, self.log_root, False, reads))
         self.position = position
-        self._extend(refs)
+        self._extend(entry.refs)
         self.bytes_since_snapshot += sum([ref.size for ref in refs])
         if position % self.interval == 0:
             self._roots[position] = (self.height, self.log_root, self.used.encode())
@@ -142,11 +151,12 @@ class CommitLog:
         """Let the numbers of all origins begin again."""
         self.used = UsedNumbers()
 
-    def batches(self) -> Iterator[tuple[int, BatchRef]]:
-        """Yield each batch that has a height, with its position, in order."""
+    def batches(self, *, with_reads: bool = False) -> Iterator[tuple[int, BatchRef]]:
+        """Yield each batch that has a height, with its position, in order; on request also the batches of reads."""
         for entry in self._entries:
             for ref in self._partial.get(entry.position, entry.refs):
-                yield entry.position, ref
+                if with_reads or not ref.reads:
+                    yield entry.position, ref
 
     def _extend(self, refs: tuple[BatchRef, ...]) -> None:
         for ref in refs:
@@ -188,13 +198,13 @@ class CommitLog:
             last = self._waiting.pop()
             kept = height - last.height if last.entry.position == position else 0
             # Prepend: the loop goes from the newest entry to the oldest.
-            behind[:0] = last.entry.refs[kept:]
+            behind[:0] = last.entry.refs[kept:] + last.reads
             self.height, self.log_root = last.height, last.log_root
             if last.entry.position == position:
                 before = self._partial[position] = last.entry.refs[:kept]
                 self._extend(before)
                 entry = CommitEntry(position, before, last.entry.proof)
-                self._waiting.append(last._replace(entry=entry, ends_epoch=True))
+                self._waiting.append(last._replace(entry=entry, ends_epoch=True, reads=()))
                 break
         while self._entries and self._entries[-1].position > position:
             gone = self._entries.pop().position
@@ -218,7 +228,7 @@ class CommitLog:
         It asks for a snapshot at a checkpoint if enough positions or bytes were committed since the last one, and at
         the end of an epoch if new members need the state.
         """
-        entry, height, _, at_cut = self._waiting.popleft()
+        entry, height, _, at_cut, reads = self._waiting.popleft()
         first_height = height + 1
         self.executing = entry.position
         at_checkpoint = entry.position % self.interval == 0 and not at_cut
@@ -231,7 +241,7 @@ class CommitLog:
         roots = at_checkpoint or at_cut
         certificate = entry.proof.certificate
         return Execute(
-            entry.position, first_height, entry.refs, certificate, roots, snapshot, epoch, trusts_members, stable
+            entry.position, first_height, entry.refs, certificate, roots, snapshot, epoch, trusts_members, stable, reads
         )
 
     def want_snapshot(self, height: int) -> None:
@@ -330,7 +340,7 @@ class CommitLog:
             for entry, height, *_ in self._waiting
             for number, ref in enumerate(entry.refs, height + 1)
             if number > checkpoint.height
-        )
+        ) + tuple(ref for waiting in self._waiting for ref in waiting.reads)
         # What was executed of a log that does not lead to the checkpoint does not count.
         self.executing = min(self.executing, checkpoint.position - 1)
         self.executed = min(self.executed, checkpoint.position - 1)

@@ -2,7 +2,7 @@
 
 Readers that arrive during a request to the engine share the next one, so there is one request per round trip and not
 one per reader (Raft §6.4). A request without an answer is repeated with a new token: it may have been lost with a
-message or a leader. For engines that answer `ReadIndexRequest`.
+message or a leader.
 """
 
 from collections import Counter
@@ -11,10 +11,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from bftkit.core.engine import EngineSpec
 from bftkit.core.inputs import ReadIndexRequest
 from bftkit.core.outputs import ReadIndexReady
-from bftkit.core.quorum import FaultModel
 
 MAX_READERS = 2_048
 """Readers that may wait; a single client gets at most half of the places."""
@@ -29,14 +27,6 @@ TOKEN_BITS = 62
 """Length of a queue's first token, which the caller draws at random."""
 
 R = TypeVar("R")
-
-
-def single_reply_suffices(spec: EngineSpec) -> bool:
-    """Return whether clients may read from a single replica.
-
-    The engine must answer `ReadIndexRequest`, and replicas must not be Byzantine.
-    """
-    return spec.answers_reads and spec.fault_model is FaultModel.CRASH
 
 
 class _Waiting(msgspec.Struct, Generic[R], eq=False):
@@ -77,8 +67,7 @@ class ReadQueue(Generic[R]):
         """Number of waiting readers of each client."""
 
     def __len__(self) -> int:
-        asked = 0 if self._asked is None else len(self._asked.readers)
-        return len(self._gathering) + asked + sum(len(readers) for _, _, readers in self._ready)
+        return self._waiting_by_client.total()
 
     def has_room_for(self, client: bytes) -> bool:
         """Return whether a client may add a reader: it must have fewer places than are free.
@@ -88,11 +77,26 @@ class ReadQueue(Generic[R]):
         """
         return self._waiting_by_client[client] < MAX_READERS - len(self)
 
-    def add(self, reader: R, now: int, client: bytes = b"") -> ReadIndexRequest | None:
+    def add(
+        self, reader: R, now: int, client: bytes = b"", timeout_ms: int = READ_TIMEOUT_MS
+    ) -> ReadIndexRequest | None:
         """Add a reader of a client; readers of the node itself have the empty client."""
         self._waiting_by_client[client] += 1
-        self._gathering.append(_Waiting(reader, now + READ_TIMEOUT_MS, client))
+        self._gathering.append(_Waiting(reader, now + timeout_ms, client))
         return self._start_query(now)
+
+    def add_with_index(self, reader: R, now: int, client: bytes, position: int) -> None:
+        """Add a reader whose read index is known."""
+        self._waiting_by_client[client] += 1
+        self._await_execution(position, [_Waiting(reader, now + READ_TIMEOUT_MS, client)])
+
+    def _await_execution(self, position: int, readers: list[_Waiting[R]]) -> None:
+        self._answers += 1
+        heappush(self._ready, (position, self._answers, readers))
+
+    def with_index(self) -> list[R]:
+        """Return the readers that wait only for execution."""
+        return [waiting.reader for _, _, readers in self._ready for waiting in readers]
 
     def _start_query(self, now: int) -> ReadIndexRequest | None:
         if self._asked is not None or not self._gathering:
@@ -116,9 +120,8 @@ class ReadQueue(Generic[R]):
         if query is None or answer.token not in query.tokens:
             return None
         self._asked = None
-        self._answers += 1
         # The engine has only confirmed the position. This replica may not have executed it yet.
-        heappush(self._ready, (answer.position, self._answers, query.readers))
+        self._await_execution(answer.position, query.readers)
         return self._start_query(now)
 
     def due(self, executed: int) -> list[R]:
@@ -147,20 +150,12 @@ class ReadQueue(Generic[R]):
             return self._release(late), self._start_query(now)
         return self._release(late), self._send(query, now) if now - query.asked_at >= READ_RETRY_MS else None
 
-    def restart(self, now: int) -> ReadIndexRequest | None:
-        """Request a read index for all readers from the engine of the next epoch: the old ones may be stale."""
-        self._gathering = self._remove_all()
-        return self._start_query(now)
-
     def clear(self) -> list[R]:
-        """Remove and return all readers: the replica stops."""
-        return self._release(self._remove_all())
-
-    def _remove_all(self) -> list[_Waiting[R]]:
+        """Remove and return all readers: the read indices of an epoch are stale in the next one."""
         asked = [] if self._asked is None else self._asked.readers
         readers = [*(waiting for _, _, group in self._ready for waiting in group), *asked, *self._gathering]
         self._gathering, self._asked, self._ready = [], None, []
-        return readers
+        return self._release(readers)
 
 
 def _drop_expired(waiting: list[_Waiting[R]], now: int, late: list[_Waiting[R]]) -> bool:

@@ -23,6 +23,7 @@ from bftkit.replica.messages import (
     FetchCommits,
     FetchSnapshot,
     FetchState,
+    FetchVotedPosition,
 )
 from bftkit.testing.byzantine import unsolicited as unasked
 from bftkit.testing.byzantine.forged_certificates import flood_certificates, relabel
@@ -65,7 +66,7 @@ MOST_DIGESTS = 4
 """Batches whose bodies a member requests again and again."""
 
 _REPLICA_TYPES = frozenset(AnyReplicaMessage.__args__)
-_QUESTIONS = (FetchBodies, FetchCommits, FetchSnapshot, FetchState)
+_QUESTIONS = (FetchBodies, FetchCommits, FetchSnapshot, FetchState, FetchVotedPosition)
 
 
 def kind_of(message: Any) -> str:

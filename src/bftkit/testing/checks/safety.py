@@ -218,6 +218,22 @@ class Checkers:
             self._expect_durable(height)
         self.note_known_height(height)
 
+    def voted_positions(self, nodes: Iterable[WatchedMember]) -> None:
+        """Check what reads rely on: no more members than a quorum leaves out are unaware of the last decision."""
+        position = next((position for position, (_, refs) in reversed(self._positions.items()) if refs), 0)
+        settings = self._watch.settings_at(position)
+        unaware = {
+            node.index
+            for node in nodes
+            if not (node.index in self.suspects or node.index in self.rolled_back or node.disk_damaged)
+            and settings is not None
+            and node.replica.settings.epoch == settings.epoch
+            and (voted := node.replica.voted_positions.own()) is not None
+            and voted < position
+        }
+        if settings is not None and len(unaware) > len(settings.membership) - settings.membership.quorum.quorum:
+            raise Violation(f"position {position} is decided, and members {sorted(unaware)} would read without it")
+
     def _compare_results(self, reply: Reply, commands: tuple[bytes, ...]) -> None:
         """Check that the commands of one request were executed together, as far as the client has their results."""
         held, commands = self._commands[reply.height], commands[: max(1, len(reply.results))]

@@ -189,6 +189,7 @@ class SimulatedClient:
             weak = max(self._quorum.weak, settings.membership.quorum.weak)
             self._epoch = settings.epoch
             self._quorum = msgspec.structs.replace(settings.membership.quorum, weak=weak)
+            self.reader.enter_epoch(settings, self._quorum)
             if self._session is not None:
                 self._session.quorum = self._quorum
 

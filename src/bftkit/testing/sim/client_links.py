@@ -5,7 +5,9 @@ from typing import TYPE_CHECKING, Any
 
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.core.ids import ReplicaIndex
+from bftkit.execution.executor import Executor
 from bftkit.execution.requests import AnyReply
+from bftkit.member.reads import Read
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.sim.network import FINE
 from bftkit.testing.sim.run_context import RunContext
@@ -73,14 +75,21 @@ class ClientLinks:
             watcher(member, client.public_key, reply)
         self._carry("answers", member, client.receive, member, reply)
 
-    def read(self, member: ReplicaIndex, client: int, number: int, query: bytes) -> None:
-        """Send a client's query to the single member that it reads from, or lose it."""
+    def read(self, member: ReplicaIndex, client: int, number: int, query: bytes, epoch: int | None) -> None:
+        """Send a client's query to a member, or lose it; without an epoch, the client is that member's own program."""
+        self._context.checkers.voted_positions(node for node in self._nodes if node.alive)
+        sender = self.clients[client]
+        read = Read((sender, number, query), b"" if epoch is None else sender.public_key, epoch)
         for instance in self._instances[member]:
-            self._carry("requests", member, self._nodes[instance].read, self.clients[client], number, query)
+            self._carry("requests", member, self._nodes[instance].read, read)
+
+    def oldest_state(self) -> Executor:
+        """Return the executor of the running member that has executed least."""
+        return min((node.frontend.executor for node in self._nodes if node.alive), key=lambda each: each.height)
 
     def answer_read(self, member: ReplicaIndex, client: "SimulatedClient", answer: AdminResponse) -> None:
         """Send that member's answer back to the client, or lose it."""
-        self._carry("answers", member, client.reader.answered, answer)
+        self._carry("answers", member, client.reader.answered, member, answer)
 
     def _carry(self, kind: str, member: ReplicaIndex, function: Callable[..., None], *arguments: Any) -> None:
         stream, profile = self._context.choices.links, self._context.profile

@@ -8,6 +8,7 @@ from bftkit.execution.requests import AnyReply, Busy, SignedCommands, decode_com
 from bftkit.execution.sessions import TAG_BYTES
 from bftkit.member import effects
 from bftkit.member.member import MemberMachine
+from bftkit.member.reads import Read
 from bftkit.member.requests import check_problem
 from bftkit.node.frontend.local_reads import query_state
 from bftkit.testing.byzantine.client_replies import false_replies
@@ -23,6 +24,9 @@ PREMATURE_REPLIES = 0.3
 FALSE_REPLIES = 0.5
 """Share of replies that a Byzantine member falsifies."""
 
+STALE_ANSWERS = 0.7
+"""Share of reads that a Byzantine member answers from the oldest state in the group."""
+
 _replies: Codec[Any] = Codec(AnyReply)
 
 
@@ -36,7 +40,7 @@ class SimulatedFrontend:
         self._links = links
         self._member = member
         self._requests = member.requests
-        self._executor = executor
+        self.executor = executor
         self._lines: set[Line] = set()
         for line in links.lines:
             self.listen(line)
@@ -58,11 +62,12 @@ class SimulatedFrontend:
             effects.Disconnect: self._disconnect,
             # Simulated clients have few requests in flight, and find an available member by themselves.
             **dict.fromkeys((effects.PauseClient, effects.Announce, effects.AnnounceLead), lambda effect: None),
+            effects.StillReading: lambda effect: None,  # no simulated query takes time
         }
 
     def submit(self, line: Line, data: bytes) -> None:
         """Queue an encoded request for the member's next turn."""
-        node, check = self._node, getattr(self._executor.application, "check", None)
+        node, check = self._node, getattr(self.executor.application, "check", None)
         self._requests.receive(line, (data,))
         if node.honest and check is not None and isinstance(request := decode_request(data), SignedCommands):
             commands = tuple(decode_commands(request.commands))
@@ -90,9 +95,19 @@ class SimulatedFrontend:
     def _disconnect(self, effect: effects.Disconnect) -> None:
         raise Violation(f"n{self._node.index} disconnects a correct client: {effect.reason}")
 
+    def read(self, read: Read) -> None:
+        """Queue a read for the member's next turn. A Byzantine member may confirm at once what a lagging one says."""
+        node = self._node
+        client, number, query = read.reader
+        if node.behaviour is None or not node.context.choices.byzantine.chance("reads", node.index, STALE_ANSWERS):
+            self._member.read(read)
+            return
+        node.context.hits["invented answers"] += 1
+        self._links.answer_read(node.index, client, query_state(self._links.oldest_state(), query).answer(number))
+
     def _run_queries(self, effect: effects.RunQueries) -> None:
         for client, number, query in effect.readers:
-            self._links.answer_read(self._node.index, client, query_state(self._executor, query).answer(number))
+            self._links.answer_read(self._node.index, client, query_state(self.executor, query).answer(number))
         self._member.done(effects.Queried(len(effect.readers)))
 
     def _refuse_read(self, effect: effects.RefuseRead) -> None:

@@ -22,6 +22,7 @@ from bftkit.member.egress import with_signature
 from bftkit.member.health import CHECK_MS
 from bftkit.member.lanes import PATIENCE_MS, valid_signatures
 from bftkit.member.member import MemberMachine
+from bftkit.member.reads import Read
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.disk import ReplicaDisk
@@ -67,7 +68,6 @@ from bftkit.testing.sim.workload import Workload
 
 if TYPE_CHECKING:
     from bftkit.testing.byzantine.behaviours import Behaviour
-    from bftkit.testing.sim.client import SimulatedClient
 
 LOADING_US = 500
 """How long it takes to load an engine."""
@@ -330,12 +330,12 @@ class SimulatedNode(SimulatedMemberContext):
         self.frontend.submit(line, data)
         self._turn_when_free()
 
-    def read(self, client: "SimulatedClient", number: int, query: bytes) -> None:
-        """Handle a query from a client that reads from this member alone."""
-        self.run_when_resumed(self._read, client, number, query)
+    def read(self, read: Read) -> None:
+        """Handle a read that is not ordered in the log."""
+        self.run_when_resumed(self._read, read)
 
-    def _read(self, client: "SimulatedClient", number: int, query: bytes) -> None:
-        self.member.read((client, number, query), client.public_key)
+    def _read(self, read: Read) -> None:
+        self.frontend.read(read)
         self._turn_when_free()
 
     # -- turns ------------------------------------------------------------------------------------

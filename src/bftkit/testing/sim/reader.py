@@ -1,14 +1,19 @@
-"""Reads of a simulated client: ordered through the log, or from a single member if the engine supports read indices."""
+"""Reads of a simulated client: at one member, at a quorum, as the own program of a member, or through the log."""
 
 from typing import cast
+
+import msgspec
 
 from bftkit.client.admin_messages import (
     AdminResponse,
 )
+from bftkit.client.equal_answers import EqualAnswers
 from bftkit.client.ordered_reads import OrderedRead, OrderedReads
 from bftkit.client.session import Transmit
 from bftkit.core.ids import ReplicaIndex, canonical
+from bftkit.core.quorum import Quorum
 from bftkit.execution.requests import (
+    READS_ARE_ORDERED,
     AnyReply,
     Busy,
     CommandFailure,
@@ -20,7 +25,6 @@ from bftkit.execution.requests import (
 )
 from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
 from bftkit.replica.settings import ReplicaSettings
-from bftkit.replica.sync.read_index import single_reply_suffices
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.run_context import RunContext
@@ -29,7 +33,10 @@ from bftkit.testing.sim.workload import RequestSource
 from bftkit.wire.auth import SigningKey
 
 RETRY_MS = 400
-"""Pause before an unanswered read from one member is sent again, maybe to another."""
+"""Pause before an unanswered read is sent again or ordered: unlike a connection, a simulated link loses messages."""
+
+WAYS = ("quorum", "quorum", "own", "ordered")
+"""What the way of a read is drawn from, in a Byzantine fault-tolerant epoch."""
 
 TICK_US = 100_000
 """How often retries of ordered reads are checked, while there are any."""
@@ -41,7 +48,7 @@ MOST_OPEN = 2
 class _OpenRead:
     """An unanswered read."""
 
-    __slots__ = ("floor", "ordered", "request")
+    __slots__ = ("answers", "asked", "floor", "ordered", "request", "responses")
 
     def __init__(self, request: bytes, floor: int) -> None:
         self.request = request
@@ -49,10 +56,14 @@ class _OpenRead:
         """The highest height that any client had seen in a reply when this read began. The answer may not be older."""
         self.ordered: OrderedRead | None = None
         """The ordered read, if this one goes through the log."""
+        self.answers: EqualAnswers | None = None
+        """The judge of the responses, if this one goes to a quorum."""
+        self.asked = 0
+        self.responses: dict[int, AdminResponse] = {}
 
 
 class SimulatedReader:
-    """The reads of one client. Ordered reads use the real client's code. Accepted answers go to the checkers."""
+    """The reads of one client. The real client's code judges the answers. Accepted answers go to the checkers."""
 
     def __init__(
         self,
@@ -67,7 +78,7 @@ class SimulatedReader:
         self._links = links
         self._requests = requests
         self._number = number
-        self._alone = single_reply_suffices(settings.spec) and not context.drawn.swaps
+        self._first = self._settings = settings
         self._members = len(settings.membership)
         domain, quorum = client_domain(settings.genesis), settings.membership.quorum
         self._ordered = OrderedReads(cast(SigningKey, key), domain, quorum, contact=number % self._members)
@@ -76,7 +87,7 @@ class SimulatedReader:
         self._random = context.choices.random("queries", number)
         self._ticking = False
         self._open: dict[int, _OpenRead] = {}
-        self._count = 0
+        self._count = self._nonces = 0
 
     @property
     def idle(self) -> bool:
@@ -95,15 +106,17 @@ class SimulatedReader:
         number = self._count
         question = self._requests.query(self._number, number, self._random)
         read = self._open[number] = _OpenRead(question, self._context.checkers.known_height)
-        if self._alone:
-            self._ask(number, read)
-        else:
-            self._start(number, read)
+        self._ask(number, read)
+
+    def enter_epoch(self, settings: ReplicaSettings, quorum: Quorum) -> None:
+        """Read by the rules of a later epoch; `quorum` is for the replies to ordered reads."""
+        self._settings, self._ordered.quorum = settings, quorum
 
     # -- through the log --------------------------------------------------------------------------
 
     def _start(self, number: int, read: _OpenRead) -> None:
-        nonce = number.to_bytes(NONCE_BYTES - TAG_BYTES) + self._number.to_bytes(TAG_BYTES)
+        self._nonces += 1
+        nonce = self._nonces.to_bytes(NONCE_BYTES - TAG_BYTES) + self._number.to_bytes(TAG_BYTES)
         read.ordered, sends = self._ordered.start(nonce, read.request, lambda: self._concluded(number), self._now_ms)
         self._send(sends)
         if not self._ticking:
@@ -131,36 +144,76 @@ class SimulatedReader:
     def _concluded(self, number: int) -> None:
         ordered = self._open[number].ordered
         reply = None if ordered is None else ordered.outcome
-        if not isinstance(reply, ReadReply):
+        if isinstance(reply, Busy):
             raise Violation(f"a read was not answered: {reply}")
-        self._finish(number, reply.answer, reply.height, reply.problem)
+        if reply is None:
+            self._start(number, self._open[number])
+        else:
+            self._finish(number, "ordered", reply.answer, reply.height, reply.problem)
 
-    # -- at one member ----------------------------------------------------------------------------
+    # -- without the log --------------------------------------------------------------------------
 
     def _ask(self, number: int, read: _OpenRead) -> None:
-        """Send a read to one member, and again after a pause until some member answers."""
-        if self._open.get(number) is not read:
+        """Send a read on its way, and again after a pause until it is answered or ordered."""
+        if self._open.get(number) is not read or read.ordered is not None:
             return
-        client = self._context.choices.client
-        contact = client.below("reader's contact", self._number, self._members)
-        self._links.read(contact, self._number, number, read.request)
-        delay_ms = RETRY_MS + client.below("reader's retry", self._number, RETRY_MS)
-        self._context.events.due("reader", self._number, delay_ms * 1_000, self._ask, number, read)
+        context, settings, choices = self._context, self._settings, self._context.choices.client
+        names, suspects = self._first.membership, context.checkers.suspects
+        voters = [each for each in range(self._members) if settings.membership.voter(names.name(each)) is not None]
+        # A program trusts its own member. So does a client of a crash-tolerant epoch, once it has confirmed the epoch.
+        correct = [each for each in voters if each not in suspects]
+        contact = choices.among("reader's contact", self._number, correct)
+        way = "own" if settings.spec.answers_reads else "ordered"
+        if settings.spec.voted_position is not None:
+            way = choices.among("way of a read", self._number, WAYS)
+        if way == "ordered" or read.answers is not None or (read.asked and way == "quorum"):
+            self._start(number, read)
+            return
+        if way == "quorum":
+            quorum = settings.membership.quorum
+            read.answers = EqualAnswers(quorum.quorum, quorum.weak, self._now_ms)
+        members, is_client = (voters, True) if way == "quorum" else ([contact], settings.spec.answers_reads)
+        read.asked = len(members)
+        for member in members:
+            self._links.read(member, self._number, number, read.request, settings.epoch if is_client else None)
+        delay_ms = RETRY_MS + choices.below("reader's retry", self._number, RETRY_MS)
+        context.events.due("reader", self._number, delay_ms * 1_000, self._ask, number, read)
 
-    def answered(self, answer: AdminResponse) -> None:
-        """Handle the answer of a single member. One that cannot answer now leaves the read open for the next retry."""
-        if answer.id in self._open and answer.is_final:
-            problem = answer.refusal
-            self._finish(answer.id, b"" if problem else decode_result(answer.body), answer.height, problem)
+    def answered(self, member: ReplicaIndex, answer: AdminResponse) -> None:
+        """Handle the response of a member. One that cannot answer now leaves the read open for the next retry."""
+        number, read = answer.id, self._open.get(answer.id)
+        if read is None or read.ordered is not None:
+            return
+        if read.answers is None:
+            if answer.refusal == READS_ARE_ORDERED:
+                self._start(number, read)
+            elif answer.is_final:
+                self._accept(number, "one member", answer)
+            return
+        read.responses.setdefault(member, answer)
+        read.answers.update(read.responses, read.asked - len(read.responses), self._now_ms)
+        if (accepted := read.answers.accepted) is not None:
+            # Heights are not compared, so the read takes effect at the correct member that has executed most.
+            correct = (each for sender, each in read.responses.items() if sender not in self._context.checkers.suspects)
+            height = max((each.height for each in correct if each.body == accepted.body), default=0)
+            self._accept(number, "quorum", msgspec.structs.replace(accepted, height=height))
+        elif read.answers.gives_up_at is not None:
+            delay_ms = max(0, read.answers.gives_up_at - self._now_ms)
+            self._context.events.due("reader", self._number, delay_ms * 1_000, self._ask, number, read)
+
+    def _accept(self, number: int, way: str, answer: AdminResponse) -> None:
+        problem = answer.refusal
+        self._finish(number, way, b"" if problem else decode_result(answer.body), answer.height, problem)
 
     # -- both -------------------------------------------------------------------------------------
 
-    def _finish(self, number: int, answer: Result, height: int, problem: Reason | None) -> None:
+    def _finish(self, number: int, way: str, answer: Result, height: int, problem: Reason | None) -> None:
         if isinstance(answer, CommandFailure):
             raise Violation(f"a read was not answered: the state machine has raised {answer.exception}")
         if problem:
             raise Violation(f"a read was not answered: {problem.text}")
         read = self._open.pop(number)
         self._context.counters["reads"] += 1
+        self._context.counters[f"reads: {way}"] += 1
         self._context.trace("q", self._number, number, height)
         self._context.checkers.read(read.request, answer, height, read.floor)
