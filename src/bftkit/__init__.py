@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from bftkit.core.engine import ConsensusEngine, EngineSpec
     from bftkit.core.membership import Member
     from bftkit.errors import (
+        Activity,
+        ActivityCode,
         BftkitError,
         ClientError,
         CommandFailed,
@@ -65,6 +67,8 @@ else:
     __getattr__, __dir__ = lazy_exports()
 
 __all__ = [
+    "Activity",
+    "ActivityCode",
     "AppendFile",
     "BftkitError",
     "Client",

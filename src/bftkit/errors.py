@@ -19,7 +19,7 @@
     ├── ApplicationError          the state machine has failed in a way that stops its node
     │   └── StateDiverged         the state differs from the one that a quorum certified: the node is frozen
     └── ClientError               raised by `submit` and `query`
-        ├── NotReady              before start, after stop, or while the node catches up
+        ├── NotReady              before start, after stop, or while the node catches up (.activity)
         ├── Overloaded            try again (.retry_after, seconds)
         ├── Rejected              the command is refused (.reason)
         ├── CommandFailed         the state machine has raised another exception at the command (.kind)
@@ -29,8 +29,11 @@ Misbehaviour of a peer is not an exception: engines report it as a value (`Rejec
 """
 
 from collections.abc import Mapping, Sequence
+from enum import StrEnum
 from types import MappingProxyType
 from typing import Any
+
+import msgspec
 
 
 class BftkitError(Exception):
@@ -127,8 +130,49 @@ class ClientError(BftkitError):
     """
 
 
+class ActivityCode(StrEnum):
+    """Why a node is not ready."""
+
+    STOPPED = "stopped"
+    """It has not started, stops, has failed, or is frozen."""
+    STALLED = "stalled"
+    """A sync or a command has not ended for seconds."""
+    DISK_FULL = "disk_full"
+    STATES_DIFFER = "states_differ"
+    """So many members have different states that none gets a quorum."""
+    REPLAYING = "replaying"
+    """It executes its log again after a start; the progress counts positions."""
+    FETCHING_SNAPSHOT = "fetching_snapshot"
+    """The progress counts chunks."""
+    NO_QUORUM = "no_quorum"
+    """It hears too few members."""
+    CATCHING_UP = "catching_up"
+    """The progress is its position and that of the group."""
+    IN_DOUBT = "in_doubt"
+    """Other members have yet to confirm its epoch, its state or its log."""
+    LEARNING = "learning"
+    """It is a learner: it answers only stale reads."""
+    CHANGING_EPOCH = "changing_epoch"
+    NO_LEADER = "no_leader"
+
+
+class Activity(msgspec.Struct, frozen=True, gc=False):
+    """What a node does while it is not ready: programs decide by `code`, people read `text`."""
+
+    code: ActivityCode
+    text: str
+    done: int | None = None
+    """With `total`, the progress; None where it is not known."""
+    total: int | None = None
+
+
 class NotReady(ClientError):
     """The node has not started, is stopping, or is still catching up."""
+
+    def __init__(self, message: str = "", activity: Activity | None = None) -> None:
+        super().__init__(message)
+        self.activity: Activity | None = activity
+        """What the node does, if the call went to a `Node` and that knows a reason."""
 
 
 class Overloaded(ClientError):

@@ -53,7 +53,7 @@ def test_a_node_is_profiled_from_start_to_end(tmp_path):
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
         try:
-            while '"ready"' not in node.stderr.readline():
+            while '"listening"' not in node.stderr.readline():
                 assert node.poll() is None
         finally:
             node.send_signal(signal.SIGTERM)

@@ -140,13 +140,13 @@ async def test_a_call_from_another_thread_says_what_to_use_instead(make: Make) -
         await node.submit(b"3")
 
 
-async def test_ready_waits_for_the_first_decision() -> None:
+async def test_ready_waits_until_a_read_succeeds() -> None:
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(Cluster.in_memory(4, Journal))
         await cluster.stop("n3")
         again = await cluster.start("n3")
         with anyio.fail_after(60):
             await again.ready()
-        assert again.runtime.replica.commits.height > 0
+        assert (await again.status()).activity is None
     with pytest.raises(NotReady):
         await again.ready()

@@ -144,10 +144,10 @@ class ProxiedCluster(ProcessCluster):
 
     def _times_ready(self, name: str) -> int:
         log = self.folder / f"{name}.log"
-        return log.read_bytes().count(b'"event": "ready"') if log.exists() else 0
+        return log.read_bytes().count(b'"event": "listening"') if log.exists() else 0
 
     def is_ready(self, name: str) -> bool:
-        """Say whether a member has said that it is ready since it was started last."""
+        """Say whether a member has said that it listens since it was started last."""
         return self._times_ready(name) > self._readies[name]
 
     def kill(self, name: str) -> bool:  # type: ignore[override]  # says more than its parent does

@@ -4,6 +4,7 @@ import json
 import os
 import resource
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -162,6 +163,23 @@ def test_a_node_logs_what_is_severe_enough(tmp_path, level, told):
     assert code == 0
     assert {line["level"] for line in said} == told
     assert any(line["event"] == "state_certified" for line in said) is (level == "debug")
+
+
+def test_a_node_is_ready_only_with_a_quorum_and_tells_its_log_and_systemd(tmp_path):
+    net, address = tmp_path / "net", f"bftkit-test-{os.getpid()}"
+    write_testnet(net, NewCluster(replicas=2, engine="raft", base_port=0))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{address}")
+        systemd.settimeout(120)
+        with run(net / "n0", NOTIFY_SOCKET=f"@{address}") as (node,):
+            node.until("not_ready")
+            assert node.said[-1]["code"] == "no_quorum"
+            assert "ready" not in [line["event"] for line in node.said]
+            assert systemd.recv(1_000).startswith(b"STATUS=it hears too few members")
+            with run(net / "n1"):
+                node.ready()
+                while not systemd.recv(1_000).startswith(b"READY=1\n"):
+                    pass
 
 
 def assert_failed(node: Process, kind: str, *words: str, with_code: int = 1) -> None:

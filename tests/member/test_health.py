@@ -52,8 +52,8 @@ def test_a_lost_quorum_is_announced_at_once_and_reported_once_if_it_lasts():
 def test_only_the_leader_of_a_crash_tolerant_group_says_that_it_leads(engine, says_so):
     group = Group(engine, 4)
     for driven in group.members:
-        said = only(AnnounceLead, driven.turn(Sampled(), Sampled()))
-        assert said == [AnnounceLead(True)] * (says_so and driven is group.leader)
+        driven.turn(Sampled(), Sampled())
+        assert driven.of(AnnounceLead) == [AnnounceLead(True)] * (says_so and driven is group.leader)
 
 
 @pytest.mark.parametrize("epoch_is_over", [False, True])

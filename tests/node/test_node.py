@@ -45,7 +45,7 @@ STATUS_KEYS = {
     "id", "cluster", "engine", "epoch", "view", "mode", "leader", "position", "height", "applied", "stable",
     "state_root", "sessions_root", "waiting_for", "waiting_on", "peers", "clients", "counters", "stages",
     "last_rejection", "last_refusal", "audit", "change", "damage", "frozen", "insecure", "quorum", "refusals", "tls",
-    "application", "application_version",
+    "application", "application_version", "activity",
     "versions", "unconnected", "awaits_confirmation", "disk_full", "different_states", "address", "client_address",
     "peer_addresses", "stall", "stalled_command", "silent_peers", "fault_model", "view_for_each_position",
 }  # fmt: skip
@@ -129,7 +129,7 @@ async def test_the_status_has_fixed_keys():
         status = await node.status()
     assert set(msgspec.to_builtins(status)) == STATUS_KEYS
     assert msgspec.json.decode(msgspec.json.encode(status), type=NodeStatus) == status
-    assert (status.engine, status.leader, status.peers) == ("scripted", "n0", ())
+    assert (status.engine, status.leader, status.peers) == ("scripted", None, ())
 
 
 async def test_admin_requests_are_answered():

@@ -20,7 +20,7 @@ async def make_star(cluster: Cluster, crashes: int = 0) -> tuple[Node, Node]:
     """Stop some followers, and cut all links between the others; return the leader and a follower."""
     nodes = list(cluster.nodes)
     for node in nodes:
-        await node.ready()
+        await node.submit(b"0", timeout=60)  # opens its session
     while (leader := nodes[0].runtime.parts().replica.engine.status().leader) is None:
         await anyio.sleep(0.01)
     followers = [node for node in nodes if node is not nodes[leader]]

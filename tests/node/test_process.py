@@ -56,7 +56,7 @@ from bftkit.node.process import main
 
 class Stopper(logging.Handler):
     def emit(self, record):
-        if getattr(record, "event", "") == "ready":
+        if getattr(record, "event", "") == "listening":
             os.kill(os.getpid(), signal.SIGTERM)
 
 logging.getLogger("bftkit").addHandler(Stopper())

@@ -31,8 +31,8 @@ from bftkit.typed.machine import Application, state_machine_of
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
-_WITNESSES_S = 5.0
-"""How long a new cluster waits at most until its nodes have stored each other's first marks."""
+_READY_S = 10.0
+"""How long a cluster waits at most until its nodes are ready: `adapt` may have broken a disk or a link on purpose."""
 
 
 class Cluster(Openable, TypedCalls, RowProofs):
@@ -130,8 +130,9 @@ class Cluster(Openable, TypedCalls, RowProofs):
         return cluster
 
     async def __aenter__(self) -> Self:
-        """Start all nodes, from their storages if they ran before. Any task may leave the context again.
+        """Start all nodes, from their storages if they ran before, and wait up to 10 s until they are ready.
 
+        Any task may leave the context again.
         Raises NotReady if the cluster is running already, and goes on to run.
         """
         if self._home is not None:
@@ -140,21 +141,21 @@ class Cluster(Openable, TypedCalls, RowProofs):
         try:
             for name in sorted(self._keys):
                 await self.start(name)
-            await self._wait_for_witnesses()
+            with anyio.move_on_after(_READY_S):
+                for node in self.nodes:
+                    await self._ready_or_failed(node)
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
         return self
 
-    async def _wait_for_witnesses(self) -> None:
-        """Wait until every node may vote, if its first vote needs more than a quorum: then any node may be stopped."""
-        quorum = self.genesis.config.membership().quorum
-        if quorum.witnesses() < quorum.quorum:
-            return
-        # Not for ever: `adapt` may have broken a disk or a transport on purpose.
-        with anyio.move_on_after(_WITNESSES_S):
-            while any(node.runtime.replica.incarnations.awaits_witnesses for node in self.nodes):
-                await anyio.sleep(0.001)
+    async def _ready_or_failed(self, node: Node) -> None:
+        try:
+            await node.ready()
+        except NotReady:
+            # Its failure is raised when it is stopped, as a later one would be.
+            if node.runtime.failure is None:
+                raise
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -178,7 +179,7 @@ class Cluster(Openable, TypedCalls, RowProofs):
         self._home.require()
 
     async def start(self, name: str) -> Node:
-        """Start a node, or restart it from its storage."""
+        """Start a node, or restart it from its storage; `Node.ready` waits until it has caught up."""
         self._require_running()
         if name in [node.name for node in self.nodes]:
             raise ConfigurationError(f"{name} is running already")

@@ -38,6 +38,7 @@ from bftkit.client.admin_messages import (
 from bftkit.client.client import Client
 from bftkit.client.config import client_parts
 from bftkit.client.reconfigure import (
+    PAUSE_KNOWN_S,
     ChangeConditions,
     ChangePending,
     EpochRecord,
@@ -75,8 +76,6 @@ UNREADY_S = 1.5
 """How long a replica must report that it cannot join the next epoch, before the change is taken back."""
 TAKE_BACK_S = 5.0
 """How long it may take until a change is taken back."""
-PAUSE_KNOWN_S = 1.0
-"""How long to wait for measured pauses: a replica knows its own once it has executed in the new epoch."""
 
 OTHER_FIRST = "another change is under way, which was ordered first"
 NO_KEY = f"there is no operator's key in the folder {OPERATOR_FOLDER} of the cluster"

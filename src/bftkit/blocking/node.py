@@ -1,12 +1,16 @@
 """The node for programs without an event loop."""
 
+import math
 from collections.abc import Sequence
 from functools import partial
 from typing import Self
 
+import anyio
+
 from bftkit.blocking.loop_thread import LoopThread
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.clock import Clock
+from bftkit.errors import NotReady
 from bftkit.node.components import CustomizeComponents
 from bftkit.node.node import Node
 from bftkit.observability.node_status import NodeStatus
@@ -61,6 +65,17 @@ class BlockingNode(LoopThread[Node]):
         and `NotReady` if there is no answer within `timeout` seconds.
         """
         return self._call(lambda: self._opened.query(request, timeout=timeout, stale_ok=stale_ok))
+
+    def ready(self, *, timeout: float = math.inf) -> None:
+        """Wait until the next read succeeds; raises `NotReady` if the node stops, or after `timeout` seconds."""
+
+        async def wait() -> None:
+            with anyio.move_on_after(timeout):
+                return await self._opened.ready()
+            activity = (await self._opened.status()).activity
+            raise NotReady(f"the node is not ready: {activity.text if activity else 'a read has no answer'}", activity)
+
+        self._call(wait)
 
     def status(self) -> NodeStatus:
         """Return the state of this node as plain values; `mode` is "frozen" for a frozen one."""

@@ -39,7 +39,7 @@ def down(directory: Path, kill: bool, as_json: bool) -> None:
 @click.command()
 @directory_argument
 @click.option(
-    "--detach", is_flag=True, help="Return once the nodes reply, and leave them running. Stop them with `down`."
+    "--detach", is_flag=True, help="Return once the nodes are ready, and leave them running. Stop them with `down`."
 )
 @json_option
 def up(directory: Path, detach: bool, as_json: bool) -> int:
@@ -166,7 +166,9 @@ def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool)
         "retired": retired,
     }
     reasons = (f"{name}: {reason}" for name, reason in outcome.not_joined.items())
-    lines = [f"{joined} of {len(nodes)} " + ("nodes are ready" if all_joined else "; ".join(["joined", *reasons]))]
+    ready = f"{joined - len(outcome.learners)} of {len(nodes)} nodes are ready"
+    lines = [ready if all_joined else "; ".join([f"{joined} of {len(nodes)} joined", *reasons])]
+    lines += [f"{name} is a learner: it follows the group, and answers no client" for name in outcome.learners]
     lines += [f"{name} is retired: it has left the cluster" for name in retired]
     emit(document, "\n".join(lines), as_json=as_json)
     # A program that reads this through a pipe needs it now, and not when `up` ends.

@@ -215,8 +215,8 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     links: tuple[EpochTransition, ...]
     """The transitions after the requested epoch, as many as fit; request the rest from the last of them on."""
     pauses_ms: tuple[tuple[int, int, int], ...] = ()
-    """(epoch, pause, part of it): how long this node executed nothing before the epoch's first position, and how much
-    of that time had passed when the epoch began."""
+    """(epoch, pause, part of it): how long callers had to wait at this node for the epoch's first replies, and how
+    much of that time had passed when the epoch began."""
 
 
 class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -188,7 +188,7 @@ class EpochRecord(msgspec.Struct, frozen=True, kw_only=True):
     sealed_at: int
     """Last height of the previous epoch; 0 for the first epoch."""
     pause_ms: int | None = None
-    """How long replicas executed nothing around the transition, as a median; None where no measurement is left."""
+    """How long callers had to wait, as the median of the replicas; None where no measurement is left, or there yet."""
     handover_ms: int | None = None
     """The part of that pause before the epoch began: the transition was being signed and made durable."""
     live: bool = True
@@ -200,6 +200,9 @@ class EpochRecord(msgspec.Struct, frozen=True, kw_only=True):
     given_up: bool = False
     """Whether this epoch decided nothing, so that the group went on with another engine."""
 
+
+PAUSE_KNOWN_S = 10.0
+"""Longest wait for the pause of an epoch that has begun: a replica knows it only when it is over."""
 
 Pause = tuple[int, int]
 """One replica's measurement at one epoch transition: pause and handover in milliseconds, see `EpochRecord`."""

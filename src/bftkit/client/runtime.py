@@ -84,6 +84,8 @@ class ClientRuntime:
         self._outgoing: dict[int, list[bytes]] = {}
         self._leaders: list[int] = []
         """The connected replicas that say that they lead, the latest last."""
+        self._troubles: dict[int, Reason | None] = {}
+        """Why each replica has last said that it is not available."""
         self._opened = anyio.Event()
         self._home: Home | None = None
         self._refusal = "the client is not open yet"
@@ -134,6 +136,9 @@ class ClientRuntime:
             return ""
         within = "" if self._opened.is_set() else f" within {self._settings.open_timeout_s:g} s"
         reasons = [*dict.fromkeys(self._sessions.refusals()), *self._replicas.problems()]
+        for replica in sorted(self._replicas.connected):
+            if (trouble := self._troubles.get(replica)) is not None:
+                reasons.append(f"{self._replicas.names[replica]}: {trouble.text}")
         return f"{within}: {'; '.join(reasons) or 'no replica answers'}"
 
     def _flush_submitted(self) -> None:
@@ -285,6 +290,7 @@ class ClientRuntime:
         elif answer.id == LEADERSHIP:
             self._on_leadership(replica, leads=answer.refusal is None)
         elif answer.id == AVAILABILITY:
+            self._troubles[replica] = answer.refusal
             self._on_availability(replica, is_available=answer.refusal is None)
         else:
             self._queries.on_answer(replica, answer)

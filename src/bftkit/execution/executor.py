@@ -52,6 +52,9 @@ from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, decode_con
 from bftkit.state.rows import Rows
 from bftkit.state.stream import Trees
 
+READY_QUERY = b"\xc1bftkit/ready"
+"""The query that shows whether a node can read; the application does not see it. No msgpack or UTF-8 begins so."""
+
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
     """A reply, with the key of the client that receives it."""
@@ -380,7 +383,7 @@ class Executor:
 
     def query(self, request: bytes) -> Result:
         """Return the application's answer about its current state, or what its query raised."""
-        return self.runner.query(request, self.height)
+        return b"" if request == READY_QUERY else self.runner.query(request, self.height)
 
 
 def _noting(parts: Iterable[bytes], errors: list[BaseException]) -> Iterator[bytes]:

@@ -6,12 +6,17 @@ So a wrong judgement may cost time, but never an answer.
 
 from collections import defaultdict
 
-from bftkit.core.quorum import FaultModel
+from bftkit.core.engine import EngineStatus
+from bftkit.core.inputs import SuspectLeader
+from bftkit.errors import Activity, ActivityCode
 from bftkit.member.catching_up import CatchingUp
 from bftkit.member.context import MemberContext
-from bftkit.member.effects import Announce, AnnounceLead, Sampled
+from bftkit.member.disk import DISK_IS_FULL, Disk
+from bftkit.member.effects import Announce, Sampled
 from bftkit.member.egress import Egress
 from bftkit.member.handover import Handover
+from bftkit.member.leadership import Leadership
+from bftkit.member.requests import Requests
 from bftkit.replica.replica import Replica
 from bftkit.replica.reports import Report
 
@@ -28,9 +33,11 @@ CATCHING_UP = "it is catching up"
 HEARS_TOO_FEW = "it hears too few members"
 """Reasons for which a member is not available, besides a stall."""
 
+_AWAITS_MARKS = "it waits for members to confirm that its log lacks none of its votes"
+
 
 class PeerSilentReport(Report, frozen=True, tag="peer silent"):
-    """A connected member has owed its status for seconds."""
+    """A connected member has owed its status, or the answer to a ping, for seconds."""
 
     peer: str
 
@@ -57,20 +64,38 @@ class Duration:
 class Health:
     """Judges one member at each of its driver's samples."""
 
-    def __init__(self, context: MemberContext, replica: Replica, egress: Egress, handover: Handover) -> None:
+    def __init__(
+        self,
+        context: MemberContext,
+        replica: Replica,
+        egress: Egress,
+        handover: Handover,
+        leadership: Leadership,
+        requests: Requests,
+        disk: Disk,
+    ) -> None:
         self._context = context
         self._replica = replica
         self._egress = egress
         self._handover = handover
+        self._leadership = leadership
+        self._requests = requests
+        self._disk = disk
+        self._replays_from = replica.commits.executed
+        self.replays_to: int = replica.commits.position
+        """The last position that the member executes again after its start."""
+        self._stall = ""
         self.problem: str = CATCHING_UP
         """Why the member is not available; empty if it is not stalled, hears a quorum, has caught up, and answers."""
         self.silent_peers: tuple[str, ...] = ()
-        """Connected members that owe this one their status."""
+        """Connected members that owe this one their status, or the answer to a ping."""
         self._catching_up = CatchingUp()
         self._silences = defaultdict[str, Duration](Duration)
+        self._missed_pings = defaultdict[str, Duration](Duration)
         self._claims: dict[str, object] = {}
         self._without_quorum = Duration()
-        self._had_quorum = self._says_it_leads = False
+        self._without_leader = Duration()
+        self._had_quorum = False
         self._led_in: tuple[int, int] | None = None
         """Epoch and view in which this member led at the last check."""
 
@@ -79,15 +104,20 @@ class Health:
         effects, stall = self._context.effects, sample.stall
         # A member that is stalled sends no status, and so cannot expect any.
         self._check_peers(expects_answers=not stall and not self._replica.halted)
-        heard = self._heard()
+        status = self._replica.engine.status()
+        self._leadership.check(
+            self.silent_peers, status.leader, can_write=not (sample.disk_hangs or self._disk.is_full)
+        )
+        heard = self._leadership.heard()
         has_quorum = self._check_quorum(heard)
-        self._check_leadership()
-        self._check_position()
+        self._check_leadership(status, heard if has_quorum else None)
+        if (target := self._group_position()) is not None:
+            self._catching_up.check(target, self._replica.commits.complete_through, self._replica.commits.executed)
         is_behind = self._catching_up.is_behind or not self._catching_up.is_known
         problem = stall or (HEARS_TOO_FEW if not has_quorum else CATCHING_UP if is_behind else self._replica.doubt())
-        if bool(problem) != bool(self.problem):
+        if problem != self.problem and not (stall and self._stall):  # the text of a stall counts its seconds
             effects.append(Announce(problem))
-        self.problem = problem
+        self.problem, self._stall = problem, stall
         # Where leaders take turns, the group would wait for this member in each of its turns.
         settings = self._replica.settings
         is_needed = self._catching_up.is_known and len(heard) < settings.membership.quorum.quorum
@@ -95,25 +125,24 @@ class Health:
         self._handover.check(disk_hangs=sample.disk_hangs)
 
     def _check_peers(self, *, expects_answers: bool) -> None:
-        """Find the members that send no status although theirs differs: `Peers` asks for it several times a second."""
+        """Find the members that answer no ping, or send no status although theirs differs and `Peers` asks for it."""
         peers, settings = self._replica.peers, self._replica.settings
         own, silent = peers.own_status(), list[str]()
+        unanswered = {} if self._replica.halted else self._leadership.unanswered
         limit_ms = max(STALL_MS, 4 * settings.tuning.progress_ms)
         for peer in settings.other_members:
             name, claim = settings.membership.name(peer), peers.status[peer]
             # Each status that arrives is a new object, also if it equals the last one.
             owes = expects_answers and peers.connected[peer] and claim != own and claim is self._claims.get(name)
             self._claims[name] = claim
-            if self._silences[name].sample(owes or None, self._context.now) >= limit_ms:
+            owed_ms = self._silences[name].sample(owes or None, self._context.now)
+            if name in unanswered:  # each debt has another time, so its duration begins at 0
+                owed_ms = max(owed_ms, self._missed_pings[name].sample(unanswered[name], self._context.now))
+            if owed_ms >= limit_ms:
                 silent.append(name)
                 if name not in self.silent_peers:
                     self._context.effects.append(PeerSilentReport(f"{name} does not answer", name))
         self.silent_peers = tuple(silent)
-
-    def _heard(self) -> list[str]:
-        settings = self._replica.settings
-        connected = (peer for peer in settings.other_members if self._replica.peers.connected[peer])
-        return [name for name in map(settings.membership.name, connected) if name not in self.silent_peers]
 
     def _check_quorum(self, heard: list[str]) -> bool:
         """Return whether this member hears enough members to decide; report it if that has ended."""
@@ -121,7 +150,10 @@ class Health:
         quorum = settings.membership.quorum
         has_quorum = len(heard) + settings.has_vote >= quorum.quorum
         is_news = self._had_quorum and not self._replica.halted  # a frozen member has disconnected by itself
-        if self._without_quorum.sample(None if has_quorum else True, self._context.now) >= STALL_MS and is_news:
+        has_lasted = self._without_quorum.sample(None if has_quorum else True, self._context.now) >= STALL_MS
+        # If silent members are what is missing, their silence has lasted long enough.
+        is_silence = not has_quorum and len(heard) + len(self.silent_peers) + settings.has_vote >= quorum.quorum
+        if (has_lasted or is_silence) and is_news:
             self._had_quorum = False
             whom = f"only {', '.join(heard)}" if heard else "no other member"
             self._context.effects.append(
@@ -130,9 +162,12 @@ class Health:
         self._had_quorum |= has_quorum
         return has_quorum
 
-    def _check_leadership(self) -> None:
-        """Report a leader that has stepped down within its view, as check-quorum makes it do (Raft §6.2)."""
-        settings, status = self._replica.settings, self._replica.engine.status()
+    def _check_leadership(self, status: EngineStatus, heard: list[str] | None) -> None:
+        """Report a leader that has stepped down within its view, as check-quorum makes it do (Raft §6.2).
+
+        If this member hears a quorum, `heard`, but not the leader, suspect it: an idle engine would not miss it.
+        """
+        settings = self._replica.settings
         place = settings.epoch, status.view
         # At the end of an epoch the followers leave first, for the next one.
         stepped_down = status.leader is None and self._led_in == place and self._replica.epoch_end.takes_commits
@@ -141,16 +176,75 @@ class Health:
                 QuorumLostReport("too few members have answered in time, so it no longer leads")
             )
         self._led_in = place if status.leader == settings.own else None
-        leads = self._led_in is not None and settings.spec.fault_model is FaultModel.CRASH
-        if leads != self._says_it_leads:
-            self._says_it_leads = leads
-            self._context.effects.append(AnnounceLead(leads))
+        absent = None if heard is None or self._led_in is not None else status.leader
+        if absent is not None and settings.membership.name(absent) in (heard or ()):
+            absent = None
+        has_lasted = self._without_leader.sample(absent, self._context.now) >= STALL_MS
+        is_replaceable = settings.spec.suspects_leaders and not settings.spec.view_for_each_position
+        if absent is not None and has_lasted and is_replaceable and not self._replica.host.is_pending:
+            self._context.inputs.append(SuspectLeader(self._context.now, absent))
 
-    def _check_position(self) -> None:
-        settings, commits = self._replica.settings, self._replica.commits
+    def _group_position(self) -> int | None:
+        """Return the position that the group has reached; None until a quorum has reported theirs."""
+        settings = self._replica.settings
         quorum, statuses = settings.membership.quorum, self._replica.peers.status
         claims = [claim.position for peer in settings.other_members if (claim := statuses[peer]) is not None]
-        if len(claims) + settings.has_vote >= quorum.quorum:
-            # The f highest claims may be lies.
-            proven = sorted(claims, reverse=True)[quorum.weak - 1 :]
-            self._catching_up.check(max([commits.position, *proven]), commits.complete_through, commits.executed)
+        if len(claims) + settings.has_vote < quorum.quorum:
+            return None
+        # The f highest claims may be lies.
+        return max([self._replica.commits.position, *sorted(claims, reverse=True)[quorum.weak - 1 :]])
+
+    # -- readiness --------------------------------------------------------------------------------
+
+    def activity(self) -> Activity | None:
+        """Return what keeps this member from answering a read now; None if it is ready."""
+        return self._own_activity() or self._activity_in_group()
+
+    def _own_activity(self) -> Activity | None:
+        replica = self._replica
+        for code, text in (
+            (ActivityCode.STOPPED, self._requests.closed or replica.halted),
+            (ActivityCode.STALLED, self._stall and f"it is stalled: {self._stall}"),
+            (ActivityCode.DISK_FULL, f"it waits for {DISK_IS_FULL}" if self._disk.is_full else ""),
+            (ActivityCode.STATES_DIFFER, replica.checkpoints.divergence),
+        ):
+            if text:
+                return Activity(code, text)
+        if replica.state_transfer.installing is not None:
+            return Activity(ActivityCode.FETCHING_SNAPSHOT, "it installs a snapshot that it has fetched")
+        if (download := replica.state_transfer.download) is not None:
+            done, total = download.received, download.head.chunks
+            return Activity(
+                ActivityCode.FETCHING_SNAPSHOT, f"it fetches a snapshot: {done} of {total} chunks", done, total
+            )
+        if replica.commits.executed < self.replays_to and not replica.commits.lacks_state:
+            done, total = replica.commits.executed - self._replays_from, self.replays_to - self._replays_from
+            return Activity(
+                ActivityCode.REPLAYING, f"it executes its log again: {done} of {total} positions", done, total
+            )
+        return None
+
+    def _activity_in_group(self) -> Activity | None:
+        replica, settings = self._replica, self._replica.settings
+        executed, target, quorum = replica.commits.executed, self._group_position(), settings.membership.quorum
+        present = len(self._leadership.heard()) + settings.has_vote
+        # A crash-tolerant leader also serves members that hear no other one.
+        if self._leadership.leader is None and (present < quorum.quorum or target is None):
+            counted = f": {present} of the {quorum.quorum} that a decision needs" if present < quorum.quorum else ""
+            return Activity(ActivityCode.NO_QUORUM, f"{HEARS_TOO_FEW}{counted}")
+        # Under load a member is never level with its group, so only one that has lagged must get there.
+        has_lagged = self._catching_up.is_behind or not self._catching_up.is_known
+        if target is not None and executed < target - (0 if has_lagged else settings.window):
+            return Activity(
+                ActivityCode.CATCHING_UP, f"{CATCHING_UP}: position {executed} of {target}", executed, target
+            )
+        for code, text in (
+            (ActivityCode.IN_DOUBT, replica.doubt()),
+            (ActivityCode.LEARNING, "" if settings.has_vote else "it is a learner, and has no vote yet"),
+            (ActivityCode.IN_DOUBT, _AWAITS_MARKS if replica.incarnations.awaits_marks else ""),
+            (ActivityCode.CHANGING_EPOCH, "" if replica.epoch_end.takes_commits else "it waits for the next epoch"),
+            (ActivityCode.NO_LEADER, "" if self._leadership.is_led else "it knows of no leader that a quorum follows"),
+        ):
+            if text:
+                return Activity(code, text)
+        return None

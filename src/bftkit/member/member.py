@@ -31,12 +31,18 @@ from bftkit.member.handover import Handover
 from bftkit.member.health import Health
 from bftkit.member.ingress import Ingress
 from bftkit.member.lanes import FEWEST, Lanes
+from bftkit.member.leadership import Leadership
+from bftkit.member.pauses import Pauses
 from bftkit.member.reads import Read, Readers
 from bftkit.member.requests import Requests
-from bftkit.replica import outputs
+from bftkit.replica import outputs, reports
 from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.inputs import LinkDown, LinkUp, ReplicaInput, SnapshotInstalled
+from bftkit.replica.messages import Ping
 from bftkit.replica.replica import Replica
+
+_ABOUT_THE_LEAD = (reports.ViewReport, reports.ChangeReport, reports.DivergedReport, reports.ForgotReport)
+"""Reports after which the leader is determined at once, and not at the next check of health."""
 
 
 class StepObserver(Protocol):
@@ -87,7 +93,11 @@ class MemberMachine:
         self.requests: Requests = Requests(context, replica, executor, world.verifier, self.disk, self.lanes)
         self.reads: Readers = Readers(context, replica, world.first_read_token)
         self.handover: Handover = Handover(context, replica, self.disk)
-        self.health: Health = Health(context, replica, self.egress, self.handover)
+        self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests)
+        self.health: Health = Health(
+            context, replica, self.egress, self.handover, self.leadership, self.requests, self.disk
+        )
+        self.pauses: Pauses = Pauses(context, replica, self.leadership)
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
 
@@ -105,6 +115,7 @@ class MemberMachine:
             outputs.SendSnapshotChunk: self._read_chunk,
             outputs.StoreChunk: self._store_chunk,
             outputs.EnterEpoch: self._enter_epoch,
+            **dict.fromkeys(_ABOUT_THE_LEAD, self._report_lead),
         }
 
     def _result_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
@@ -127,6 +138,7 @@ class MemberMachine:
 
         def start() -> None:
             produced = self.replica.start(self.context.now, self.egress.sign_batch, run)
+            self.health.replays_to = self.replica.commits.executing
             if self._observer is not None:
                 produced = self._observer.stepped(None, produced)
             self._perform(self.disk.gate.submit(produced))
@@ -148,6 +160,7 @@ class MemberMachine:
 
     def hand_over(self) -> None:
         """Let another member lead, if this one does. The effect `HandedOver` follows in any case."""
+        self.leadership.is_due = True
         self._done.append(partial(self.handover.begin))
 
     # -- turns ------------------------------------------------------------------------------------
@@ -201,11 +214,17 @@ class MemberMachine:
             self.requests.release_held()
         if self.requests.replies:
             self.requests.end_turn()
+        if self.leadership.is_due:
+            self.leadership.update()
+        if self.pauses.is_measuring or self.replica.epoch_end.position is not None:
+            self.pauses.end_turn()
         self.disk.end_turn()
 
     def _take(self, event: Received) -> None:
         """Pass a message of another member to the replica, unless the disk lags."""
-        if self.disk.drops(event.message):
+        if type(event.message) is Ping:
+            self.leadership.on_ping(event)
+        elif self.disk.drops(event.message):
             self.counters.deferred += 1
         else:
             self.context.inputs.append(event)
@@ -233,6 +252,10 @@ class MemberMachine:
                 self.context.effects.append(output)
             else:
                 performer(output)
+
+    def _report_lead(self, report: reports.Report) -> None:
+        self.context.effects.append(report)
+        self.leadership.is_due = True
 
     # -- timers -----------------------------------------------------------------------------------
 
@@ -262,6 +285,8 @@ class MemberMachine:
 
     def _on_applied(self, result: effects.Applied) -> None:
         self.requests.answer(result.batches)
+        if self.pauses.is_measuring:
+            self.pauses.on_applied(result)
         if self.requests.held_bytes and SnapshotInstalled in map(type, result.events):
             self.requests.drop_held()  # what confirms the new state says nothing about the one that it has replaced
         self.context.inputs.extend(result.events)
@@ -275,6 +300,7 @@ class MemberMachine:
         index = self.replica.settings.membership.index(peer)
         if index is not None:
             self.context.inputs.append((LinkUp if is_up else LinkDown)(self.context.now, index))
+            self.leadership.on_link(peer, is_up=is_up)
 
     # -- snapshots and epochs ---------------------------------------------------------------------
 
@@ -310,3 +336,5 @@ class MemberMachine:
         self.egress.enter_epoch()
         self.ingress.enter_epoch(before)
         self.reads.enter_epoch()
+        self.pauses.enter_epoch()
+        self.leadership.is_due = True

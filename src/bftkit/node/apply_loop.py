@@ -98,7 +98,7 @@ class ApplyLoop:
         self.is_replaying: bool = False
         """Whether it still executes the commands that were in the log at the start."""
         self.commands: int = 0
-        """Commands executed since the start."""
+        """Commands executed since the start, without those of `replay`."""
         self.answered_at_once = ANSWERED_AT_ONCE
         self._quick_commands, self._quick_until = 0, 0.0
         """Up to how many commands, and until when, the present call of `work` may exceed that."""
@@ -336,7 +336,8 @@ class ApplyLoop:
                 command = decode_control(body[1]) if ref.control else None
                 result.followed.append(Followed(height, command, before, after))
             self._hit("application.after_apply")
-            self.commands += most_commands(ref)
+            if not self.is_replaying:
+                self.commands += most_commands(ref)
             result.commands += most_commands(ref)
         if job.first_height + len(job.refs) - 1 < self.executor.height:
             # The state is past this position, so its roots can only be looked up.

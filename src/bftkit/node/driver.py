@@ -232,7 +232,7 @@ class MemberDriver:
     # -- the state --------------------------------------------------------------------------------
 
     def _execute(self, output: outputs.Execute) -> None:
-        self.counters.blocks += bool(output.refs)
+        self.counters.blocks += bool(output.refs) and output.position > self.member.health.replays_to
         for ref in output.refs + output.reads:
             made = self._made.pop(ref.digest, None)
             if made is not None:

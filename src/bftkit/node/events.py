@@ -49,15 +49,15 @@ class Committed(_Event, frozen=True):
 
 
 class LeaderChanged(_Event, frozen=True):
-    """The group has begun another view, in which another member leads."""
+    """The node names another leader, or none: the member that a quorum backs. It is no lock on that member's work."""
 
     leader: str | None
-    """Name of the member; None until it is elected. A second event then has its name."""
+    """Name of the member; None during an election or a reconfiguration, and if this node is cut off or stops."""
     view: int
     """The engine's view, term or round."""
 
     def __str__(self) -> str:
-        return f"view {self.view}, leader {self.leader}" if self.leader else f"view {self.view}, no leader yet"
+        return f"view {self.view}, leader {self.leader}" if self.leader else f"view {self.view}, no leader"
 
 
 class EngineChanged(_Event, frozen=True):

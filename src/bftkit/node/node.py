@@ -71,7 +71,7 @@ class Node(Openable, TypedCalls, RowProofs):
         return self._runtime
 
     async def __aenter__(self) -> Self:
-        """Start the node, and wait until it has executed its log; raises why it cannot start."""
+        """Start the node, and wait until it has executed its log, but not until it is `ready`; raises why it cannot."""
         if self._task is not None:
             raise NotReady("a node can be started only once")
         self._home = Home("this node")
@@ -137,13 +137,12 @@ class Node(Openable, TypedCalls, RowProofs):
         return self.runtime.events()
 
     async def ready(self) -> None:
-        """Wait until the group decides commands and this node has caught up, so that the next call succeeds at once.
+        """Wait until the next read succeeds, linearizable or stale; this writes nothing to the log.
 
+        Until then, `activity` in the status says what the node does. A learner is ready once it has become a member.
         Raises NotReady, with the reason, if the node does not run any more.
         """
-        while not (parts := self.runtime.parts()).replica.settings.has_vote:
-            await parts.changes.next_epoch()
-        await parts.local.ready()
+        await self.runtime.parts().local.ready()
 
     async def run_until_stopped(self) -> None:
         """Wait until the node has stopped; raises why it has failed, if it has. A frozen node waits for `stop`."""

@@ -38,6 +38,7 @@ from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.from_files import node_parts
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.load_application import load_application
+from bftkit.node.monitoring.readiness import report_readiness
 from bftkit.node.node import Node
 from bftkit.node.reconfig.config_watch import watch_genesis_file
 from bftkit.node.reconfig.proposer import Proposer, keep_policy
@@ -121,6 +122,8 @@ async def _serve(
         try:
             # Handle signals before the start, which may take long: it executes the log again.
             await tasks.start(_watch_signals, node)
+            is_listening = anyio.Event()
+            tasks.start_soon(report_readiness, node, is_listening)
             async with node:
                 started = True
                 genesis, has_key = Path(config.node.genesis), bool(config.keys.operator)
@@ -133,7 +136,8 @@ async def _serve(
                 gc.collect()
                 gc.freeze()
                 gc.set_threshold(GC_THRESHOLD, 50, 50)
-                _log_ready(node, parts.port)
+                _log_listening(node, parts.port)
+                is_listening.set()
                 await node.run_until_stopped()
         except Exception as error:
             # Raise it only after the task group has ended, which would wrap it in an exception group.
@@ -144,13 +148,13 @@ async def _serve(
     return failure
 
 
-def _log_ready(node: Node, port: ClientListener | None) -> None:
-    address, text = None, "serves its own program"
+def _log_listening(node: Node, port: ClientListener | None) -> None:
+    address, text = None, "takes the calls of its own program"
     if port is not None:
         address = port.address
-        text = f"serves clients at {address}" if port.is_open else f"waits until it can serve clients at {address}"
+        text = f"listens for clients at {address}" if port.is_open else f"waits until it can serve clients at {address}"
     engine = node.runtime.settings.spec.name
-    log_event(_LOGGER, logging.INFO, node.name, "ready", text, pid=os.getpid(), engine=engine, clients=address)
+    log_event(_LOGGER, logging.INFO, node.name, "listening", text, pid=os.getpid(), engine=engine, clients=address)
 
 
 def _refusal(error: Exception) -> Exception:

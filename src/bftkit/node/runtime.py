@@ -16,7 +16,7 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse, AnyQuery
-from bftkit.errors import ApplicationError, NotReady
+from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
 from bftkit.execution.state_machine import StateMachine, describe_commands
@@ -122,6 +122,7 @@ class NodeRuntime:
                     await self._guarded(self._live, task_status)
                 finally:
                     self.is_running, self._tasks = False, None
+                    self._end_lead()
                     self.audit.close(self.failure)
             except Exception as error:
                 self._fail(error)
@@ -187,7 +188,9 @@ class NodeRuntime:
         executor, disk = self._recover(log, verifier)
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
-        self.metrics: NodeMetrics = NodeMetrics(settings.genesis.config.group, settings.spec.name)
+        self.metrics: NodeMetrics = NodeMetrics(
+            settings.genesis.config.group, settings.spec.name, replica.commits.height
+        )
         self.member: MemberMachine = MemberMachine(
             replica, executor, _environment(parts, verifier), clock.now_ms(), log.durable_index, lanes=parts.workers
         )
@@ -201,10 +204,10 @@ class NodeRuntime:
         self.audit: AuditRecorder = AuditRecorder(parts, replica, executor)
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
         self.reads: LocalReads = LocalReads(self.apply_loop, driver.read, driver.done)
-        self.changes: Changes = Changes(parts, replica, driver.handle, self.audit, verifier.verify)
+        self.changes: Changes = Changes(parts, replica, self.member.pauses, driver.handle, self.audit, verifier.verify)
         self.workers: LaneWorkers = LaneWorkers(parts.workers, settings, driver.done)
         self.clients: ClientFrames = ClientFrames(self.member.requests, driver.wake, self, self._start_task)
-        self.local: LocalClient = LocalClient(replica, self.clients, self.reads)
+        self.local: LocalClient = LocalClient(replica, self.clients, self.reads, self.member.health.activity)
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
         """Takes the frames of a member."""
         driver.performers |= self.clients.performers() | {
@@ -324,6 +327,7 @@ class NodeRuntime:
             self.failure = error
         if self.is_running:
             self._refuse_work(f"the node has stopped: {self.failure}")
+            self._end_lead()
         if self._tasks is not None:
             self._tasks.cancel_scope.cancel()
 
@@ -335,6 +339,10 @@ class NodeRuntime:
             if self.apply_loop.is_replaying:
                 self.apply_loop.stop()
         self._stopped.set()
+
+    def _end_lead(self) -> None:
+        if (report := self.member.leadership.end()) is not None:
+            self._on_report(report)
 
     def _refuse_work(self, reason: str) -> None:
         self.member.requests.closed = reason
@@ -349,11 +357,11 @@ class NodeRuntime:
     def parts(self) -> NodeView:
         """Return the parts of the running node; raises NotReady, with the reason, if it does not run or is frozen."""
         if self.failure is not None:
-            raise NotReady(f"the node has stopped: {self.failure}")
+            raise _stopped(f"the node has stopped: {self.failure}")
         if not self.is_running:
-            raise NotReady("the node is not running")
+            raise _stopped("the node is not running")
         if self.member.requests.closed:
-            raise NotReady(self.member.requests.closed)
+            raise _stopped(self.member.requests.closed)
         return self._view
 
     # -- events of the transport and the replica --------------------------------------------------
@@ -397,10 +405,8 @@ class NodeRuntime:
         for height, body in result.invalid:
             if body.ref.epoch == self.settings.epoch:
                 self._on_report(reports.RejectedReport(f"its batch at height {height} is invalid", body.ref.origin))
-        executed = result.executed + result.begun
-        self.local.executed(executed)
+        self.local.executed(result.executed + result.begun)
         self._events.committed(self.apply_loop.executor.height, result.applied)
-        self.changes.executed(executed)
         if result.batches:
             self._parts.hit("application.before_reply")
         if result.batches or result.events:
@@ -433,7 +439,7 @@ class NodeRuntime:
     async def status(self) -> NodeStatus:
         """Return the state of this node; `mode` is "frozen" for a frozen one."""
         if not self.is_running:
-            raise NotReady("the node is not running")
+            raise _stopped("the node is not running")
         return await status_of(self._view)
 
     def read(self, number: int, query: AnyQuery, reply: Reply, asker: ClientConnection) -> None:
@@ -446,6 +452,10 @@ class NodeRuntime:
             await self._admin.take(ask, reply, asker)
         else:
             reply(AdminResponse(ask.id, refusal=Reason.unavailable("the node is not running")))
+
+
+def _stopped(reason: str) -> NotReady:
+    return NotReady(reason, Activity(ActivityCode.STOPPED, reason))
 
 
 def _environment(parts: NodeComponents, verifier: SignatureVerifier) -> Environment:

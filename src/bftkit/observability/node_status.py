@@ -6,6 +6,7 @@ from typing import Literal
 import msgspec
 
 from bftkit.core.quorum import FaultModel
+from bftkit.errors import Activity
 
 Outcome = Literal["certified", "frozen", "other"]
 """The state that a second execution ends in: the certified one, that of the frozen node, or another one."""
@@ -129,6 +130,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     mode: str
     """What the engine does, in a word or two; "frozen" for a frozen node."""
     leader: str | None
+    """The member that a quorum backs, as in the last `LeaderChanged`."""
+    activity: Activity | None = None
+    """What the node does while it is not ready; None if it is ready, so that a read succeeds."""
     position: int
     """Last decided position of the log."""
     height: int

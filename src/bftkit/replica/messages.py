@@ -68,6 +68,19 @@ class VotedPosition(ReplicaMessage, frozen=True, tag="voted"):
     position: int
 
 
+class Ping(ReplicaMessage, frozen=True, tag="ping"):
+    """Shows that two members hear each other, and whom the sender backs; `bftkit.member.leadership` handles it."""
+
+    is_fit: bool = False
+    """Whether the sender votes in the epoch of this message, and hears a quorum."""
+    backs: ReplicaIndex | None = None
+    leads: bool = False
+    """Whether a quorum backs the sender."""
+    asks: bool = False
+    """Whether the receiver should answer."""
+    answers: bool = False
+
+
 class CheckpointVote(
     SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="checkpoint"
 ):
@@ -234,6 +247,7 @@ AnyReplicaMessage = (
     | Probe
     | FetchVotedPosition
     | VotedPosition
+    | Ping
     | CheckpointVote
     | StableCheckpoint
     | PeerStatus
@@ -253,6 +267,7 @@ AnyReplicaMessage = (
 
 CROSS_EPOCH_MESSAGES = (
     FetchBodies,
+    Ping,
     PeerStatus,
     FetchCommits,
     FetchState,

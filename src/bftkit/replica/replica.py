@@ -196,8 +196,8 @@ class Replica:
         missing = pending[1] if pending is not None else (self.settings.own,) if self.commits.waiting else ()
         return structs.replace(status, waiting_on=missing)
 
-    def explain(self) -> list[str]:
-        """Return sentences that say what this replica waits for, and from which members."""
+    def explain(self, status: EngineStatus | None = None) -> list[str]:
+        """Return sentences that say what this replica waits for, and from which members; by default by its `status`."""
         parts = ExplainedParts(
             self.incarnations,
             self.bodies,
@@ -208,7 +208,7 @@ class Replica:
             self.mempool,
             self.tracks,
         )
-        return explain(self.context, self.status(), parts)
+        return explain(self.context, status or self.status(), parts)
 
     def doubt(self) -> str:
         """Return why callers must get no answer from the state; an empty string if they may.

@@ -184,11 +184,11 @@ async def test_reads_need_no_log_entry_if_the_engine_supports_it():
     async with Cluster.in_memory(1, Sum, engine="solo") as cluster:
         (node,) = cluster.nodes
         await node.submit_many([b"2", b"3"])
-        height = node.runtime.replica.commits.height
+        height, reads = node.runtime.replica.commits.height, node.runtime.reads.count
         assert await node.query(b"") == b"5"
         assert await node.query(b"", stale_ok=True) == b"5"
         assert node.runtime.replica.commits.height == height
-        assert (await node.status()).counters["reads"] == 1
+        assert (await node.status()).counters["reads"] == reads + 1
         answer = await admin_answer(node, AdminRequest(7, LinearizableQuery(b"", 0)))
         assert answer == AdminResponse(7, encode_result(b"5"), height)
 

@@ -10,12 +10,12 @@ from bftkit.admin.cluster_folder import ClusterFolder
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders
 from bftkit.bench.load.cluster import NodeProcess
-from bftkit.errors import NotReady
+from bftkit.errors import ActivityCode, NotReady
 from bftkit.observability.causes import Survey, not_joined
 from bftkit.observability.node_status import NodeStatus
 
 START_TIMEOUT_S = 20.0
-"""How long the nodes have in all."""
+"""How long the nodes have in all; it begins again whenever one of them makes progress with its log or a snapshot."""
 JOIN_TIMEOUT_S = 5.0
 """How long they have once each of them answers, or has logged a refusal."""
 HEARD_S = 5.0
@@ -30,6 +30,10 @@ class Joining(msgspec.Struct, kw_only=True):
     """How many reply to a client."""
     not_joined: dict[str, str] = {}
     """Why nodes take no part; without those in `removed`."""
+    learners: list[str] = []
+    """The nodes that have joined as learners; no client can read from them."""
+    progress: dict[str, tuple[ActivityCode, int]] = {}
+    """How far the nodes are that work on their state."""
     removed: list[str] = []
     """The nodes that the cluster has removed."""
     problems: list[str] = []
@@ -37,7 +41,7 @@ class Joining(msgspec.Struct, kw_only=True):
 
 
 async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Joining:
-    """Wait until all nodes that still run have joined, or the time is over; `cluster` has a client's files.
+    """Wait until all nodes that still run are ready, or the time is over; `cluster` has a client's files.
 
     The members may have changed by a command elsewhere. The folder then gets the new epochs, and the folders of removed
     members are retired.
@@ -48,6 +52,7 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
     with anyio.move_on_after(START_TIMEOUT_S) as scope:
         while any(node.is_running for node in nodes):
             answering: set[str] = set()
+            progress = outcome.progress
             try:
                 async with Operator.open(cluster, timeout=2.0) as operator:
                     await operator.refresh()
@@ -61,7 +66,11 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
             waited_for = [node for node in nodes if node.is_running and node.name in outcome.not_joined]
             if not waited_for:
                 break
-            if all(node.name in answering or node.has_logged("peer_refused") for node in waited_for):
+            if outcome.progress.items() - progress.items():
+                scope.deadline = anyio.current_time() + START_TIMEOUT_S
+            elif not outcome.progress and all(
+                node.name in answering or node.has_logged("peer_refused") for node in waited_for
+            ):
                 scope.deadline = min(scope.deadline, anyio.current_time() + JOIN_TIMEOUT_S)
             await anyio.sleep(POLL_S)
     for node in nodes:
@@ -95,5 +104,10 @@ async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) 
     heard = Survey(statuses).heard
     for name in heard:  # it may have begun to listen just after the client dialled it, so wait for `HEARD_S`
         reasons.setdefault(name, "members hear it, but it does not answer a client")
+    activities = {status.id: status.activity for status in running if status.activity is not None}
+    reasons = {name: activity.text for name, activity in activities.items()} | reasons
+    progress = {name: (one.code, one.done) for name, one in activities.items() if one.done is not None}
     apart = {name: reasons[name] for name in names if name in reasons and name not in removed}
-    return Joining(answering=len(answering), not_joined=apart, removed=removed), answering, heard
+    learners = [learner.name for learner in config.learners if learner.name in names and learner.name not in apart]
+    outcome = Joining(answering=len(answering), not_joined=apart, learners=learners, progress=progress, removed=removed)
+    return outcome, answering, heard

@@ -93,7 +93,7 @@ async def _serve(configs: Sequence[NodeConfig], adapt: CustomizeComponents) -> N
             gc.freeze()
             gc.set_threshold(GC_THRESHOLD, 50, 50)
             names = [node.name for node in nodes]
-            _LOGGER.info("%s serve clients", ", ".join(names), extra={"event": "ready", "nodes": names})
+            _LOGGER.info("%s listen for clients", ", ".join(names), extra={"event": "listening", "nodes": names})
             async for _ in signals:
                 break
         for node in nodes:

@@ -6,6 +6,7 @@ import anyio
 import msgspec
 
 from bftkit.client import admin_messages
+from bftkit.core.engine import EngineStatus
 from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.execution.requests import STILL_READING, Reason
 from bftkit.execution.state_machine import application_name
@@ -98,7 +99,8 @@ class AdminHandler:
                 return msgspec.json.encode(node.machine())
             case admin_messages.GetExplanation():
                 full = [f"It waits for {DISK_IS_FULL}."] if node.member.disk.is_full else []
-                sentences = [*node.health.explain(), *node.replica.explain(), *full, *node.freezer.explain()]
+                of_replica = node.replica.explain(_with_named_leader(node))
+                sentences = [*node.health.explain(), *of_replica, *full, *node.freezer.explain()]
                 return msgspec.json.encode(sentences)
             case admin_messages.GetEpochs():
                 return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
@@ -116,6 +118,12 @@ class AdminHandler:
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
+
+
+def _with_named_leader(node: NodeView) -> EngineStatus:
+    """Return the replica's status with the leader that the member names, in place of the engine's."""
+    leader, members = node.member.leadership.leader, node.replica.settings.membership
+    return msgspec.structs.replace(node.replica.status(), leader=None if leader is None else members.index(leader))
 
 
 async def _roots_unless_stalled(node: NodeView) -> tuple[int, bytes, bytes]:
@@ -159,7 +167,8 @@ async def status_of(node: NodeView) -> NodeStatus:
         change=phase.text if (phase := node.changes.phase()) else None,
         view=status.view,
         mode=status.mode,
-        leader=names.name(status.leader) if status.leader is not None else None,
+        leader=node.member.leadership.leader,
+        activity=node.member.health.activity(),
         position=replica.commits.position,
         height=replica.commits.height,
         applied=height,

@@ -1,7 +1,7 @@
 """The client for callers in the node's own process. It uses no socket and trusts the node."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import anyio
@@ -15,7 +15,8 @@ from bftkit.client.receipt import CommandId, HeightProofs, Receipt
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.errors import NotReady, OutcomeUnknown
+from bftkit.errors import Activity, NotReady, OutcomeUnknown
+from bftkit.execution.executor import READY_QUERY
 from bftkit.member.reads import TICK_MS
 from bftkit.node.frontend.client_frames import ClientFrames
 from bftkit.node.frontend.local_reads import LocalReads
@@ -26,11 +27,17 @@ from bftkit.replica.replica import Replica
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import HEADER_BYTES
 
+PROBE_S = 1.0
+"""How long `ready` waits for one read, before it looks at the node again."""
+
 
 class LocalClient:
     """Serves the program that the node runs in, with one client whose only replica is this node."""
 
-    def __init__(self, replica: Replica, edge: ClientFrames, reads: LocalReads) -> None:
+    def __init__(
+        self, replica: Replica, edge: ClientFrames, reads: LocalReads, activity: Callable[[], Activity | None]
+    ) -> None:
+        self._activity = activity
         self._replica = replica
         self._edge = edge
         self._requests = edge.requests
@@ -65,9 +72,10 @@ class LocalClient:
             deadline = anyio.current_time() + timeout
             while doubt := self._replica.doubt():
                 if self._requests.closed or anyio.current_time() >= deadline:
-                    raise NotReady(self._requests.closed or f"the node does not answer: {doubt}")
+                    raise NotReady(self._requests.closed or f"the node does not answer: {doubt}", self._activity())
                 await anyio.sleep(TICK_MS / 1000)
-            return await self._reads.stale_answer(request)
+            with self._explained():
+                return await self._reads.stale_answer(request)
         self._require_vote()
         with self._explained():
             deadline = anyio.current_time() + timeout
@@ -84,8 +92,19 @@ class LocalClient:
             return await client.admin.changed_height(timeout=timeout)
 
     async def ready(self) -> None:
-        """Wait until the node has executed the command that opens the client's session."""
-        await self._open(math.inf)
+        """Wait until the member says that it is ready, and a read outside the log, if any, has confirmed that."""
+        pause_s = 0.001
+        while self._activity() is not None or not await self._can_read():
+            self._require_work()
+            await anyio.sleep(pause_s)
+            pause_s = min(2 * pause_s, TICK_MS / 1000)
+
+    async def _can_read(self) -> bool:
+        try:
+            await self._reads.answer(READY_QUERY, PROBE_S)
+        except NotReady:
+            return False
+        return True
 
     def executed(self, jobs: Sequence[Execute]) -> None:
         """Keep the certificates of executed positions, for receipts."""
@@ -112,18 +131,21 @@ class LocalClient:
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
-        """Add to errors that too few members are connected, or that the state is in doubt, if that is so."""
+        """Add to errors what the node is doing, if it is not ready."""
         try:
             yield
         except (NotReady, OutcomeUnknown) as error:
             replica, settings = self._replica, self._replica.settings
             lack = lack_of_members(settings, replica.peers) or lack_of_witnesses(settings, replica.incarnations)
-            lack = "; ".join(filter(None, (lack, replica.doubt())))
-            if not lack or self._requests.closed:
+            activity = self._activity()
+            if activity is None or (self._requests.closed and isinstance(error, OutcomeUnknown)):
                 raise
+            if self._requests.closed:
+                raise NotReady(str(error), activity) from None
+            lack = "; ".join(dict.fromkeys(filter(None, (lack, replica.doubt(), activity.text))))
             if isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(error.command_id, f"{error.reason}, {lack}", is_final=error.is_final) from None
-            raise NotReady(f"{error}: {lack}") from None
+            raise NotReady(f"{error}: {lack}", activity) from None
 
     def end(self) -> None:
         """Cancel the client and all its callers: this node will send no more replies."""
@@ -131,13 +153,13 @@ class LocalClient:
 
     def _require_work(self) -> None:
         if self._requests.closed:
-            raise NotReady(self._requests.closed)
+            raise NotReady(self._requests.closed, self._activity())
 
     def _require_vote(self) -> None:
         """Raise NotReady if this node takes no commands, because it is a learner or the members' states differ."""
         problem = self._replica.checkpoints.divergence if self._replica.settings.has_vote else NO_VOTE.text
         if problem:
-            raise NotReady(problem)
+            raise NotReady(problem, self._activity())
 
     async def run(self) -> None:
         """Run the client once it is needed, until cancelled."""

@@ -20,7 +20,7 @@ _OF_THE_NODE = {
     "fsyncs": "Syncs of the log.",
     "sync_us": "Microseconds that syncs of the log took.",
     "blocks": "Decided positions with at least one batch.",
-    "commands": "Commands executed.",
+    "commands": "Commands executed, without those that a restart executes again.",
     "requests": "Requests of clients.",
     "reads": "Reads that this node answered without the log.",
     "rejected": "Invalid messages of peers.",
@@ -55,6 +55,8 @@ GAUGES = {
     "peers": "Connected members.",
     "clients": "Connected clients.",
     "available": "1 if the node hears a quorum, has caught up, and neither its disk nor a command hangs.",
+    "ready": "1 if the node is ready: a read succeeds.",
+    "leads": "1 if the node names itself as the leader.",
     "waiting": "1 if the node waits for something, such as votes, a leader or free disk space; 0 if it is idle.",
     "frozen": "1 if the node is frozen: its state differs from the certified one, or its disk was rolled back.",
     "certificate_days_left": "Days until the node's certificate expires.",
@@ -81,7 +83,9 @@ class ConsensusMetrics(msgspec.Struct, frozen=True):
 class NodeMetrics:
     """The metrics of one node. They start again with each epoch, because their labels name the engine."""
 
-    def __init__(self, group: int, engine: str) -> None:
+    def __init__(self, group: int, engine: str, recovered_height: int = 0) -> None:
+        """Counters start at 0, so they leave out the batches up to `recovered_height`, which were in the log."""
+        self._recovered_height = recovered_height
         self.enter(group, engine)
 
     def enter(self, group: int, engine: str) -> None:
@@ -89,7 +93,9 @@ class NodeMetrics:
         self.registry: Registry = Registry()
         self._labels = {"group": str(group), "engine": engine}
         self.consensus: ConsensusMetrics = ConsensusMetrics(
-            self.registry.counter("consensus_committed_blocks_total", "Batches committed.", **self._labels),
+            self.registry.counter(
+                "consensus_committed_blocks_total", "Batches committed since the start.", **self._labels
+            ),
             self.registry.gauge("consensus_current_round", "Term, view or round of the engine.", **self._labels),
             self.registry.histogram(
                 "consensus_head_finality_delay_ms",
@@ -106,7 +112,7 @@ class NodeMetrics:
     def page(self, node: NodeView) -> str:
         """Read all numbers from the node and return the page."""
         replica = node.replica
-        _raise_to(self.consensus.committed_blocks, replica.commits.height)
+        _raise_to(self.consensus.committed_blocks, replica.commits.height - self._recovered_height)
         self.consensus.current_round.value = replica.engine.view
         for name, count in counters_of(node).items():
             self._count(name, count)
@@ -116,6 +122,8 @@ class NodeMetrics:
         self._gauge("peers", sum(replica.peers.connected))
         self._gauge("clients", node.member.requests.clients)
         self._gauge("available", int(not node.member.health.problem))
+        self._gauge("ready", int(node.member.health.activity() is None))
+        self._gauge("leads", int(node.member.leadership.leader == replica.settings.name))
         self._gauge("waiting", int(bool(replica.status().waiting_for) or node.member.disk.is_full))
         self._gauge("frozen", int(node.freezer.is_frozen))
         self._gauge("gate_depth", node.member.disk.gate.depth)

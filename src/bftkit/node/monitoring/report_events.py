@@ -4,6 +4,7 @@ from bftkit.clock import Clock
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.member.health import PeerSilentReport, QuorumLostReport
+from bftkit.member.leadership import LeaderReport
 from bftkit.node import events
 from bftkit.replica import reports
 
@@ -28,8 +29,8 @@ class ReportEvents:
     def event(self, report: reports.Report, membership: Membership, position: int) -> events.NodeEvent | None:  # noqa: PLR0911  # a table
         """Return the event for a report, or None; `position` is the last one that is decided here."""
         match report:
-            case reports.ViewReport():
-                return events.LeaderChanged(_name(membership, report.leader), report.view)
+            case LeaderReport():
+                return events.LeaderChanged(report.leader, report.view)
             case reports.EpochReport(transition=transition):
                 return events.EngineChanged(
                     transition.config.epoch, transition.config.engine, transition.start.height + 1

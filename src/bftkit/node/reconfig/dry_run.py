@@ -81,7 +81,7 @@ def _pause_ms(changes: Changes, finality_delay_ms: Histogram, roots_ms: float) -
     """Return the last measured pause; before the first one, an estimate from what decisions take now."""
     measured = changes.pauses()
     if measured:
-        return measured[-1][1]
+        return max(measured[-1][1], round(roots_ms))  # the state may have grown since
     return round(roots_ms + ROUNDS * max(1.0, finality_delay_ms.total / max(1, finality_delay_ms.count)))
 
 

@@ -1,4 +1,4 @@
-"""A node's part in a reconfiguration: find engines, submit operators' commands, follow the epochs, measure pauses.
+"""A node's part in a reconfiguration: find engines, submit operators' commands, follow the epochs.
 
 The protocol itself is in `bftkit.replica.epochs.transition`; this module gives it what is outside the pure replica.
 """
@@ -10,6 +10,7 @@ import anyio.to_thread
 
 from bftkit.client.admin_messages import ChangePhase, ChangeStep, OperatorsCommand
 from bftkit.client.reconfigure import (
+    PAUSE_KNOWN_S,
     ChangePending,
     EpochRecord,
     SwapRequest,
@@ -24,6 +25,7 @@ from bftkit.client.reconfigure import (
 from bftkit.clock import Clock
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import EngineError, NotReady, Rejected
+from bftkit.member.pauses import Pauses
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
@@ -33,13 +35,15 @@ from bftkit.replica.batching.dissemination import NO_VOTE
 from bftkit.replica.epochs.readiness import check_engines_build
 from bftkit.replica.epochs.skip_epochs import path_after_replacement
 from bftkit.replica.inputs import ChainProvided, EngineLoaded, OrderControlCommand, TimeReached
-from bftkit.replica.outputs import EnterEpoch, Execute
+from bftkit.replica.outputs import EnterEpoch
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.wire.auth import SigningKey
 
 POLL_S = 0.05
 """How often `Changes.swap` checks on its change while no epoch begins."""
+PAUSE_POLL_S = 0.005
+"""How often it then checks whether the pause has ended."""
 CLOCK_POLL_S = 0.5
 """How often the clock is read again while a change waits for a time: the clock may be set meanwhile."""
 
@@ -51,6 +55,7 @@ class Changes:
         self,
         parts: NodeComponents,
         replica: Replica,
+        pauses: Pauses,
         handle: Callable[..., None],
         audit: AuditRecorder,
         verify: Callable[[bytes, bytes, bytes], bool],
@@ -58,6 +63,7 @@ class Changes:
         """Prepare; `handle` passes inputs to the replica."""
         self.replica = replica
         self._parts = parts
+        self._pauses = pauses
         self._handle = handle
         self._audit = audit
         self.time_of_day: TimeOfDay = TimeOfDay(parts.clock, handle)
@@ -67,11 +73,6 @@ class Changes:
         self._wake = anyio.Event()
         self._entered = anyio.Event()
         self._has_stopped = False
-        self._last_executed = 0
-        self._pauses: dict[int, int] = {}
-        """Milliseconds without execution before the first position of an epoch; only for epochs of this incarnation."""
-        self._handovers: dict[int, int] = {}
-        """The part of that pause that had passed when the epoch began here."""
 
     # -- engines ----------------------------------------------------------------------------------
 
@@ -210,6 +211,9 @@ class Changes:
                 taken_back = self._take_back(phase, keys)
         if replica.transitions[epoch - 1].config != change.config:
             raise Rejected("another change came first")
+        with anyio.move_on_after(PAUSE_KNOWN_S):
+            while self._pauses.is_measuring and epoch not in self._pauses.pauses_ms and not self._has_stopped:
+                await anyio.sleep(PAUSE_POLL_S)
         return self.history()[epoch]
 
     def _take_back(self, phase: ChangePhase | None, keys: Sequence[SigningKey]) -> str:
@@ -234,17 +238,8 @@ class Changes:
     def enter(self, output: EnterEpoch) -> None:
         """Follow the replica into an epoch; see `follow`."""
         self.follow(output.settings)
-        if self._last_executed:
-            epoch, passed = output.handoff.config.epoch, self._parts.clock.now_ms() - self._last_executed
-            self._handovers[epoch] = passed
-            if not (self.replica.tracks.pending or self.replica.mempool.known_requests):
-                self._pauses.setdefault(epoch, passed)  # no command waits, so the pause ends here
         entered, self._entered = self._entered, anyio.Event()
         entered.set()
-
-    async def next_epoch(self) -> None:
-        """Wait until this node enters another epoch, or stops."""
-        await self._entered.wait()
 
     def follow(self, settings: ReplicaSettings) -> None:
         """Connect to the members of an epoch, with the key that it lists for this node."""
@@ -254,22 +249,11 @@ class Changes:
             parts.addresses.use_key(key)
         parts.on_epoch(settings.genesis.config, key)
 
-    def executed(self, jobs: Sequence[Execute]) -> None:
-        """Note executed positions: the first one with commands ends the pause of its epoch."""
-        now, links = self._parts.clock.now_ms(), self.replica.transitions
-        for job in jobs:
-            # A position without batches executes nothing, so the pause goes on.
-            if not job.refs:
-                continue
-            if links and job.position > links[-1].start.position and self._last_executed:
-                self._pauses.setdefault(links[-1].config.epoch, now - self._last_executed)
-            self._last_executed = now
-
     def pauses(self, after: int = 0) -> tuple[tuple[int, int, int], ...]:
         """List epoch, pause and handover time in milliseconds, from an epoch on, as far as this node measured them."""
         return tuple(
-            (epoch, pause_ms, self._handovers.get(epoch, 0))
-            for epoch, pause_ms in sorted(self._pauses.items())
+            (epoch, pause_ms, self._pauses.handovers_ms.get(epoch, 0))
+            for epoch, pause_ms in sorted(self._pauses.pauses_ms.items())
             if epoch >= after
         )
 

@@ -215,7 +215,7 @@ FLOODS: dict[str, Callable[[Attacker], list[Any]]] = {
     ],
     "certificates": lambda one: [messages.StableCheckpoint(one.node.replica.checkpoints.stable)],
     "malformed messages": lambda one: [messages.FetchBodies(())],
-    "probes": lambda one: [messages.Probe(0), messages.FetchVotedPosition(0)],
+    "probes": lambda one: [messages.Probe(0), messages.Ping(asks=True), messages.FetchVotedPosition(0)],
 }
 """What it sends as fast as the others read; false values are left out."""
 

@@ -1,0 +1,187 @@
+"""Who leads, as programs, operators and clients are told: the member that a quorum backs (decision 0072).
+
+An engine's own opinion is not enough. Without work it runs no timer, so a primary that was cut off or replaced would
+name itself for ever; and where leaders take turns, its leader changes with every position. So members tell each other
+in pings whom they back. Nothing that a group decides depends on this.
+"""
+
+from typing import NamedTuple
+
+from bftkit.core.ids import ReplicaIndex
+from bftkit.core.inputs import Received
+from bftkit.core.quorum import FaultModel
+from bftkit.member.context import MemberContext
+from bftkit.member.effects import AnnounceLead
+from bftkit.member.egress import Egress
+from bftkit.member.requests import Requests
+from bftkit.replica.messages import Ping
+from bftkit.replica.replica import Replica
+from bftkit.replica.reports import Report
+
+PING_MS = 1_000
+"""Pause between two pings to one member."""
+
+PING_SPACING_MS = 100
+"""In a large group the pause is this long for each other member, so that a member sends ten pings a second at most."""
+
+
+class LeaderReport(Report, frozen=True, tag="leader"):
+    """The member names another leader, or none."""
+
+    leader: str | None
+    view: int
+
+
+class _Stance(NamedTuple):
+    """What a member says in its pings."""
+
+    epoch: int | None = None
+    is_fit: bool = False
+    backs: ReplicaIndex | None = None
+    leads: bool = False
+
+
+_UNKNOWN = _Stance()
+
+
+class Leadership:
+    """The only source of the leader in events, status, metrics and announcements."""
+
+    def __init__(self, context: MemberContext, replica: Replica, egress: Egress, requests: Requests) -> None:
+        self._context = context
+        self._replica = replica
+        self._egress = egress
+        self._requests = requests
+        self.leader: str | None = None
+        """The member that a quorum backs; a `LeaderReport` follows each change."""
+        self.is_led: bool = False
+        """Whether a leader serves this member; a Byzantine engine reaches it through others if need be."""
+        self.is_due: bool = False
+        """Whether this turn must end with `update`."""
+        self.unanswered: dict[str, int] = {}
+        """The members that owe an answer, each with the time of its oldest open ping."""
+        self._own = _UNKNOWN
+        self._stances: dict[str, _Stance] = {}
+        self._silent: tuple[str, ...] = ()
+        self._can_write = True
+        self._findings: object = None
+        """What the last `update` has relied on, besides links and pings."""
+        self._pings_at = context.now + PING_MS
+        self._says_it_leads = False
+
+    # -- pings ------------------------------------------------------------------------------------
+
+    def heard(self) -> list[str]:
+        """Return the other voters that are connected and answer."""
+        settings = self._replica.settings
+        connected = (peer for peer in settings.other_members if self._replica.peers.connected[peer])
+        return [name for name in map(settings.membership.name, connected) if name not in self._silent]
+
+    def check(self, silent: tuple[str, ...], of_engine: ReplicaIndex | None, *, can_write: bool) -> None:
+        """Take the findings of a check of health and the engine's leader; ping the voters if that is due."""
+        context, settings = self._context, self._replica.settings
+        self._silent, self._can_write = silent, can_write
+        of_engine = None if settings.spec.view_for_each_position else of_engine
+        self.is_due |= (silent, of_engine, self._takes_part()) != self._findings
+        if context.now >= self._pings_at and not self._replica.halted:
+            self._pings_at = context.now + max(PING_MS, PING_SPACING_MS * len(settings.other_members))
+            for peer in self._connected(settings.other_members):
+                self.unanswered.setdefault(peer, context.now)
+                self._send(peer, asks=True)
+
+    def on_link(self, peer: str, *, is_up: bool) -> None:
+        """Forget what a peer has said on its last connection, and tell a new one whom this member backs."""
+        self._stances.pop(peer, None)
+        self.unanswered.pop(peer, None)
+        self.is_due = True
+        if is_up and self._own != _UNKNOWN:
+            self._send(peer)
+
+    def on_ping(self, event: Received) -> None:
+        """Note whom a peer backs, and answer if it asks."""
+        ping, peer = event.message, self._context.settings.membership.name(event.sender)
+        stance = _Stance(event.epoch, ping.is_fit, ping.backs, ping.leads)
+        self.is_due |= stance != self._stances.get(peer)
+        self._stances[peer] = stance
+        if ping.answers:
+            self.unanswered.pop(peer, None)
+        if ping.asks and not self._replica.halted:
+            self._send(peer, answers=True)
+
+    def _connected(self, peers: tuple[ReplicaIndex, ...]) -> list[str]:
+        """Return the names of those peers that are connected; none while the replica is an epoch ahead of the links."""
+        replica, settings = self._replica, self._replica.settings
+        if self._context.settings.epoch != settings.epoch:
+            return []
+        return [settings.membership.name(peer) for peer in peers if replica.peers.connected[peer]]
+
+    def _send(self, peer: str, *, asks: bool = False, answers: bool = False) -> None:
+        # Not through the replica: a ping must not wait for the disk.
+        self._egress.answer(peer, Ping(self._own.is_fit, self._own.backs, self._own.leads, asks, answers))
+
+    # -- the leader -------------------------------------------------------------------------------
+
+    def update(self) -> None:
+        """Find whom this member backs, and whom a quorum backs; tell peers and the driver what has changed."""
+        self.is_due = False
+        settings, heard, takes_part = self._replica.settings, self.heard(), self._takes_part()
+        members, quorum = settings.membership, settings.membership.quorum
+        takes_turns = settings.spec.view_for_each_position
+        of_engine = None if takes_turns else self._replica.engine.status().leader
+        self._findings = self._silent, of_engine, takes_part
+        stances = {peer: self._stances.get(members.name(peer), _UNKNOWN) for peer in settings.other_members}
+        stances = {
+            peer: one for peer, one in stances.items() if one.epoch == settings.epoch and members.name(peer) in heard
+        }
+        is_fit = takes_part and len(heard) + settings.has_vote >= quorum.quorum
+        # With crash faults it is enough that the leader hears a quorum, and its word is believed.
+        is_trusting = settings.spec.fault_model is FaultModel.CRASH
+        is_present = is_fit or (takes_part and is_trusting)
+        fit = [peer for peer, one in stances.items() if one.is_fit] + [settings.own] * is_fit
+        wanted = min(fit, default=None) if takes_turns else of_engine
+        choice = wanted if wanted in fit and is_present and settings.has_vote else None
+        others = [one.backs for one in stances.values() if one.backs is not None] if is_present else []
+        leader = _backed_by(quorum.quorum, others + ([] if choice is None else [choice]))
+        if leader == settings.own and choice != leader:
+            leader = None  # the others still back this member, but its own engine has given up the lead
+        elif leader is None and is_trusting and choice is not None and stances.get(choice, _UNKNOWN).leads:
+            leader = choice
+        self._name(None if leader is None else members.name(leader))
+        self.is_led = leader is not None or (not is_trusting and len(others) >= quorum.weak)
+        own = _Stance(settings.epoch, is_fit, choice, leader == settings.own)
+        own = own if is_present and settings.has_vote and (is_fit or choice is not None) else _UNKNOWN
+        if own != self._own:
+            self._own = own
+            for peer in self._connected(settings.others):
+                self._send(peer)
+
+    def _takes_part(self) -> bool:
+        replica = self._replica
+        is_over = replica.guard.epoch_closed or not replica.epoch_end.takes_commits
+        is_between = is_over or replica.settings.epoch != self._context.settings.epoch
+        is_out = replica.halted or self._requests.closed or replica.incarnations.awaits_marks
+        return self._can_write and not (is_between or is_out)
+
+    def end(self) -> LeaderReport | None:
+        """Name no leader any more, because the member gets no further turn; return the report if that is a change."""
+        named, self.leader = self.leader, None
+        return None if named is None else self._report()
+
+    def _name(self, leader: str | None) -> None:
+        settings, effects = self._replica.settings, self._context.effects
+        if leader != self.leader:
+            self.leader = leader
+            effects.append(self._report())
+        leads = leader == settings.name and settings.spec.fault_model is FaultModel.CRASH
+        if leads != self._says_it_leads:
+            self._says_it_leads = leads
+            effects.append(AnnounceLead(leads))
+
+    def _report(self) -> LeaderReport:
+        return LeaderReport(f"{self.leader or 'no member'} leads", self.leader, self._replica.engine.view)
+
+
+def _backed_by(needed: int, backed: list[ReplicaIndex]) -> ReplicaIndex | None:
+    """Return the member that is named so often. A quorum is more than half, so only the median can be."""
+    median = sorted(backed)[len(backed) // 2] if backed else None
+    return median if median is not None and backed.count(median) >= needed else None

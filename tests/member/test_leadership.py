@@ -1,0 +1,158 @@
+"""Whom the members name as their leader, in virtual time; links that are cut lose messages without closing."""
+
+import pytest
+
+from bftkit.errors import ActivityCode
+from bftkit.member.effects import AnnounceLead, Sampled, Sync, TransmitFrame
+from bftkit.member.health import CHECK_MS, QuorumLostReport
+from bftkit.member.leadership import LeaderReport
+from bftkit.replica.messages import Ping
+from bftkit.replica.outputs import Append
+from tests.member.parts import Driven, Group, only
+
+ENGINES = ("raft", "pbft", "hotstuff")
+NAMES = ("n0", "n1", "n2", "n3")
+
+
+def named(group: Group) -> list[str | None]:
+    return [driven.member.leadership.leader for driven in group.members]
+
+
+def live(group: Group, ms: int, hanging: Driven | None = None) -> None:
+    """Let time pass with checks of health; at each, the last report of every member is its status."""
+    for _ in range(ms // CHECK_MS):
+        for driven in group.members:
+            driven.member.done(Sampled(disk_hangs=driven is hanging))
+        group.wait(CHECK_MS)
+        reported = [[None, *(report.leader for report in one.of(LeaderReport))][-1] for one in group.members]
+        assert reported == named(group)
+
+
+def idle(engine: str) -> tuple[Group, Driven]:
+    group = Group(engine, 4)
+    group.open_session(group.members[0], bytes(16))
+    live(group, 2_000)
+    (leader,) = set(named(group))
+    assert leader is not None
+    return group, group.members[NAMES.index(leader)]
+
+
+def links_of(name: str, *, outward: bool = True, inward: bool = True) -> set[tuple[str, str]]:
+    others = [other for other in NAMES if other != name]
+    return {(name, other) for other in others if outward} | {(other, name) for other in others if inward}
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("lost", [{}, {"outward": False}, {"inward": False}], ids=["both", "inward", "outward"])
+def test_an_idle_leader_whose_messages_are_lost_names_no_leader_and_another_one_takes_over(engine, lost):
+    group, old = idle(engine)
+    name = old.settings.name
+    group.cut = links_of(name, **lost)
+    live(group, 3_300)
+    assert old.member.leadership.leader is None
+    assert old.member.health.activity().code is ActivityCode.NO_QUORUM
+    assert any("needed to decide" in report.detail for report in old.of(QuorumLostReport))
+    assert old.of(AnnounceLead)[-1:] == [AnnounceLead(False)] * (engine == "raft")
+    live(group, 4_000)
+    (new,) = {driven.member.leadership.leader for driven in group.members if driven is not old}
+    assert new not in (None, name)
+    group.cut = set()
+    live(group, 3_000)
+    assert set(named(group)) == {name if engine == "hotstuff" else new}
+    assert [driven.member.health.activity() for driven in group.members] == [None] * 4
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_follower_that_is_cut_off_names_no_leader_and_the_others_keep_theirs(engine):
+    group, leader = idle(engine)
+    follower = next(driven for driven in reversed(group.members) if driven is not leader)
+    before = len(leader.of(LeaderReport))
+    group.cut = links_of(follower.settings.name)
+    live(group, 3_300)
+    assert follower.member.leadership.leader is None
+    live(group, 5_000)
+    group.cut = set()
+    live(group, 2_000)
+    assert set(named(group)) == {leader.settings.name}
+    assert len(leader.of(LeaderReport)) == before
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_closed_connections_end_the_lead_in_the_same_turn(engine):
+    _, leader = idle(engine)
+    for peer in [name for name in NAMES if name != leader.settings.name][:2]:
+        leader.member.link(peer, is_up=False)
+    assert [report.leader for report in only(LeaderReport, leader.turn())] == [None]
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_one_cut_link_makes_no_second_leader_and_leaves_all_ready(engine):
+    group, _ = idle(engine)
+    group.cut = {("n0", "n1"), ("n1", "n0")}
+    live(group, 8_000)
+    assert named(group) == ["n0", None, "n0", "n0"]
+    assert [driven.member.health.activity() for driven in group.members] == [None] * 4
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_commands_do_not_move_the_leader(engine):
+    group, _ = idle(engine)
+    before = [driven.of(LeaderReport) for driven in group.members]
+    for number in range(1, 9):
+        group.open_session(group.members[number % 4], bytes([number]) * 16)
+        live(group, CHECK_MS)
+    assert [driven.of(LeaderReport) for driven in group.members] == before
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_leader_whose_disk_hangs_does_not_name_itself(engine):
+    group, leader = idle(engine)
+    live(group, CHECK_MS, hanging=leader)
+    assert leader.settings.name not in named(group)
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_an_idle_group_sends_only_pings_and_neither_signs_nor_writes(engine):
+    group, leader = idle(engine)
+    signatures, leader.effects = leader.counters.signatures, leader.of(LeaderReport)
+    live(group, 10_000)
+    assert [type(effect.message) for effect in leader.of(TransmitFrame)] == [Ping] * (10 * 3 * 2)
+    assert (leader.counters.signatures, leader.of(Append), leader.of(Sync)) == (signatures, [], [])
+
+
+@pytest.mark.parametrize("backs", [1, 3, 1_000, -1])
+def test_one_liar_cannot_name_the_leader(backs):
+    group, _ = idle("pbft")
+    victim = group.members[1]
+    victim.hear(3, Ping(is_fit=True, backs=backs))
+    assert victim.member.leadership.leader == "n0"
+    victim.member.link("n0", is_up=False)
+    victim.hear(3, Ping(is_fit=True, backs=backs))
+    assert victim.member.leadership.leader is None
+
+
+def test_a_member_does_not_name_itself_only_because_the_others_still_back_it():
+    group, _ = idle("pbft")
+    follower = group.members[1]
+    for peer in (0, 2, 3):
+        follower.hear(peer, Ping(is_fit=True, backs=1))
+    assert follower.member.leadership.leader is None
+
+
+@pytest.mark.parametrize(("engine", "has_leader"), [("raft", True), ("pbft", False), ("hotstuff", False)])
+def test_a_star_around_the_leader_has_one_only_if_it_can_decide(engine, has_leader):
+    group, leader = idle(engine)
+    name = leader.settings.name
+    group.cut = {(one, other) for one in NAMES for other in NAMES if name not in (one, other)}
+    live(group, 4_000)
+    assert set(named(group)) == {name if has_leader else None}
+    assert {driven.member.health.activity() is None for driven in group.members} == {has_leader}
+
+
+def test_the_word_of_a_byzantine_leader_is_not_enough():
+    group, _ = idle("pbft")
+    follower = group.members[1]
+    for peer in (2, 3):
+        follower.hear(peer, Ping(is_fit=True))
+    follower.hear(0, Ping(is_fit=True, backs=0, leads=True))
+    assert follower.member.leadership.leader is None
