@@ -15,6 +15,7 @@ from bftkit.core.inputs import (
     CheckpointStable,
     EngineInput,
     EpochEnded,
+    MembersAway,
     ReadIndexRequest,
     Received,
     SuspectLeader,
@@ -53,6 +54,7 @@ from bftkit_hotstuff.pacemaker import (
     on_retransmit_timeout,
     on_round_timeout,
     on_timeout,
+    skip_round,
 )
 from bftkit_hotstuff.proposing import on_available, on_proposal, on_relayed_proposal, propose, recheck_proposal
 from bftkit_hotstuff.recovery import restore
@@ -68,7 +70,7 @@ from bftkit_hotstuff.request_timers import (
 )
 from bftkit_hotstuff.state import State
 from bftkit_hotstuff.validation import check, claims, lane_key, references, window_length
-from bftkit_hotstuff.voting import on_vote, try_vote
+from bftkit_hotstuff.voting import on_vote, repeat_vote, try_vote
 
 Handler = Callable[[State, Any], list[EngineOutput]]
 
@@ -107,6 +109,16 @@ def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
     return []
 
 
+def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
+    """Record which members are away, and send the last vote to all members if its collector is one of them."""
+    out: list[EngineOutput] = []
+    before, state.away, node = state.away, event.away, state.proposal
+    state.stopped = tuple(member for member in event.away if member in event.unreachable)
+    if node is not None and state.sealed is None and next_leader(state, node) in set(event.away) - set(before):
+        repeat_vote(state, node, out)
+    return out
+
+
 def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> list[EngineOutput]:
     """Ignore an input that HotStuff has no use for: reads are ordered in the log, and each round has another leader."""
     return []
@@ -122,6 +134,7 @@ INPUT_HANDLERS: dict[type, Handler] = {
     ReadIndexRequest: on_nothing,
     TransferLeadership: on_nothing,
     SuspectLeader: on_suspect_leader,
+    MembersAway: on_members_away,
 }
 
 
@@ -164,6 +177,8 @@ def settle(state: State, out: list[EngineOutput]) -> None:
         recheck_proposal(state, out)
         try_vote(state, out)
         propose(state, out)
+        if state.away:
+            skip_round(state, out)
     # Computing the leader is expensive, so do it only if a slow one may be skipped, or to start the round's clock.
     may_skip = state.now < state.slow_leaders.until
     is_needed = may_skip or (state.tracked and state.waiting_since is None)
@@ -222,6 +237,7 @@ SPEC = EngineSpec(
     is_redundant=is_redundant,
     suspects_leaders=True,
     voted_position=lambda engine: voted_position(engine.state),
+    skips_away_members=True,
     signing={
         PROPOSAL_KIND: SigningRule(guarded=True),
         VOTE_KIND: SigningRule(guarded=True, raises_floor=0),

@@ -54,9 +54,12 @@ def take_tc(state: State, tc: TimeoutCertificate | None, out: list[EngineOutput]
     if tc.round < state.round:
         return
     blamed = leader(state) if tc.round == state.round else None
-    state.slow_leaders.on_timeout(blamed, state.now, state.waiting_since, was_skipped=state.is_skipping_leader)
+    is_away = blamed in state.away or state.given_up == tc.round
+    state.slow_leaders.on_timeout(
+        blamed, state.now, state.waiting_since, was_skipped=state.is_skipping_leader, is_away=is_away
+    )
     state.tc = tc
-    if state.is_skipping_leader:
+    if state.is_skipping_leader or is_away:
         state.skipped_rounds += 1
     else:
         state.failures += 1
@@ -124,6 +127,20 @@ def on_round_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     else:
         time_out(state, out)
     return out
+
+
+def skip_round(state: State, out: list[EngineOutput]) -> None:
+    """Time out at once if the leader is away, or too few voters are left; called after each step while a member is."""
+    # Members that are away and still connected may be needed for a chain. After n failed rounds, they get their time.
+    away = state.away if state.failures + state.skipped_rounds < state.quorum.members else state.stopped
+    if state.has_timed_out or not away:
+        return
+    # Members learn of a stop or a return at different times, so one of them may have given up the round alone.
+    gone = {member for member, one in enumerate(state.timeouts) if one is not None and one.round == state.round}
+    lacks_voters = bool(gone) and state.quorum.members - len(gone.union(away)) < state.quorum.quorum
+    if lacks_voters or (leader(state) in away and has_work(state) and not window_is_full(state)):
+        state.given_up = state.round
+        time_out(state, out)
 
 
 def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:

@@ -69,12 +69,21 @@ class SlowLeaderTracker:
         self.since, self._is_shorter = now, False
 
     def on_timeout(
-        self, leader: ReplicaIndex | None, now: int, waiting_since: int | None, *, was_skipped: bool = False
+        self,
+        leader: ReplicaIndex | None,
+        now: int,
+        waiting_since: int | None,
+        *,
+        was_skipped: bool = False,
+        is_away: bool = False,
     ) -> None:
-        """Judge the leader of a round that a quorum has timed out, if it is known; a skip does not prolong itself."""
+        """Judge the leader of a round that a quorum has timed out, if it is known; a skip does not prolong itself.
+
+        A leader that is away has not failed. Its delay still counts: it may have said so just before the timeout.
+        """
         since = self.since if self.since is not None else waiting_since
         if leader is not None and since is not None:
-            self._failed[leader] += 1
+            self._failed[leader] += not is_away
             self._charge(leader, now, now - since)
             if not was_skipped:
                 self._judge(leader, now, now - since)

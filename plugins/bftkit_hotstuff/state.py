@@ -146,8 +146,14 @@ class State:
     """The leader that was computed last, if it was known."""
     elected_for: tuple[bytes, int, int] = (b"", 0, 0)
     """The certified block, the round and the committed height for which it was computed."""
+    away: tuple[ReplicaIndex, ...] = ()
+    """Members that have said that they stop, and are not back."""
+    stopped: tuple[ReplicaIndex, ...] = ()
+    """Those of them that are not connected."""
+    given_up: int = 0
+    """The last round that timed out here at once, because members were away."""
     skipped_rounds: int = 0
-    """Rounds since the last commit that timed out early, because their leaders were slow before."""
+    """Rounds since the last commit that timed out early, because their leaders were away, or slow before."""
     waiting_since: int | None = None
     """When the round's timeout began to run; None while there is nothing to wait for."""
     retransmissions: int = 0

@@ -100,7 +100,7 @@ def send_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
     patience, now = state.slow_leaders, state.now
     # A late collector makes the author's round fail. The others then blame the author, and need its vote too.
     suspects = patience.is_skipped if node.block.author == state.own else patience.has_failed
-    if collector is None or suspects(collector, now) or suspects(node.block.author, now):
+    if collector is None or collector in state.away or suspects(collector, now) or suspects(node.block.author, now):
         out.append(Broadcast(vote))
     else:
         out.append(Send(collector, vote))

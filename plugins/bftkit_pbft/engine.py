@@ -13,6 +13,7 @@ from bftkit.core.inputs import (
     CheckpointStable,
     EngineInput,
     EpochEnded,
+    MembersAway,
     ReadIndexRequest,
     Received,
     SuspectLeader,
@@ -74,12 +75,14 @@ from bftkit_pbft.state import Slot, State
 from bftkit_pbft.validation import check, claims, commit_problem, lane_key, references
 from bftkit_pbft.view_change import (
     on_caught_up,
+    on_members_away,
     on_suspect,
     on_suspect_leader,
     on_view_change,
     on_view_change_copy,
     on_view_change_timeout,
     on_watch_timeout,
+    skip_view,
 )
 from bftkit_pbft.window import window_length
 
@@ -135,6 +138,7 @@ INPUT_HANDLERS: dict[type, Handler] = {
     ReadIndexRequest: on_nothing,
     TransferLeadership: on_nothing,
     SuspectLeader: on_suspect_leader,
+    MembersAway: on_members_away,
 }
 
 
@@ -158,6 +162,8 @@ class PbftEngine:
         state.now = event.now
         out = INPUT_HANDLERS[type(event)](state, event)
         arm_timers(state, out)
+        if state.away or not state.active:
+            skip_view(state, out)
         return out
 
     @property
@@ -208,6 +214,7 @@ SPEC = EngineSpec(
     is_redundant=is_redundant,
     suspects_leaders=True,
     voted_position=voted_position,
+    skips_away_members=True,
     signing={
         PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),
         COMMIT_KIND: SigningRule(guarded=True, raises_floor=0),

@@ -161,6 +161,12 @@ class State:
     """The VIEW-CHANGEs (V) that `new_view` names, as far as they are here."""
     candidates: dict[ReplicaIndex, PendingNewView] = field(default_factory=dict)
     """For each member, the latest NEW-VIEW from it that can't be verified yet."""
+    away: tuple[ReplicaIndex, ...] = ()
+    """Members that have said that they stop or cannot lead."""
+    unreachable: tuple[ReplicaIndex, ...] = ()
+    """Members without a connection to this one."""
+    skipped_view: int = -1
+    """The last view whose primary this replica has suspected without waiting for a timeout."""
     behind_reported: int = 0
     """Highest position for which this replica asked to catch up."""
     unsettled_since: int | None = None

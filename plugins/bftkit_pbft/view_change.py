@@ -1,7 +1,7 @@
 """View changes: suspecting the primary, leaving its view, and VIEW-CHANGE messages (PBFT §4.4, liveness §4.5.2)."""
 
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import CaughtUp, Received, SuspectLeader, TimerFired
+from bftkit.core.inputs import CaughtUp, MembersAway, Received, SuspectLeader, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, ReportEquivocation, Send
 from bftkit.core.votes import Evidence
 from bftkit_pbft.checkpointing import on_synced
@@ -57,6 +57,41 @@ def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
     return suspect_costly_primary(state) if is_primary else []
 
 
+def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
+    """Record which members are away, for `skip_view`. One that connects again gets the NEW-VIEW that it has missed."""
+    out: list[EngineOutput] = []
+    for member in event.away:
+        if member in state.unreachable and member not in event.unreachable and state.sealed is None:
+            send_new_view(state, member, out)
+    state.away, state.unreachable = event.away, event.unreachable
+    return out
+
+
+def skip_view(state: State, out: list[EngineOutput]) -> None:
+    """Suspect the primary at once if its view can decide nothing, and another view could.
+
+    Called after each step while a member is away or the view changes. The replica only suspects: a Byzantine
+    primary may tell a single backup that it is away, which would then wait alone in the next view.
+    """
+    if state.skipped_view == state.view or state.sealed is not None or state.own in state.away:
+        return
+    absent = {*state.away, *state.unreachable}
+    needed, present = state.quorum.quorum, state.quorum.members - len(absent)
+    if state.primary in state.away:
+        # It votes in the view change for as long as it is connected.
+        is_useless = present + (state.primary not in state.unreachable) >= needed
+    elif not state.active:
+        # As with the timer, a quorum must have left the views below (PBFT §4.5.2).
+        is_useless = state.primary in absent and VIEW_CHANGE in state.armed
+    else:
+        # A member that has left the view alone is needed once another one stops.
+        left = sum(view > state.view and member not in absent for member, view in enumerate(highest_views(state)))
+        is_useless = present - left < needed <= present
+    if is_useless:
+        state.skipped_view = state.view
+        out.append(Broadcast(Suspect(state.view)))
+
+
 def on_suspect(state: State, event: Received) -> list[EngineOutput]:
     """Record that a member suspects the primary; it counts for one view timeout."""
     out: list[EngineOutput] = []
@@ -74,8 +109,6 @@ def on_suspect(state: State, event: Received) -> list[EngineOutput]:
 
 def follow_suspicion(state: State, out: list[EngineOutput]) -> None:
     """Leave the view if f + 1 members suspect its primary or have left it: one of them is correct."""
-    if not state.active:
-        return
     fresh = state.now - state.options.view_timeout_ms
     against = sum(
         1
@@ -122,7 +155,8 @@ def leave_view(state: State, view: int, out: list[EngineOutput]) -> None:
     """Leave all views below this one for good, and broadcast a VIEW-CHANGE (PBFT §4.4)."""
     if state.sealed is not None:
         return
-    if not state.committed_in_view:
+    # A primary that is away says nothing about how long messages take.
+    if not state.committed_in_view and state.skipped_view != state.view and state.primary not in state.away:
         state.view_timer.failed()
     state.view, state.active, state.committed_in_view = view, False, False
     state.unheard_since = None

@@ -212,7 +212,7 @@ async def test_unreadable_answers_do_not_end_a_dry_run():
     answers.append(AdminResponse(0, refusal=Reason.invalid("no")))
 
     class ByzantineReplicas:
-        async def ask(self, *question: object, timeout: float) -> dict[str, AdminResponse]:
+        async def ask(self, *question: object, timeout: float, by_all: bool = True) -> dict[str, AdminResponse]:
             return {f"n{index}": answer for index, answer in enumerate(answers)}
 
     operator = Operator(ByzantineReplicas(), PBFT)  # type: ignore[arg-type]

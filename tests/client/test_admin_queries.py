@@ -271,6 +271,7 @@ def test_a_member_cannot_report_in_the_name_of_another():
         ("connecting", True, 60, None),
         ("hung", True, 0.5, STILL_HEARD),
         ("hung", False, math.inf, NO_ANSWER.text),
+        ("hung", "at first", math.inf, NO_ANSWER.text),
     ],
 )
 async def test_the_status_waits_for_a_replica_that_the_others_hear(monkeypatch, n3, is_heard, timeout, error):
@@ -281,7 +282,9 @@ async def test_the_status_waits_for_a_replica_that_the_others_hear(monkeypatch, 
     async def answer(index, request):
         if index == 3:
             await anyio.sleep(math.inf if n3 == "hung" else 0.1)
-        status = replica(names[index], silent_peers=() if is_heard else ("n3",))
+        status = replica(
+            names[index], silent_peers=() if is_heard is True or (is_heard and request.id == 1) else ("n3",)
+        )
         queries.on_answer(index, AdminResponse(request.id, msgspec.json.encode(status)))
 
     def send(index, request):
@@ -298,3 +301,20 @@ async def test_the_status_waits_for_a_replica_that_the_others_hear(monkeypatch, 
         )
         tasks.cancel_scope.cancel()
     assert statuses[3] == (replica("n3") if error is None else SilentNode("n3", error, Silence.NO_ANSWER))
+
+
+async def test_only_the_first_request_waits_for_a_replica_that_has_become_silent(monkeypatch):
+    queries = AdminQueries(Quorum.of(FaultModel.BYZANTINE, 4), ("n0", "n1", "n2", "n3"))
+
+    async def answer(index, request):
+        queries.on_answer(index, AdminResponse(request.id))
+
+    def send(index, request):
+        if index != 3:
+            tasks.start_soon(answer, index, request)
+        return True
+
+    async with anyio.create_task_group() as tasks:
+        for patience_s in (0.01, math.inf):
+            monkeypatch.setattr(admin_queries, "LAST_REPLIES_S", patience_s)
+            assert (await queries.ask_all(GetStatus(), send, math.inf))[3] is None

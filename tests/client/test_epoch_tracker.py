@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
+import anyio
 import msgspec
 import pytest
 from hypothesis import given
@@ -167,3 +169,13 @@ def test_every_member_has_one_index_and_keeps_it_if_possible(epochs):
         for index, member in enumerate(before[: len(members_by_index)]):
             if member in members_by_index:
                 assert members_by_index[index] == member
+
+
+@pytest.mark.parametrize("engines", [("raft",), ("pbft",)])
+def test_opening_waits_for_no_member_beyond_a_quorum(monkeypatch, engines):
+    monkeypatch.setattr(epoch_tracker, "SETTLE_S", math.inf)
+    monkeypatch.setattr(epoch_tracker, "LAST_REPLIES_S", math.inf)
+    tracker, links, _ = connected(*engines)
+    for member in range(3):
+        tracker.on_history(member, history(len(links), links))
+    anyio.run(partial(tracker.wait_until_known, by_all=False))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+from random import Random
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,7 +12,9 @@ from bftkit.client.retry_policy import (
     AVOIDED_MS,
     COMMAND_HEADER_BYTES,
     ENVELOPE_BYTES,
+    SAMPLES,
     AvoidedReplicas,
+    ContactTrials,
     ReplicaSelector,
     RetransmissionTimer,
     SessionPolicy,
@@ -85,3 +90,48 @@ def test_all_sessions_of_a_client_avoid_a_silent_replica_for_a_while():
     assert contacts() == [0, 1, 2, 3]
     sessions[2].avoid(range(4), 0)
     assert contacts() == [0, 1, 2, 3], "if all are silent, the load stays spread"
+
+
+def contacts_over(seconds: int, latency_ms, unavailable=()) -> list[int]:
+    """Return the replica of each request of a caller that pauses for 10 ms; `latency_ms` takes replica and time."""
+    replicas = ReplicaSelector(0, AvoidedReplicas(unavailable=set(unavailable)))
+    replicas.reachable = set(range(4))
+    trials, now, used = ContactTrials(replicas), 0, []
+    while now < 1_000 * seconds:
+        used.append(replicas.first(lambda replica: True))
+        took_ms = latency_ms(used[-1], now)
+        now += took_ms + 10
+        trials.record_latency(used[-1], took_ms, now)
+    return used
+
+
+def test_a_prompt_contact_is_never_left():
+    assert set(contacts_over(100, lambda replica, now: 1 if replica else 15)) == {0}
+
+
+def test_a_slow_contact_is_left_and_tried_again_ever_more_rarely():
+    used = contacts_over(300, lambda replica, now: 4 if replica else 100)
+    stays = [len(list(stay)) for replica, stay in groupby(used) if replica == 0]
+    assert stays[0] <= 12
+    assert 2 <= len(stays) <= 10
+    assert set(stays[1:]) == {SAMPLES}
+
+
+def test_a_session_returns_to_a_contact_that_has_recovered():
+    used = contacts_over(30, lambda replica, now: 100 if replica == 0 and now < 10_000 else 4)
+    assert 1 in used
+    assert set(used[-500:]) == {0}
+
+
+def test_the_fast_replica_is_found_behind_slow_and_unavailable_ones():
+    used = contacts_over(10, lambda replica, now: 4 if replica == 3 else 100, unavailable=[0])
+    assert 0 not in used
+    assert used.count(3) > 0.8 * len(used)
+
+
+def test_a_session_keeps_its_contact_where_all_replicas_are_equally_slow():
+    random = Random(1)
+    used = contacts_over(600, lambda replica, now: random.randrange(50, 150))
+    stays = [len(list(stay)) for replica, stay in groupby(used) if replica != 0]
+    assert len(stays) <= 16
+    assert max(stays) == SAMPLES

@@ -91,6 +91,8 @@ async def test_a_member_that_returns_gets_nothing_until_it_says_that_it_is_avail
     rig.client.on_up(0)
     assert await rig.contacts() == [1, 1]
     assert rig.announce(0, is_available=True) == []
+    rig.answer(1)
+    rig.answer(2)
     assert await rig.contacts() == [0, 0]
 
 
@@ -142,9 +144,19 @@ async def test_a_command_to_the_leader_does_not_overtake_those_under_way():
     rig.open_session()
     assert rig.command(is_answered=False) == [0]
     rig.claim(2, leads=True)
-    assert rig.command() == [0]
+    assert rig.command(is_answered=False) == []
     rig.answer(1)
-    assert rig.command() == [2]
+    assert rig.connector.receivers == [2], "so also a client that always has commands under way gets there"
+
+
+async def test_commands_are_sent_again_when_one_reply_no_longer_suffices():
+    """The other members may have executed them already, without a reply."""
+    rig = Rig(FaultModel.CRASH)
+    rig.open_session()
+    rig.client._use_quorum(Quorum.of(FaultModel.CRASH, 4))
+    assert rig.command(is_answered=False) == [0]
+    rig.client._use_quorum(Quorum.of(FaultModel.BYZANTINE, 4))
+    assert rig.connector.receivers == [0, 0]
 
 
 async def test_a_member_of_a_byzantine_group_cannot_draw_clients_to_itself():

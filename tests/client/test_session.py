@@ -460,3 +460,17 @@ def test_slow_requests_are_not_retransmitted_and_lost_ones_are():
     for passing, again in ((500, []), (1_600, [lost.data])):  # replies take two seconds now, but not four
         world.tick(passing)
         assert [send.data for send in world.sent[sent:]] == again
+
+
+def test_a_contact_that_works_through_a_queue_is_not_taken_for_silent():
+    world = opened(policy=SessionPolicy(run_commands=1, longest_retry_ms=2_000))
+    world.silent = {0, 1, 2, 3}
+    world.session.submit([b"first", b"second"])
+    world.flush()
+    world.tick(1_900)
+    for replica in (1, 2):
+        reply_to(world, replica, Reply(world.session.id, 1, 1, 2, (b"",)))
+    world.sent.clear()
+    while not world.sent:
+        world.tick(100)
+    assert world.session.replicas.is_usable(0)

@@ -1,12 +1,13 @@
-"""Leadership transfer: when a member tries it, whom it chooses, and that it always ends."""
+"""Handover: when a member tries it, whom it chooses, and that it always ends."""
 
 import pytest
 
 from bftkit.core.inputs import TransferLeadership
-from bftkit.member.effects import HandedOver, Sampled
-from bftkit.member.handover import CHECK_INTERVAL_MS, TRANSFER_TIMEOUT_MS
+from bftkit.execution.requests import Reply
+from bftkit.member.effects import Announce, HandedOver, Sampled
+from bftkit.member.handover import CHECK_INTERVAL_MS, STOPPING, TRANSFER_TIMEOUT_MS
 from bftkit.replica.messages import PeerStatus
-from tests.member.parts import Driven, Group, only
+from tests.member.parts import Driven, Group, command, only
 
 
 def settled(engine: str = "raft", size: int = 3) -> tuple[Group, Driven, list[int]]:
@@ -28,9 +29,9 @@ def test_another_member_leads_after_one_election():
     assert {(one.engine.view, one.engine.status().leader) for one in group.members} == {(term + 1, *targets(leader))}
 
 
-@pytest.mark.parametrize("why", ["a follower", "an engine without transfers", "no quorum"])
+@pytest.mark.parametrize("why", ["a follower", "no quorum"])
 def test_no_transfer_is_tried_by(why):
-    group, driven, others = settled("pbft", 4) if why == "an engine without transfers" else settled()
+    group, driven, others = settled()
     if why == "a follower":
         driven = group.members[others[0]]
     for peer in others if why == "no quorum" else ():
@@ -66,3 +67,77 @@ def test_a_leader_gives_way_only_if_its_disk_hangs_or_another_is_half_a_window_a
     assert leader.now > CHECK_INTERVAL_MS
     leader.turn(Sampled("", disk_hangs))
     assert bool(targets(leader)) == gives_way
+
+
+def views(group: Group) -> set[int]:
+    return {driven.engine.view for driven in group.members}
+
+
+def test_a_primary_that_stops_is_replaced_at_once():
+    group, primary, _ = settled("pbft", 4)
+    primary.member.hand_over()
+    group.settle()
+    assert views(group) == {1}
+    assert Announce(STOPPING) in primary.of(Announce)
+    group.run_until(lambda: primary.of(HandedOver), primary.now + TRANSFER_TIMEOUT_MS)
+    assert views(group) == {1}
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+@pytest.mark.parametrize("deaf", [1, 2])
+def test_a_member_stops_once_enough_others_know_of_it(engine, deaf):
+    group, _, others = settled(engine, 4)
+    stopping, began = group.members[others[0]], group.leader.now
+    group.cut = {(stopping.settings.name, f"n{peer}") for peer in others[1:][:deaf]}
+    stopping.member.hand_over()
+    group.run_until(lambda: stopping.of(HandedOver))
+    assert (stopping.now - began >= TRANSFER_TIMEOUT_MS) == (deaf == 2)
+
+
+def test_a_member_answers_the_requests_that_it_has_taken_before_it_stops():
+    group, _, others = settled()
+    follower = group.members[others[0]]
+    session, line = group.open_session(follower, bytes(16)), follower.connect()
+    follower.send(line, command(follower.member.requests.domain, session, 1))
+    follower.turn()
+    follower.member.hand_over()
+    assert not only(HandedOver, follower.turn())
+    group.run_until(lambda: follower.of(HandedOver))
+    assert only(Reply, line.replies)
+
+
+def test_a_member_is_back_once_it_has_caught_up():
+    group, watcher, _ = settled("hotstuff", 4)
+    group.open_session(watcher, bytes(16))
+    peer, position = watcher.settings.other_members[0], watcher.replica.commits.position
+    for status, is_away in (
+        (PeerStatus(position, 0, 0, is_away=True), True),
+        (PeerStatus(position - 1, 0, 0), True),
+        (PeerStatus(position, 0, 0), False),
+    ):
+        watcher.hear(peer, status)
+        assert (peer in watcher.engine.state.away) == is_away
+
+
+def test_one_byzantine_member_cannot_make_a_primary_give_way():
+    for claimants in (1, 2):
+        _, primary, others = settled("pbft", 4)
+        for peer in others[:claimants]:
+            primary.replica.peers.status[peer] = PeerStatus(10**6, 10**6, 10**6)
+        primary.turn(Sampled())
+        assert primary.replica.peers.is_away == (claimants == 2)
+
+
+def test_a_primary_whose_disk_hangs_gives_way_once_and_stays_a_member():
+    group, primary, _ = settled("pbft", 4)
+    primary.member.done(Sampled("", disk_hangs=True))
+    group.wait(2 * TRANSFER_TIMEOUT_MS)
+    assert views(group) == {1}
+    assert not any(driven.engine.state.away for driven in group.members)
+    assert not primary.of(HandedOver)
+
+
+def test_slow_members_are_left_to_an_engine_whose_leaders_take_turns():
+    _, leader, _ = settled("hotstuff", 4)
+    leader.turn(Sampled("", disk_hangs=True))
+    assert not leader.replica.peers.is_away

@@ -134,14 +134,14 @@ class Operator:
 
     # -- what the replicas report -----------------------------------------------------------------
 
-    async def refresh(self) -> dict[str, EpochHistory]:
+    async def refresh(self, *, by_all: bool = False) -> dict[str, EpochHistory]:
         """Fetch the epochs that are new, verify them, and return the replicas' answers by name.
 
-        Raises NotReady if no replica answers.
+        With `by_all`, replicas that are still connecting get a moment for that. Raises NotReady if no replica answers.
         """
         while True:
             known = self.genesis.config.epoch
-            answers = await self._replicas.ask(GetEpochs(known), timeout=ANSWER_S)
+            answers = await self._replicas.ask(GetEpochs(known), timeout=ANSWER_S, by_all=by_all)
             histories = dict(_readable(answers))
             if not histories:
                 reasons = "; ".join(
@@ -192,7 +192,7 @@ class Operator:
 
     async def _is_over(self, change: bytes) -> bool:
         """Return whether a correct replica reports that the change with this digest cannot begin any more."""
-        answers = await self._replicas.ask(IsChangeClosed(change), timeout=ANSWER_S)
+        answers = await self._replicas.ask(IsChangeClosed(change), timeout=ANSWER_S, by_all=False)
         reports = [read_answer(answer, bool)[0] for answer in answers.values()]
         return reports.count(True) >= self.genesis.config.membership().quorum.weak
 
@@ -429,7 +429,7 @@ class Operator:
         """
         # Before the request is sent: a replica may accept it and then disconnect.
         reached = self._replicas.connected_names()
-        answers = await self._replicas.ask(SubmitChange(command), timeout=ANSWER_S)
+        answers = await self._replicas.ask(SubmitChange(command), timeout=ANSWER_S, by_all=False)
         refusals = [answer.refusal.text for answer in answers.values() if answer.refusal is not None]
         if len(refusals) == len(answers):
             reasons = "; ".join(dict.fromkeys(refusals))

@@ -20,6 +20,7 @@ from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.ordered_reads import ClientReads
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt
+from bftkit.errors import NotReady
 from bftkit.execution.command_proof import CommandProof
 from bftkit.execution.requests import Reason, RefusalCode
 from bftkit.observability.causes import Survey
@@ -79,21 +80,37 @@ class ClientAdmin:
     async def status(self, *, timeout: float = 2.0) -> list[NodeStatus | SilentNode]:
         """Return the status of every replica; a `SilentNode` for each that does not answer in time.
 
-        A replica that the others hear gets all of `timeout` seconds; one that they miss too delays the result little.
+        A replica gets up to `timeout` seconds for as long as the others hear it. One that they miss too delays the
+        result little: it may be stalled, and about to say why.
         """
         self._require_open()
         await self._epochs.wait_until_known()
         deadline = anyio.current_time() + timeout
-        answers = await self.ask(GetStatus(), timeout=timeout)
-        first = Survey(status_reports(answers))
-        if late := [each.id for each in first.silent if each.id in first.heard and each.cause is Silence.NO_ANSWER]:
-            answers |= await self.ask_patiently(late, GetStatus(), deadline)
-            # What the others have said about those replicas is old by now.
-            answers |= await self._ask_some([each.id for each in first.answering], GetStatus(), LAST_REPLIES_S)
+        answers = await self.ask(GetStatus(), timeout=timeout, by_all=False)
+        await self._await_busy(answers, deadline)
         reports = status_reports(answers)
-        last = Survey(reports)
-        busy = {each.id for each in last.silent if each.id in last.heard and each.cause is Silence.NO_ANSWER}
+        busy = _busy(answers)
         return [SilentNode(each.id, STILL_HEARD, Silence.NO_ANSWER) if each.id in busy else each for each in reports]
+
+    async def _await_busy(self, answers: dict[str, AdminResponse], deadline: float) -> None:
+        """Add the statuses of the replicas that the others hear; ask those again and again whether they still do."""
+
+        async def ask(name: str) -> None:
+            with suppress(NotReady):  # the client is closed: raised below, outside the task group
+                answers.update(await self.ask_patiently((name,), GetStatus(), deadline))
+            if not _busy(answers):
+                tasks.cancel_scope.cancel()
+
+        others = [name for name, answer in answers.items() if answer.refusal is None]
+        async with anyio.create_task_group() as tasks:
+            for name in _busy(answers):
+                tasks.start_soon(ask, name)
+            with suppress(NotReady):
+                while _busy(answers) and (left_s := deadline - anyio.current_time()) > 0:
+                    await anyio.sleep(min(LAST_REPLIES_S, left_s))
+                    answers.update(await self._ask_some(others, GetStatus(), LAST_REPLIES_S))
+            tasks.cancel_scope.cancel()
+        self._require_open()
 
     async def explain(self, *, timeout: float = 2.0, expected: Collection[str] = ()) -> dict[str, list[str]]:
         """Return, by name, what each replica waits for, in sentences; `expected` is as for `ask`."""
@@ -126,17 +143,22 @@ class ClientAdmin:
 
     async def ask_one(self, name: str, operation: AdminOperation, *, timeout: float) -> AdminResponse | None:
         """Send an `AdminRequest` to one replica; return None if it does not respond within `timeout` seconds."""
+        self._require_open()
+        if name not in self.connected_names():
+            await self._epochs.wait_until_known()
         return (await self._ask_some((name,), operation, timeout)).get(name)
 
     async def ask(
-        self, operation: AdminOperation, *, timeout: float = 2.0, expected: Collection[str] = ()
+        self, operation: AdminOperation, *, timeout: float = 2.0, expected: Collection[str] = (), by_all: bool = True
     ) -> dict[str, AdminResponse]:
         """Send an `AdminRequest` to every replica; return the responses by name, also a failed one for each timeout.
 
         Once a quorum has responded, the others get little more time. The replicas named in `expected` get all of
-        `timeout` seconds, and may get the request twice.
+        `timeout` seconds, and may get the request twice. Without `by_all`, others get no time to connect.
         """
         self._require_open()
+        if by_all and not expected:
+            await self._epochs.wait_until_known()
         deadline = anyio.current_time() + timeout
         responses = await self._queries.ask_all(operation, self._send, timeout)
         answers = {name: each or self._failed(name) for name, each in zip(self.names, responses, strict=True)}
@@ -196,6 +218,12 @@ def status_reports(answers: Mapping[str, AdminResponse]) -> list[NodeStatus | Si
             report, problem = None, "its status has the name of another member"
         reports.append(_silent_node(name, problem, answer) if report is None else report)
     return reports
+
+
+def _busy(answers: Mapping[str, AdminResponse]) -> list[str]:
+    """List the replicas without an answer to `GetStatus` that the others hear."""
+    survey = Survey(status_reports(answers))
+    return [each.id for each in survey.silent if each.id in survey.heard and each.cause is Silence.NO_ANSWER]
 
 
 def _silent_node(name: str, problem: str, answer: AdminResponse) -> SilentNode:

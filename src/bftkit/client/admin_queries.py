@@ -61,6 +61,8 @@ class AdminQueries:
         self.names = names
         """Names of the members, by index; the client replaces them too."""
         self._pending: dict[int, _PendingQuery] = {}
+        self._silent: set[int] = set()
+        """Replicas for which `ask_all` has waited in vain, and that have not responded to anything since."""
         self._last_number = 0
         self._closed = False
         self._clock = SystemClock()
@@ -69,6 +71,7 @@ class AdminQueries:
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
         """Store the first response of a replica to a request; ignore further ones."""
+        self._silent.discard(replica)
         query = self._pending.get(answer.id)
         if query is None or replica not in query.missing:
             return
@@ -82,6 +85,7 @@ class AdminQueries:
 
     def on_down(self, replica: int) -> None:
         """Stop waiting for a replica that became unreachable."""
+        self._silent.discard(replica)
         for query in self._pending.values():
             query.missing.discard(replica)
             query.notify()
@@ -114,19 +118,23 @@ class AdminQueries:
         """Query all replicas and return their responses by index; None for each that did not respond in time.
 
         Once a quorum has responded, the others get three times as long as that took: one frozen replica must not delay
-        what all others say.
+        what all others say. Later calls give it no more time, until it responds again.
         """
         number, query = self._send_to_all(operation, send)
         began, has_quorum = anyio.current_time(), False
         try:
             with anyio.move_on_after(timeout) as scope:
                 while query.missing:
+                    if len(query.responses) >= self.quorum.quorum and query.missing <= self._silent:
+                        break
                     if not has_quorum and len(query.responses) >= self.quorum.quorum:
                         has_quorum, now = True, anyio.current_time()
                         scope.deadline = min(scope.deadline, now + max(LAST_REPLIES_S, 3 * (now - began)))
                     await query.changed.wait()
         finally:
             del self._pending[number]
+        if has_quorum:
+            self._silent |= query.missing
         return [query.responses.get(replica) for replica in range(self.quorum.members)]
 
     async def equal_reply(
@@ -174,7 +182,7 @@ class AdminQueries:
         Only for groups in which a single reply suffices: return None once `is_valid` says that this has ended.
         """
         number, query = self._open()
-        refusals = 0
+        turns = 0
         in_turn = ((self._preferred + step) % self.quorum.members for step in range(self.quorum.members))
         self._preferred = min(in_turn, key=lambda replica: replica in self._unavailable)
         try:
@@ -183,20 +191,20 @@ class AdminQueries:
                 # After a round through all members, a slow replica may still have the request: do not repeat it.
                 if replica not in query.missing and send(replica, AdminRequest(number, operation)):
                     query.missing.add(replica)
-                # Without an open request no response can come, so try the next replica soon.
-                with anyio.move_on_after(NEXT_REPLICA_S if query.missing else RETRY_S) as query.patience:
-                    while not query.responses:
-                        await query.changed.wait()
+                if replica in query.missing:
+                    with anyio.move_on_after(NEXT_REPLICA_S) as query.patience:
+                        while replica in query.missing and not query.responses:
+                            await query.changed.wait()
                 for other, response in query.responses.items():
                     if response.is_final and other not in self._outdated and is_valid():
                         return response
                     if response.refusal is not None:
                         on_refusal(response.refusal)
-                refusals += len(query.responses)
-                if query.responses and refusals % self.quorum.members == 0:
+                query.responses.clear()
+                turns += 1
+                if turns % self.quorum.members == 0:
                     # Every reachable replica has refused, and would do so again at once.
                     await anyio.sleep(RETRY_S)
-                query.responses.clear()
                 self._preferred = (replica + 1) % self.quorum.members
         finally:
             del self._pending[number]

@@ -55,7 +55,10 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     quorum: opening waits until each replica was tried.
     """
     contact: int = 0
-    """Index of the replica that the first session prefers. With Raft, an only session prefers the leader instead."""
+    """Index of the replica that the first session prefers. With Raft, an only session prefers the leader instead.
+
+    A session leaves that replica while it is much slower than another one.
+    """
     limits: Limits = Limits()
     """The limits of the cluster's first epoch. A client with a genesis follows those of later epochs."""
     max_pending_bytes: int = 64 * 1024 * 1024

@@ -222,15 +222,17 @@ class EpochTracker:
             or not self._unconfirmed() - self._unresponsive
         )
 
-    async def wait_until_known(self) -> None:
+    async def wait_until_known(self, *, by_all: bool = True) -> None:
         """Wait up to `SETTLE_S` until every member has confirmed the epoch or is known to be unreachable.
 
         Once a quorum has confirmed it, the others get `LAST_REPLIES_S`. Members for which this or a read has waited in
-        vain are not waited for again.
+        vain are not waited for again. Without `by_all`, it ends as soon as further members would change no threshold.
         """
         with anyio.move_on_after(SETTLE_S) as scope:
             while self._newest is not None and self._unconfirmed() - self._unresponsive:
                 if len(self._confirmed) >= self.quorum.quorum:
+                    if not by_all and (self._was_byzantine or self.quorum.weak == 1):
+                        return
                     scope.deadline = min(scope.deadline, anyio.current_time() + LAST_REPLIES_S)
                 await self._changed.wait()
         if scope.cancelled_caught:

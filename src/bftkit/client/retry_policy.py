@@ -1,6 +1,7 @@
 """Retry policy of a client session: delays, back-off, bounds, and which replica a request is sent to."""
 
-from collections.abc import Callable, Container, Iterable
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Sequence
 
 import msgspec
 
@@ -19,6 +20,17 @@ AVOIDED_MS = 60_000
 """How long a client avoids a replica that has kept a request without an answer."""
 AVOIDED_AT_OPENING_MS = 5_000
 """The same for the request that opens a session. Its timeout is short, and a correct replica may miss it."""
+
+PROMPT_MS = 20
+"""A replica through which requests take no longer is never slow."""
+TIMES_AS_SLOW = 3
+"""A session leaves a replica through which requests take more than so many times as long as through another one."""
+TIMES_TO_RETURN = 2
+"""It returns to its own contact once requests take at most so many times as long there."""
+SAMPLES = 5
+"""Successive requests whose median is the latency of a replica."""
+FIRST_TRIAL_MS = 1_000
+"""Pause before a session tries another replica; doubled after each trial, up to `AVOIDED_MS`."""
 
 _MOST_DOUBLINGS = 16
 """Bounds the shift in `reopening_pause_ms`; every policy reaches its longest pause earlier."""
@@ -106,13 +118,17 @@ class ReplicaSelector:
             return preferred
         return next(filter(is_suitable, sorted(self.reachable, key=rank)), None)
 
+    def is_usable(self, replica: int) -> bool:
+        """Return whether a replica is reachable, and not avoided."""
+        avoided = self._avoided
+        return replica in self.reachable and replica not in avoided.silent and replica not in avoided.unavailable
+
     def diverted_to(self) -> int | None:
         """Return the replica that gets new requests in place of the preferred one; None if there is none."""
-        avoided, preferred = self._avoided, self.preferred
-        if preferred in self.reachable and preferred not in avoided.silent and preferred not in avoided.unavailable:
+        if self.is_usable(self.preferred):
             return None
         contact = self.first(lambda replica: True)
-        return None if contact == preferred else contact
+        return None if contact == self.preferred else contact
 
     def substitute(self, holders: set[int], refusers: Container[int]) -> tuple[int, ...]:
         """Return an available replica, if there is one, for a request that only unavailable ones hold."""
@@ -133,6 +149,74 @@ class ReplicaSelector:
         for replica in silent:
             until = now + (AVOIDED_AT_OPENING_MS if is_opening else AVOIDED_MS)
             avoided[replica] = max(until, avoided.get(replica, 0))
+
+
+class ContactTrials:
+    """Moves a session's preference away from a replica that is much slower than another one, and back.
+
+    A session sees only the latency through the replica that it uses. So it tries another one for a few requests, while
+    its own is not prompt or not its contact. The pauses between trials grow, which bounds their cost.
+    """
+
+    def __init__(self, replicas: ReplicaSelector) -> None:
+        self._replicas = replicas
+        self.contact: int = replicas.preferred
+        """The replica that the session prefers unless it is slow."""
+        self._samples: deque[int] = deque(maxlen=SAMPLES)
+        self._measured, self._since = -1, 0
+        """The replica that the samples are of, and when the first one was taken."""
+        self._before: int | None = None
+        """During a trial, the replica that was preferred before."""
+        self._usual_ms = 0
+        """The latency without a trial, as of the last one."""
+        self._tried = self.contact
+        self._pause_ms = FIRST_TRIAL_MS
+
+    def prefer(self, contact: int) -> None:
+        """Begin anew with another contact."""
+        if contact != self.contact:
+            self.contact = self._replicas.preferred = contact
+            self._before, self._pause_ms = None, FIRST_TRIAL_MS
+
+    def record_latency(self, replica: int, latency_ms: int, now: int) -> None:
+        """Add a measurement of the replica that gets the session's requests; this may change the preferred one."""
+        samples, replicas = self._samples, self._replicas
+        if replica != self._measured:
+            self._measured, self._since = replica, now
+            samples.clear()
+        samples.append(latency_ms)
+        if self._before is not None and not replicas.is_usable(replicas.preferred):
+            replicas.preferred, self._before = self._before, None
+        is_content = self._before is None and latency_ms <= PROMPT_MS and replicas.preferred == self.contact
+        if is_content or len(samples) < SAMPLES:
+            return
+        median_ms, passed_ms = sorted(samples)[SAMPLES // 2], now - self._since
+        if self._before is None:
+            # The last trial says nothing about a replica that has become much slower since.
+            is_worse = median_ms > max(PROMPT_MS, TIMES_AS_SLOW * self._usual_ms)
+            if passed_ms >= (FIRST_TRIAL_MS if is_worse else self._pause_ms):
+                self._begin_trial(median_ms, now)
+        # The first requests find no queue of this session, so they are faster at any replica.
+        elif replica == replicas.preferred and (passed_ms >= self._usual_ms or median_ms > self._usual_ms):
+            self._end_trial(self._before, median_ms)
+
+    def _begin_trial(self, usual_ms: int, now: int) -> None:
+        replicas = self._replicas
+        wanted: Sequence[int] = sorted(replicas.reachable) if usual_ms > PROMPT_MS else (self.contact,)
+        others = [replica for replica in wanted if replica != self._measured and replicas.is_usable(replica)]
+        if others:
+            self._tried = min(others, key=lambda replica: (replica <= self._tried, replica))
+            self._before, replicas.preferred = replicas.preferred, self._tried
+            self._usual_ms, self._since = usual_ms, now
+
+    def _end_trial(self, before: int, tried_ms: int) -> None:
+        self._before, self._pause_ms = None, min(2 * self._pause_ms, AVOIDED_MS)
+        if self._tried == self.contact and tried_ms <= max(PROMPT_MS, TIMES_TO_RETURN * self._usual_ms):
+            self._usual_ms = tried_ms
+        elif TIMES_AS_SLOW * tried_ms < self._usual_ms:
+            self._usual_ms, self._pause_ms = tried_ms, 2 * FIRST_TRIAL_MS
+        else:
+            self._replicas.preferred = before
 
 
 def pause_after_refusals_ms(refusals: Iterable[Busy], quorum: Quorum, longest_ms: int) -> int:

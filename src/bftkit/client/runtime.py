@@ -131,7 +131,7 @@ class ClientRuntime:
             tasks.start_soon(self._epochs.poll, self._send_query)
             await self._opened.wait()
             if not self._sessions:
-                await self._epochs.wait_until_known()
+                await self._epochs.wait_until_known(by_all=False)
         if self._opened.is_set() if self._sessions else self._replicas.connected:
             return ""
         within = "" if self._opened.is_set() else f" within {self._settings.open_timeout_s:g} s"
@@ -334,6 +334,9 @@ class ClientRuntime:
         self._ordered.quorum = self._queries.quorum = quorum
         for replica in sorted(self._replicas.connected) if needs_others else ():
             self._listen(replica)
+        if needs_others and quorum.weak > 1:
+            # Until now only the replica that took a request has answered it.
+            self._send_open(self._sessions.send_again(self._clock.now_ms()))
 
     def listen_to_all(self) -> None:
         """Have the replicas send the replies of all clients with this key: this one uses an earlier one's session."""

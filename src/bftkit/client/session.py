@@ -20,7 +20,13 @@ from bftkit.client import retry_policy
 from bftkit.client.receipt import CommandId
 from bftkit.client.replies import ReplyHead, SessionReply, results_of
 from bftkit.client.reply_quorum import has_refusal_quorum, has_reply_quorum, refusal_reason, reply_digest
-from bftkit.client.retry_policy import AvoidedReplicas, ReplicaSelector, RetransmissionTimer, SessionPolicy
+from bftkit.client.retry_policy import (
+    AvoidedReplicas,
+    ContactTrials,
+    ReplicaSelector,
+    RetransmissionTimer,
+    SessionPolicy,
+)
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.execution.requests import (
@@ -193,6 +199,11 @@ class RequestSender(ABC, Generic[R]):
         moves = ((each, self.replicas.substitute(each.sent_to, each.refusals)) for each in self._open_requests())
         return [send for request, contact in moves if contact for send in self._send(request, contact, now)]
 
+    def send_again(self, now: int) -> list[Transmit]:
+        """Send all requests again to the replicas that have them: their replies may have been too few."""
+        held = ((each, tuple(sorted(each.sent_to))) for each in self._open_requests() if each.sent_to)
+        return [send for request, holders in held for send in self._send(request, holders, now)]
+
     def discard_replies(self, replica: int) -> None:
         """Discard all replies of a replica: another member has its index now."""
         for request in self._open_requests():
@@ -262,8 +273,12 @@ class ClientSession(RequestSender[CommandRun]):
         self._domain = domain
         self._policy = policy or SessionPolicy()
         self._timer = RetransmissionTimer(self._policy)
-        self.contact: int = self.replicas.preferred
-        """The replica to prefer. A change takes effect when no run is in flight, so that none overtakes another."""
+        self.trials: ContactTrials = ContactTrials(self.replicas)
+        """Chooses the preferred replica."""
+        self._route = self.replicas.preferred
+        """The replica that the newest run went to first."""
+        self._served = (0, 0)
+        """First sequence and time of the last run that was executed."""
         self._opens_at = opens_at
         self._next_sequence = 1
         self._queue: list[CommandRun] = []
@@ -288,6 +303,11 @@ class ClientSession(RequestSender[CommandRun]):
     def open_runs(self) -> int:
         """Return the number of runs that have no outcome."""
         return len(self._runs) + len(self._queue)
+
+    @property
+    def unsigned_runs(self) -> int:
+        """Return the number of runs that wait to be sent."""
+        return len(self._queue)
 
     @property
     def pending(self) -> bool:
@@ -364,11 +384,10 @@ class ClientSession(RequestSender[CommandRun]):
         """Sign the queued runs, as far as the window allows, and return what to send."""
         if not self.is_open or self.lost or not self.replicas.reachable:
             return []
-        if not self._runs:
-            self.replicas.preferred = self.contact
         sends: list[Transmit] = self._resume(now) if self._deferred else []
-        if self._deferred:
-            return sends  # replicas would defer later runs too
+        # Replicas would defer later runs too.
+        if self._deferred or not self._queue or (self._runs and self._is_moving()):
+            return sends
         # Replicas refuse sequences beyond the window for good, so later runs wait until earlier ones are acknowledged.
         while self._queue and self._queue[0].last <= self.acknowledged + self._policy.window:
             run = self._queue.pop(0)
@@ -387,11 +406,18 @@ class ClientSession(RequestSender[CommandRun]):
             first = self._runs[first].last + 1
         return sends
 
+    def _is_moving(self) -> bool:
+        """Return whether new runs would go to another replica than those in flight, and so could overtake them."""
+        replicas = self.replicas
+        # The runs of a replica that is not usable were sent to another one already.
+        return replicas.first(lambda replica: True) != self._route and replicas.is_usable(self._route)
+
     def _start(self, run: CommandRun, now: int) -> list[Transmit]:
         run.acknowledged = self.acknowledged
         run.data, run.sent_at, run.retry_ms = self._signed(run), now, self._timer.retry_ms
-        self._runs[run.first] = run
-        return self._send(run, self._next_contact(run), now)
+        self._runs[run.first], contact = run, self._next_contact(run)
+        self._route = contact[0] if contact else self._route
+        return self._send(run, contact, now)
 
     def _signed(self, run: CommandRun) -> bytes:
         encoded = canonical(run.commands)
@@ -425,7 +451,9 @@ class ClientSession(RequestSender[CommandRun]):
         sends: list[Transmit] = []
         due = [run for run in self._open_requests() if self.replicas.reachable and self._is_due(run, now)]
         # A replica that alone had a request may be withholding it. If several had it, the delay is no evidence.
-        silent = (replica for run in due if len(run.sent_to) == 1 for replica in run.sent_to)
+        silent = (
+            each for run in due if len(run.sent_to) == 1 and not self._is_queued(run, now) for each in run.sent_to
+        )
         self.replicas.avoid(silent, now, is_opening=not self.is_open)
         for run in due:
             run.refusals.clear()  # Replicas that refused the run may accept it now.
@@ -436,6 +464,11 @@ class ClientSession(RequestSender[CommandRun]):
             run.retry_ms = min(2 * run.retry_ms, self._policy.longest_retry_ms)
             sends += self._send(run, tuple(sorted(self.replicas.reachable)), now)
         return sends
+
+    def _is_queued(self, run: CommandRun, now: int) -> bool:
+        """Return whether a late run only waits behind earlier ones, which its replica still gets executed."""
+        first, served_at = self._served
+        return 0 < first < run.first and run.sent_at < served_at and now - served_at < run.retry_ms // 2
 
     def _is_due(self, run: CommandRun, now: int) -> bool:
         """Return whether to retransmit; up to twice the delay is allowed if replies have become slower since."""
@@ -472,6 +505,8 @@ class ClientSession(RequestSender[CommandRun]):
             return self._finish(run, NoAnswer("the reply of the replicas cannot be decoded"), now)
         self._unknown_session_at.clear()
         self._timer.record_latency(now - run.sent_at)
+        self.trials.record_latency(self._route, now - run.sent_at, now)
+        self._served = run.first, now
         if len(results) < len(run.commands):
             run = self._split_off(run, len(results))
         return self._finish(run, RunExecuted(reply.height, results), now)

@@ -164,7 +164,7 @@ class SessionPool:
         """
         if len(self._sessions) == 1:
             self._contact = self._settings.contact if leader is None else leader
-            self._sessions[0].contact = self._contact % self._quorum.members
+            self._sessions[0].trials.prefer(self._contact % self._quorum.members)
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
         """Record that a replica is reachable, and send it the requests that no replica has."""
@@ -177,6 +177,10 @@ class SessionPool:
     def on_availability(self, now: int) -> list[Transmit]:
         """Send the requests that only unavailable replicas have to an available one too."""
         return [send for session in self._all() for send in session.on_availability(now)]
+
+    def send_again(self, now: int) -> list[Transmit]:
+        """Send all requests again to the replicas that have them."""
+        return [send for session in self._all() for send in session.send_again(now)]
 
     def discard_replies(self, replica: int) -> None:
         """Discard all replies of a replica: another member has its index now."""

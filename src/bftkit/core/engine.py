@@ -279,6 +279,8 @@ class EngineSpec(msgspec.Struct, frozen=True):
     applicable. `min_faults` and `cluster status` still count only the members."""
     suspects_leaders: bool = False
     """Whether the engine gets `SuspectLeader`. If not, only its timeouts replace a leader that is slow."""
+    skips_away_members: bool = False
+    """Whether the engine gets `MembersAway`. A node then stops only once the other members know of it."""
 
     def __post_init__(self) -> None:
         # With these defaults, a replica would accept forged votes and decisions.

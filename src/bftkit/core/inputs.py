@@ -106,6 +106,19 @@ class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
     member: ReplicaIndex
 
 
+class MembersAway(msgspec.Struct, frozen=True, gc=False):
+    """Do not wait for these members as leaders. Each such input replaces the last one; at first no member is away.
+
+    This is a hint: a Byzantine member may tell each replica something else.
+    """
+
+    now: int
+    away: tuple[ReplicaIndex, ...]
+    """Members that have said that they stop or cannot lead, and have not caught up since; perhaps the own one."""
+    unreachable: tuple[ReplicaIndex, ...] = ()
+    """Members without a connection to this one. They may still reach all others."""
+
+
 EngineInput = (
     Received
     | BatchesAvailable
@@ -116,5 +129,6 @@ EngineInput = (
     | ReadIndexRequest
     | TransferLeadership
     | SuspectLeader
+    | MembersAway
 )
 """Every input of `ConsensusEngine.step`."""

@@ -205,7 +205,7 @@ class Sampled(msgspec.Struct, frozen=True, gc=False):
 
 
 class HandedOver(msgspec.Struct, frozen=True, gc=False):
-    """A transfer of leadership has ended, with or without success."""
+    """The member may stop: it has handed over, or has tried for long enough."""
 
 
 Result = Synced | ChunkRead | ChunkStored | Verified | Queried | Applied | Sampled

@@ -159,9 +159,9 @@ class MemberMachine:
         self._done.extend(results)
 
     def hand_over(self) -> None:
-        """Let another member lead, if this one does. The effect `HandedOver` follows in any case."""
+        """Prepare a planned stop; the effect `HandedOver` follows in any case. The driver refuses new requests."""
         self.leadership.is_due = True
-        self._done.append(partial(self.handover.begin))
+        self._done.append(partial(self.handover.stop))
 
     # -- turns ------------------------------------------------------------------------------------
 

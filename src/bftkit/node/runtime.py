@@ -22,6 +22,7 @@ from bftkit.execution.requests import Reason
 from bftkit.execution.state_machine import StateMachine, describe_commands
 from bftkit.member import effects
 from bftkit.member.context import Environment
+from bftkit.member.handover import STOPPING
 from bftkit.member.health import CATCHING_UP
 from bftkit.member.member import MemberMachine
 from bftkit.node.apply_loop import ApplyLoop
@@ -136,7 +137,7 @@ class NodeRuntime:
             await self._start(tasks)
             task_status.started()
             await self._stopped.wait()
-            self._refuse_work("the node is stopping")
+            self._refuse_work(STOPPING)
             self._handed_over = anyio.Event()
             self.member.hand_over()
             self.driver.turn()
@@ -334,7 +335,7 @@ class NodeRuntime:
     def stop(self) -> None:
         """Let `run` end the node in order."""
         if self.is_running:
-            self._refuse_work("the node is stopping")
+            self._refuse_work(STOPPING)
             # The log stays on the disk, so the next start can execute it as well.
             if self.apply_loop.is_replaying:
                 self.apply_loop.stop()

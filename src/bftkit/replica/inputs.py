@@ -144,6 +144,15 @@ class LinkUp(msgspec.Struct, frozen=True, gc=False):
     peer: ReplicaIndex
 
 
+class SetAway(msgspec.Struct, frozen=True, gc=False):
+    """Tell the other members not to wait for this one as a leader, or to do so again."""
+
+    now: int
+    is_away: bool
+    early: bool = False
+    """Whether the word must overtake what waits for the disk."""
+
+
 class LinkDown(msgspec.Struct, frozen=True, gc=False):
     """The connection to another replica was lost."""
 
@@ -170,6 +179,7 @@ ReplicaInput = (
     | LinkDown
     | ReadIndexRequest
     | TransferLeadership
+    | SetAway
     | SuspectLeader
 )
 """Every input of `Replica.step`."""

@@ -112,6 +112,10 @@ class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
     """How far the sender's log was when it last signed something; None if it has signed nothing in this run."""
     receiver_mark: ProgressMark | None = None
     """The newest mark of the receiver that the sender has stored, or `NO_MARK`; None in a broadcast."""
+    is_away: bool = False
+    """Whether the sender stops, or cannot lead for now: no member should wait for it as a leader."""
+    receiver_is_away: bool = False
+    """Whether the sender knows that of the receiver; False in a broadcast."""
 
 
 class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):

@@ -295,6 +295,7 @@ class Replica:
             ReadIndexRequest: self.voted_positions.on_request,
             TransferLeadership: self.host.queue,
             SuspectLeader: self.host.queue,
+            inputs.SetAway: self.peers.set_away,
             inputs.OrderControlCommand: self.readiness.on_control_command,
             inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),
             inputs.SnapshotFetched: lambda event: self.commits.note_fetched(),
@@ -497,6 +498,7 @@ class Replica:
             self.host,  # last: it starts the engine
         ):
             part.enter_epoch()
+        self.peers.tell_engine()
         if self.commits.lacks_state:
             self.pending_snapshots.clear()
         # The state at the start of the epoch was kept if others have to fetch it.

@@ -7,9 +7,10 @@ import msgspec
 from bftkit.core.outputs import ReadIndexReady
 from bftkit.member.effects import PausePeer
 from bftkit.testing.faults.profile import Profile
-from tests.member import test_ingress, test_reads, test_requests
+from tests.member import test_handover, test_ingress, test_reads, test_requests
 from tests.mutants.library.schedules import BUSY, POWER_CUTS, READING
 from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.plugins.pbft import test_members_away
 from tests.testing.sim import test_node
 
 FULL_DISKS = Profile(full_disks=3, duration_ms=1_000, think_ms=50)
@@ -189,6 +190,20 @@ MUTANTS = (
         "bftkit.member.requests:Requests.answer",
         rewriting(" if batch.epoch == replica.settings.epoch else None", ""),
         fails(test_requests.test_every_member_answers_a_batch_of_another_epoch_because_indices_may_have_shifted),
+    ),
+    Mutant(
+        "member: one claim shows that the leader lags",
+        "A Byzantine member cannot make correct leaders give way.",
+        "bftkit.member.handover:_lags",
+        rewriting("replica.settings.membership.quorum.weak", "1"),
+        fails(test_handover.test_one_byzantine_member_cannot_make_a_primary_give_way),
+    ),
+    Mutant(
+        "member: a backup leaves the view of a primary that says it is away",
+        "A Byzantine primary cannot send a single backup into a view change.",
+        "bftkit_pbft.view_change:skip_view",
+        rewriting("out.append(Broadcast(Suspect(state.view)))", "leave_view(state, state.view + 1, out)"),
+        fails(test_members_away.test_a_primary_cannot_send_a_single_backup_into_a_view_change),
     ),
 )
 """All of them."""

@@ -23,6 +23,7 @@ from bftkit.execution.requests import (
 )
 from bftkit.member.requests import LAGGING_RETRY_MS
 from bftkit.plugins import load_engine
+from bftkit.testing import World
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.client import MOST_COMMANDS, MOST_OPEN, POLICY
 from bftkit.testing.simulation import finish, make_world, seeded_world
@@ -343,3 +344,18 @@ def test_more_clients_than_sessions_are_all_served_in_the_end():
         assert all(client.done for client in world.clients)
         assert world.counters["sessions lost"] > 10
         assert sum(client.acknowledged_commands for client in world.clients) > 100
+
+
+def test_a_client_leaves_a_backup_whose_link_to_the_primary_is_cut():
+    world = World(1, Profile(duration_ms=10**7, clients=1, envelopes=10**6, think_ms=200), engine="pbft")
+    world.start()
+    world.events.run(500_000)
+    (client,) = world.clients
+    client._session.trials.prefer(3)
+    world.network.cut(0, 3)
+    world.network.cut(3, 0)
+    world.events.run(3_000_000)
+    assert max(client.latencies_us) > 100_000
+    client.latencies_us.clear()
+    world.events.run(9_000_000)
+    assert sorted(client.latencies_us)[len(client.latencies_us) * 2 // 3] < 10_000

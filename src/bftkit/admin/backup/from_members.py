@@ -255,7 +255,7 @@ class _Members:
 
     async def _lists(self, height: int) -> dict[str, SnapshotList]:
         """Request a snapshot of at least this height; return what each member has. Rejected if the key is refused."""
-        answers = await self._admin.ask(self._request_for(height), timeout=self._options.timeout_s)
+        answers = await self._admin.ask(self._request_for(height), timeout=self._options.timeout_s, by_all=False)
         lists = {name: held for name, answer in answers.items() if (held := self._list_in(name, answer)) is not None}
         refusals = sum(answer.refusal is not None and answer.is_final for answer in answers.values())
         if len(lists) < self._admin.equal_answers_needed <= refusals:

@@ -216,7 +216,7 @@ class _Leaving(EpochChange):
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         from bftkit.admin.member_changes import leave
 
-        answered = self.name in await operator.refresh()
+        answered = self.name in await operator.refresh(by_all=True)
         record = await leave(operator, self.folder, self.name, conditions, timeout)
         tell_problems(self.folder)
         return {"member": self.name, "answered": answered, **await reported(operator, record)}

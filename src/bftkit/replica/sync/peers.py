@@ -3,11 +3,15 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from bftkit.core.ids import ReplicaIndex
+from bftkit.core.inputs import MembersAway
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
+from bftkit.replica.inputs import SetAway
 from bftkit.replica.messages import PeerStatus, StableCheckpoint
 from bftkit.replica.rollback.tracker import IncarnationTracker
 from bftkit.replica.sync.checkpoints import Checkpoints
@@ -36,6 +40,14 @@ class Peers:
         """Whether that message has come on the peer's present connection."""
         self._last_broadcast: PeerStatus | None = None
         """Status that all peers were sent last."""
+        self.is_away: bool = False
+        """Whether this replica tells its peers not to wait for it as a leader."""
+        self.informed: set[str] = set()
+        """Names of the peers that have confirmed that."""
+        self.away: dict[str, int] = {}
+        """The peers that have said so of themselves, each with the position at which it counts as back."""
+        self._told: tuple[int, tuple[ReplicaIndex, ...], tuple[ReplicaIndex, ...]] | None = None
+        """The epoch and the members of the last `MembersAway`."""
 
     def renumber(self, places: Sequence[ReplicaIndex | None], members: int) -> None:
         """Move the peers' entries to their indices in the next epoch; `places` holds them by old index, or None."""
@@ -72,19 +84,58 @@ class Peers:
 
     def send_status(self, peer: ReplicaIndex, *, wants_reply: bool = False) -> None:
         """Send this replica's status to one peer, with the newest mark that is known of it (rollback detection)."""
-        status, name = self.own_status(wants_reply=wants_reply), self._context.settings.membership.name(peer)
+        name = self._context.settings.membership.name(peer)
+        status = replace(
+            self.own_status(wants_reply=wants_reply), is_away=self.is_away, receiver_is_away=name in self.away
+        )
         self._context.emit(Send(peer, self._incarnations.with_marks(status, name)))
 
     def on_peer_up(self, peer: ReplicaIndex) -> None:
         """Send this replica's status to a peer that has connected."""
         self.connected[peer], self._heard[peer] = True, False
+        if (name := self._context.settings.membership.name(peer)) in self.away:
+            self.away[name] = self._commits.position
         self.send_status(peer)
         arm_progress(self._context)
+        self.tell_engine()
 
     def on_peer_down(self, peer: ReplicaIndex) -> None:
         """Discard the status of a peer that has disconnected."""
         self.connected[peer] = self._heard[peer] = False
         self.status[peer] = None
+        self.tell_engine()
+
+    def set_away(self, event: SetAway) -> None:
+        """Tell all peers whether to wait for this replica as a leader; they confirm that they will not."""
+        if event.is_away != self.is_away:
+            self.is_away, self.informed = event.is_away, set()
+            self.tell_engine()
+        # Without marks, which must not leave before the log that they cover is durable.
+        status = replace(self.own_status(wants_reply=event.is_away), is_away=event.is_away)
+        self._context.emit(Broadcast(status, early=event.early))
+
+    def _note_away(self, sender: ReplicaIndex, message: PeerStatus) -> None:
+        name, position = self._context.settings.membership.name(sender), self._commits.position
+        if message.receiver_is_away:
+            self.informed.add(name)
+        # Under load, a member is never level. It is back once it has what this one had at its previous status.
+        if message.is_away or message.position < self.away.get(name, 0):
+            self.away[name] = position
+        elif self.away.pop(name, None) is None:
+            return
+        self.tell_engine()
+
+    def tell_engine(self) -> None:
+        """Tell the engine which members are away or unreachable, if that has changed."""
+        settings = self._context.settings
+        self.away = {name: back for name, back in self.away.items() if settings.membership.index(name) is not None}
+        if settings.spec.skips_away_members and settings.has_vote:
+            away = tuple(peer for peer in settings.other_members if settings.membership.name(peer) in self.away)
+            away += (settings.own,) * self.is_away
+            unreachable = tuple(peer for peer in settings.other_members if not self.connected[peer])
+            if self._told != (settings.epoch, away, unreachable):
+                self._told = settings.epoch, away, unreachable
+                self._host.queue(MembersAway(self._context.now, away, unreachable))
 
     def on_timer(self) -> None:
         """Send status and checkpoint votes again, until all connected peers are equal, every checkpoint is stable."""
@@ -101,7 +152,7 @@ class Peers:
         ]
         if own != self._last_broadcast:
             self._last_broadcast = own
-            self._context.emit(Broadcast(self._incarnations.with_marks(own)))
+            self._context.emit(Broadcast(self._incarnations.with_marks(replace(own, is_away=self.is_away))))
         else:
             # Their status may have been lost, and they repeat it only when it changes or on request.
             for peer in differing:
@@ -117,6 +168,7 @@ class Peers:
         claim = PeerStatus(message.position, message.height, message.stable)
         is_news = claim != self.status[sender]
         self.status[sender] = claim
+        self._note_away(sender, message)
         own, stable, settings = self.own_status(), self._checkpoints.stable, self._context.settings
         # Reply only to news: two replicas that are each ahead in something would otherwise reply to replies for ever.
         answers = message.wants_reply or is_news

@@ -421,6 +421,7 @@ BEHAVIOURS: Mapping[str, tuple[tuple[str, ...], Way]] = {
     "asking for all": (_SIGNED, unasked.ask_for_all),
     "wavering": (EVERYTHING, ByzantineMember.waver),
     "proposing invented batches": (("proposal",), unasked.propose_invented),
+    "feigning stops": (_SIGNED, unasked.feign_stops),
 }
 """For each behaviour, the kinds of messages that it changes, and how."""
 

@@ -11,6 +11,7 @@ import msgspec
 
 from bftkit.core.batch import BatchBody
 from bftkit.core.ids import ReplicaIndex
+from bftkit.replica.messages import PeerStatus
 from bftkit.testing.byzantine.fabricated import (
     duplicate_batch,
     fabricated_batch,
@@ -112,6 +113,14 @@ def nag(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
     if member.count(to, message) > 1:
         return [(to, message)]  # repeated messages must not trigger more of them
     return [(to, message), *((to, talk) for talk in fabricated_messages(member.spec, message.statement(), to))]
+
+
+def feign_stops(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":
+    """Also say to some members that it is away, and to others that it is back and far ahead, by chance each time."""
+    if member.count(to, message) > 1:
+        return [(to, message)]
+    far = member.random.choice((0, 1 << 40))
+    return [(to, message), (to, PeerStatus(far, far, far, is_away=not far, receiver_is_away=bool(far)))]
 
 
 def ask_for_all(member: "ByzantineMember", to: ReplicaIndex, message: Any) -> "Said":

@@ -8,6 +8,7 @@ from bftkit.core.inputs import (
     CheckpointStable,
     EngineInput,
     EpochEnded,
+    MembersAway,
     ReadIndexRequest,
     TimerFired,
     TransferLeadership,
@@ -70,6 +71,9 @@ class _Replica:
 
     def _other(self) -> EngineInput:
         random = self._trial.random
+        if self._trial.spec.skips_away_members and random.random() < 1 / 3:
+            away, unreachable = (random.sample(range(self._trial.members), random.randrange(3)) for _ in range(2))
+            return MembersAway(self._box.now, tuple(away), tuple(unreachable))
         if random.random() < 1 / 2:
             return TransferLeadership(self._box.now, random.randrange(self._trial.members))
         return TimerFired(self._box.now, random.choice([*self._recording.timers, "no such timer"]))

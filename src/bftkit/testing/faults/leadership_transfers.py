@@ -1,6 +1,6 @@
-"""Leadership transfers at random moments, as a node requests them before an orderly stop.
+"""Planned stops of members, and leadership transfers to any member, at random moments.
 
-They are no fault, but the target may be disconnected, lagging or down, and reads may be waiting. An engine that
+A transfer is no fault, but the target may be disconnected, lagging or down, and reads may be waiting. An engine that
 suspects leaders is told instead that the target is slow, as its replica would tell it.
 """
 
@@ -19,12 +19,23 @@ MOST_REQUESTS = 40
 
 
 def plan_leadership_transfers(context: RunContext, nodes: Sequence[SimulatedNode]) -> None:
-    """Schedule the transfers of a run."""
+    """Schedule the planned stops and the transfers of a run."""
+    for number in range(context.profile.planned_stops):
+        if context.choices.lead.chance("stop", number, 1.0):
+            random = context.choices.random("stop", number)
+            at_us, down_ms = random.randrange(1, context.profile.duration_ms * 1_000), context.profile.down_ms
+            stop = (_stop, random.choice(nodes), 1_000 * random.randint(down_ms[0], sum(down_ms)))
+            context.events.after(at_us, context.unless_healed, *stop)
     for number in range(context.profile.hand_overs):
         if context.choices.lead.chance("hand over", number, 1.0):
             random = context.choices.random("hand over", number)
             at_us = random.randrange(1, context.profile.duration_ms * 1_000)
             context.events.after(at_us, context.unless_healed, _begin, context, nodes, random.randrange(len(nodes)))
+
+
+def _stop(node: SimulatedNode, down_us: int) -> None:
+    if node.alive:
+        node.stop(down_us)
 
 
 def _begin(context: RunContext, nodes: Sequence[SimulatedNode], target: ReplicaIndex) -> None:

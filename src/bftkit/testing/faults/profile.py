@@ -117,6 +117,8 @@ class Profile(msgspec.Struct, frozen=True):
     """Whether planned faults wait until a reconfiguration is under way."""
     hand_overs: int = 0
     """Leadership transfers requested during the run, if the engine supports them."""
+    planned_stops: int = 0
+    """Members that stop in order, with a handover, and start again."""
     clients: int = 3
     envelopes: int = 12
     """Requests of each client, besides the one for its session."""
@@ -315,7 +317,10 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
             envelopes=2,
             think_ms=30,
         )
-    return msgspec.structs.replace(drawn, swaps=swaps, set_backs=set_backs, wipes=wipes, hand_overs=hand_overs)
+    stops = Random(f"{seed}/planned stops").choice(_PLANNED_STOPS) if drawn.crashes else 0
+    return msgspec.structs.replace(
+        drawn, swaps=swaps, set_backs=set_backs, wipes=wipes, hand_overs=hand_overs, planned_stops=stops
+    )
 
 
 _SWAPS = (0, 0, 1, 1, 2, 4)
@@ -326,6 +331,9 @@ _MANY_SWAPS = (4, 8)
 
 _HAND_OVERS = (0, 0, 1, 4)
 """Draws the number of leadership transfers."""
+
+_PLANNED_STOPS = (0, 1, 2, 4)
+"""Draws the number of planned stops, in runs with crashes."""
 
 _WITH_BACKUPS = ("crash", "disk", "changes", "all")
 """Profiles that may roll back disks."""

@@ -10,7 +10,7 @@ from typing import cast
 import msgspec
 
 from bftkit.client.replies import SessionReply, decode_reply
-from bftkit.client.retry_policy import SessionPolicy, reopening_pause_ms
+from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy, reopening_pause_ms
 from bftkit.client.session import (
     ClientSession,
     CommandRun,
@@ -175,6 +175,7 @@ class SimulatedClient:
             POLICY,
             contact=contact,
             opens_at=opens_at,
+            avoided=AvoidedReplicas(unavailable=self._links.unavailable),
         )
         for step in range(self._members):
             member = (contact + step) % self._members
@@ -199,6 +200,11 @@ class SimulatedClient:
         if session is not None and member not in self._broken:
             turn = session.on_connected if up else session.on_disconnected
             self._post(turn(member, self._now_ms))
+
+    def on_availability(self) -> None:
+        """Send the requests that only unavailable members have to an available one too."""
+        if self._session is not None:
+            self._post(self._session.on_availability(self._now_ms))
 
     def lose_connection(self, member: ReplicaIndex, lasts_us: int) -> None:
         """Lose the connection to a running member, with all messages in transit, and reconnect later."""
@@ -267,7 +273,7 @@ class SimulatedClient:
             self._thinking = False
             return
         pause_us = 1_000 * self._below("think", 1 + self._context.profile.think_ms)
-        if session.open_runs < MOST_OPEN and self._has_connection:
+        if session.open_runs < MOST_OPEN and not session.unsigned_runs and self._has_connection:
             self._left -= 1
             self._send(session)
             if self._choices.chance("read", self._number, self._context.profile.reads):
@@ -282,7 +288,7 @@ class SimulatedClient:
         self._record_submission(session, run.first, commands)
         self._sent_us[run.first] = self._context.events.now_us
         sends = session.flush(self._now_ms)
-        if self._choices.chance("two-faced", self._number, self._context.profile.two_faced):
+        if run.data and self._choices.chance("two-faced", self._number, self._context.profile.two_faced):
             self._context.hits["two_faced"] += 1
             # The second run has other commands, and may be shorter. Each sequence must still execute only once.
             others = self._new_commands(len(commands) - self._below("shorter", len(commands)))

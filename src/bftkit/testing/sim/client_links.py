@@ -37,6 +37,8 @@ class ClientLinks:
         self.clients: list[SimulatedClient] = []
         self.lines: list[Line] = []
         """Two for each client; the second one is for copies."""
+        self.unavailable: set[ReplicaIndex] = set()
+        """Members that have said so, or have been down and have said nothing since."""
 
     def add(self, client: "SimulatedClient") -> None:
         """Connect a client to all members."""
@@ -55,8 +57,17 @@ class ClientLinks:
 
     def connection_changed(self, member: ReplicaIndex) -> None:
         """Notify all clients whether a member can be reached."""
+        if not self.is_up(member):
+            self.announce(member, is_available=False)
         for client in self.clients:
             client.channel(member, self.is_up(member))
+
+    def announce(self, member: ReplicaIndex, *, is_available: bool) -> None:
+        """Tell all clients whether to send commands to a member, in runs whose members judge their health."""
+        if self._context.drawn.checks_health:
+            (self.unavailable.discard if is_available else self.unavailable.add)(member)
+            for client in self.clients:
+                client.on_availability()
 
     def enter_epoch(self, settings: ReplicaSettings) -> None:
         """Pass the quorum of a later epoch to all clients."""

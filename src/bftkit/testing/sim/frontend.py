@@ -60,8 +60,9 @@ class SimulatedFrontend:
             effects.RunQueries: self._run_queries,
             effects.RefuseRead: self._refuse_read,
             effects.Disconnect: self._disconnect,
-            # Simulated clients have few requests in flight, and find an available member by themselves.
-            **dict.fromkeys((effects.PauseClient, effects.Announce, effects.AnnounceLead), lambda effect: None),
+            effects.Announce: lambda effect: self._links.announce(self._node.index, is_available=not effect.problem),
+            # Simulated clients have few requests in flight, and keep their contact whichever member leads.
+            **dict.fromkeys((effects.PauseClient, effects.AnnounceLead), lambda effect: None),
             effects.StillReading: lambda effect: None,  # no simulated query takes time
         }
 

@@ -101,6 +101,13 @@ class SimulatedMembers:
         down_us = fault.lasts_us if fault is not None else RESTART_US
         context.events.after(down_us, self._restart, node, node.incarnation)
 
+    def handed_over(self, node: "SimulatedNode", down_us: int) -> None:
+        """End a member that has stopped in order, and schedule its restart."""
+        self._context.trace("c", node.instance, node.incarnation, "stop")
+        self._context.hits["planned_stops"] += 1
+        self.switch_off(node)
+        self._context.events.after(down_us, self._restart, node, node.incarnation)
+
     def _restart(self, node: "SimulatedNode", incarnation: int) -> None:
         if node.incarnation == incarnation:
             self.switch_on(node)

@@ -19,6 +19,7 @@ from bftkit.member import effects
 from bftkit.member.codec import Opened, PeerCodec
 from bftkit.member.context import Environment
 from bftkit.member.egress import with_signature
+from bftkit.member.handover import STOPPING
 from bftkit.member.health import CHECK_MS
 from bftkit.member.lanes import PATIENCE_MS, valid_signatures
 from bftkit.member.member import MemberMachine
@@ -205,6 +206,15 @@ class SimulatedNode(SimulatedMemberContext):
         self.disk.before = self.disk.after = None
         return self.disk.crash(mode, self.context.choices.random("crash", self.instance, self.incarnation))
 
+    def stop(self, down_us: int) -> None:
+        """Stop in order, as a node does at SIGTERM, and start again `down_us` after the handover."""
+        self.run_when_resumed(self._hand_over, down_us)
+
+    def _hand_over(self, down_us: int) -> None:
+        self._down_us, self.member.requests.closed = down_us, STOPPING
+        self.member.hand_over()
+        self.turn()
+
     def end_faults(self) -> None:
         """Cancel planned faults and end those that last."""
         self.crash_plan.clear()
@@ -390,7 +400,7 @@ class SimulatedNode(SimulatedMemberContext):
             effects.PausePeer: self._pause_peer,
             effects.Sync: self._begin_sync,
             effects.Verify: self._verify_in_lane,
-            effects.HandedOver: lambda effect: None,
+            effects.HandedOver: lambda effect: self.later(0, self.members.handed_over, self, self._down_us),
             effects.ReadChunk: lambda job: self._done(
                 effects.ChunkRead(job, served_chunk(state, job.snapshot, job.request))
             ),
