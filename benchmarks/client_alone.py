@@ -21,7 +21,15 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import OpenSession, Reply, SessionOpened, SignedCommands, decode_request
+from bftkit.execution.requests import (
+    CloseSession,
+    OpenSession,
+    Reply,
+    SessionClosed,
+    SessionOpened,
+    SignedCommands,
+    decode_request,
+)
 from bftkit.node.from_files import node_parts
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.process import die_with_parent
@@ -51,7 +59,9 @@ class FakeReplicas:
                 request = decode_request(frame.payload)
                 if isinstance(request, OpenSession):
                     session = int.from_bytes(request.nonce[:4], "big"), 0
-                    reply: SessionOpened | Reply = SessionOpened(request.nonce, session)
+                    reply: SessionOpened | SessionClosed | Reply = SessionOpened(request.nonce, session)
+                elif isinstance(request, CloseSession):
+                    reply = SessionClosed(request.nonce)
                 elif isinstance(request, SignedCommands):
                     results = (b"ok",) * request.count
                     reply = Reply(request.session, request.first, request.count, request.first, results)

@@ -40,7 +40,7 @@ def test_all_are_renewed_also_a_member_whose_folder_has_left(net, capsys):
     shutil.rmtree(net / "n1")
     before = digests(net)
     for _ in range(2):
-        assert renew(capsys)[-2:] == [("node", "n3", True), ("node", "n1", False)]
+        assert renew(capsys)[-3:] == [("node", "n3", True), ("admin", "operator", True), ("node", "n1", False)]
     assert changed(net, before) == ["client", "n0", "n2", "n3"]
 
 

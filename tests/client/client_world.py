@@ -78,18 +78,14 @@ def make_genesis(members=4, fault_model=FaultModel.BYZANTINE, limits=None):
 class World:
     """One client session, some replicas, and the messages in transit."""
 
-    def __init__(
-        self, seed=0, members=4, fault_model=FaultModel.BYZANTINE, policy=None, limits=None, byzantine=(), opens_at=0
-    ):
+    def __init__(self, seed=0, members=4, fault_model=FaultModel.BYZANTINE, policy=None, limits=None, byzantine=()):
         self.random = Random(seed)
         genesis = make_genesis(members, fault_model, limits)
         self.key = SigningKey(bytes([7]) * 32)
         self.quorum = Quorum.of(fault_model, members)
         self.now = 1000
         self.domain = client_domain(genesis)
-        self.session = ClientSession(
-            self.key, self.domain, bytes(16), self.quorum, policy or SessionPolicy(), opens_at=opens_at
-        )
+        self.session = ClientSession(self.key, self.domain, bytes(16), self.quorum, policy or SessionPolicy())
         self.diaries = [Diary() for _ in range(members)]
         self.executors = [Executor(diary, genesis, verify) for diary in self.diaries]
         self.log = []
@@ -139,7 +135,7 @@ class World:
                 self.to_client.append((replica, canonical(Busy(*place, Reason.invalid("a bad command"), count=count))))
                 return
             executor = self.executors[replica]
-            if executor.sessions.get(request.session) is None:
+            if executor.sessions.owner_of(request.session) is None:
                 problem = missing_session_problem(request.session, executor.height)
                 self.to_client.append((replica, canonical(Busy(*place, problem, 100, count=count))))
                 return

@@ -452,7 +452,8 @@ async def test_a_read_whose_answer_did_not_fit_is_ordered_again(monkeypatch):
         world.execute = widen
         connector.batches.clear()
         assert await client.query(b"q") == b"0 entries, q"
-    nonces = [decode_request(data).nonce for _, batch in connector.batches for data in batch]
+        world.execute = execute
+        nonces = [decode_request(data).nonce for _, batch in connector.batches for data in batch]
     assert len(set(nonces)) == 3
 
 

@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 from bftkit.errors import NotReady, OutcomeUnknown
+from bftkit.execution.requests import Reason, RefusalCode
 from tests.client.test_client import make
 
 pytestmark = pytest.mark.anyio
@@ -89,8 +90,39 @@ async def test_clients_are_opened_and_closed_by_any_task(live):
         await close(client)
 
 
+async def test_closing_ends_the_session_also_for_a_cancelled_caller():
+    client, _, world = make(sessions=2)
+    with anyio.CancelScope() as scope:
+        async with client:
+            await client.submit(b"x")
+            scope.cancel()
+    assert [len(executor.sessions) for executor in world.executors] == [0] * 4
+
+
+async def test_closing_does_not_wait_for_a_group_that_is_out_of_reach(monkeypatch):
+    monkeypatch.setattr("bftkit.client.runtime.CLOSE_S", 2 * HANG_S)
+    client, connector, world = make()
+    with anyio.fail_after(HANG_S) as scope:
+        async with client:
+            world.silent = {0, 1, 2, 3}
+            for replica in (0, 1):
+                connector.sink.on_down(replica, Reason.unavailable("gone"))
+    assert not scope.cancel_called
+
+
+async def test_only_enough_replicas_can_tell_a_client_that_it_is_revoked():
+    client, connector, _ = make()
+    revoked = Reason(RefusalCode.REVOKED, "the certificate is revoked")
+    async with client:
+        connector.sink.on_down(3, revoked)
+        await client.submit(b"x")
+        connector.sink.on_down(2, revoked)
+        with pytest.raises(NotReady, match="the certificate is revoked"):
+            await client.submit(b"y")
+
+
 async def test_closing_ends_calls_of_other_tasks_without_cancelling_them():
-    client, _, world = make()
+    client, connector, world = make()
     outcomes = []
 
     async def submit():
@@ -101,9 +133,11 @@ async def test_closing_ends_calls_of_other_tasks_without_cancelling_them():
 
     await client.__aenter__()
     world.silent = {0, 1, 2, 3}
+    connector.batches.clear()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(submit)
-        await anyio.wait_all_tasks_blocked()
+        while not connector.batches:
+            await anyio.sleep(0)
         await close(client)
     assert outcomes == ["goes on"]
 

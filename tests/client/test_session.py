@@ -19,8 +19,6 @@ from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage
 from bftkit.execution.requests import (
     SESSION_NOT_OPEN_YET,
-    UNKNOWN_SESSION,
-    Busy,
     Reason,
     Refusal,
     RefusalCode,
@@ -318,44 +316,6 @@ def test_unsent_requests_go_to_the_first_replica_that_connects():
     assert isinstance(run.outcome, RunExecuted)
 
 
-def test_an_evicted_session_is_lost_and_its_unsigned_runs_move_on():
-    world = opened(policy=SessionPolicy(run_commands=1, window=1))
-    sent, _ = world.session.submit_one(b"x")
-    unsigned, _ = world.session.submit_one(b"y")
-    world.flush()
-    for replica in (0, 1):
-        reply_to(world, replica, Busy((1, 0), 1, UNKNOWN_SESSION, 100))
-    assert not world.session.lost
-    reply_to(world, 2, Busy((1, 0), 1, UNKNOWN_SESSION, 100))
-    assert world.session.lost
-    assert isinstance(sent.outcome, NoAnswer)
-    assert unsigned.outcome is None
-    other = World(seed=1)
-    other.session.adopt(world.session.take_unsigned())
-    other.connect()
-    other.settle()
-    assert isinstance(unsigned.outcome, RunExecuted)
-    assert unsigned.command_id(0) == (other.session.id, 1)
-
-
-def test_unaccepted_runs_of_a_lost_session_move_on():
-    """Only in a crash-tolerant group: a Byzantine replica may refuse a command and still have it ordered."""
-    world = opened(members=3, fault_model=CRASH, policy=SessionPolicy(run_commands=1))
-    refused, asked = (world.session.submit_one(command)[0] for command in (b"x", b"y"))
-    world.flush()
-    for replica in (0, 1):
-        reply_to(world, replica, Busy((1, 0), 1, UNKNOWN_SESSION, 100))
-    assert world.session.lost
-    assert isinstance(asked.outcome, NoAnswer), "the contact may have passed it on"
-    assert refused.outcome is None
-    other = World(seed=1)
-    other.session.adopt(world.session.take_unsigned())
-    other.connect()
-    other.settle()
-    assert refused.outcome == RunExecuted(2, (b"0",))
-    assert refused.command_id(0) == (other.session.id, 1)
-
-
 def test_lagging_replicas_do_not_end_a_session():
     world = World(members=3, fault_model=CRASH)
     run, _ = world.session.submit_one(b"x")
@@ -366,7 +326,7 @@ def test_lagging_replicas_do_not_end_a_session():
         world.deliver_to_client()
         world.deliver_to_replicas()
     assert [send.replicas for send in world.sent[1:]] == [(0,), (1,), (2,)]
-    assert not world.session.lost
+    assert not world.session.is_evicted
     world.settle()
     assert run.outcome == RunExecuted(2, (b"0",))
 
@@ -431,23 +391,14 @@ def test_every_command_is_executed_once_and_its_reply_is_correct(seed, turns, by
     assert world.session.open_runs == 0
 
 
-def test_a_delayed_opening_goes_to_one_replica_first_and_then_to_all():
-    world = World(opens_at=1_500)
-    world.connect()
-    world.tick(499)
-    assert world.sent == []
-    world.tick(1)
-    assert [transmit.replicas for transmit in world.sent] == [(0,)]
-    world.tick(SessionPolicy().open_retry_ms)
-    assert [transmit.replicas for transmit in world.sent][1:] == [(0, 1, 2, 3)]
-
-
-def test_a_due_opening_goes_to_the_first_replica_that_connects():
-    world = World(opens_at=1_500)
+def test_an_opening_goes_to_the_first_replica_that_connects_and_then_to_all():
+    world = World()
     world.tick(600)
     assert world.sent == []
-    world.connect(2)
+    world.connect(2, 0, 1, 3)
     assert [transmit.replicas for transmit in world.sent] == [(2,)]
+    world.tick(SessionPolicy().open_retry_ms)
+    assert [transmit.replicas for transmit in world.sent][1:] == [(0, 1, 2, 3)]
 
 
 def test_slow_requests_are_not_retransmitted_and_lost_ones_are():

@@ -225,12 +225,12 @@ async def test_a_database_that_is_ahead_of_the_log_is_refused(tmp_path):
     """The log was restored from a backup, the database was not."""
     lone = Lone(tmp_path)
     async with lone.cluster:
-        await lone.add(3)
+        await lone.add(1)
         await lone.cluster.stop("n0")
         storage = lone.cluster._storages["n0"]
         files = {path: bytes(content) for path, content in storage._files.items()}
         await lone.cluster.start("n0")
-        await lone.add(2)
+        await lone.add(1)
         await lone.cluster.stop("n0")
         storage._files = {path: bytearray(content) for path, content in files.items()}
         with pytest.raises(ConfigurationError, match="remove the database"):

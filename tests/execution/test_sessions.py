@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -213,49 +215,84 @@ def test_when_all_were_used_at_this_height_the_lowest_id_goes():
 
 def test_a_client_that_opens_many_sessions_closes_only_its_own():
     sessions = table(max_sessions=100)
-    others = [sessions.open(bytes([index]), b"n", 1, index) for index in range(50)]
+    others = [sessions.open(b"k", bytes([index]), 1, index, b"%d" % index) for index in range(50)]
     for height in range(2, 1_000):
-        sessions.open(b"greedy", b"%d" % height, height, 0)
+        sessions.open(b"%d" % height, b"n", height, 0, b"greedy")
+    for index in range(20):
+        others.append(sessions.open(b"new", bytes([index]), 1_000, index, b"new %d" % index))
     assert len(sessions) == 100
     assert all(sessions.get(session.id) is session for session in others)
 
 
-def test_two_sessions_of_one_key_outlive_unused_ones():
+def test_two_sessions_of_one_holder_outlive_unused_ones():
     sessions = table(max_sessions=100)
     for index in range(100):
-        sessions.open(b"gone %d" % index, b"n", 1, index)
-    pair = [sessions.open(b"shared", nonce, 2, index) for index, nonce in enumerate((b"a", b"b"))]
+        sessions.open(b"gone %d" % index, b"n", 1, index, b"gone %d" % index)
+    pair = [sessions.open(b"shared", nonce, 2, index, b"shared") for index, nonce in enumerate((b"a", b"b"))]
     for height in range(3, 300):
         for session in pair:
             run(sessions, session, height, (b"",), acknowledged=height - 1, height=height)
-        sessions.open(b"client %d" % height, b"n", height, 0)
+        sessions.open(b"client %d" % height, b"n", height, 0, b"%d" % height)
         assert all(sessions.get(session.id) is session for session in pair)
 
 
-@given(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 2)), max_size=90), st.sets(st.integers(0, 90)))
+USES = st.lists(st.tuples(st.integers(0, 11), st.integers(0, 2), st.integers(0, 5)), max_size=90)
+
+
+@given(USES, st.sets(st.integers(0, 90)))
 def test_eviction_is_that_of_the_plain_rule_wherever_a_replica_restarted(uses, restarts):
-    sessions = table(max_sessions=5)
+    sessions, steady = table(max_sessions=6), table(max_sessions=6)
     model: dict[int, list] = {}
     height = 1
-    for step, (nonce, advance) in enumerate(uses):
+    for step, (nonce, advance, stays) in enumerate(uses):
         height += advance
-        if nonce in model:
-            session = sessions.get(model[nonce][1])
-            assert session is not None
-            run(sessions, session, step + 1, (b"",), acknowledged=step, height=height)
-            model[nonce][0] = height
+        for each in (sessions, steady):
+            if not stays:
+                each.close(b"k", bytes([nonce]))
+            elif nonce in model:
+                run(each, each.get(model[nonce][1]), step + 1, (b"",), acknowledged=step, height=height)
+            else:
+                each.open(b"k", bytes([nonce]), height, step, bytes([nonce % 4]))
+        if stays:
+            model[nonce] = [height, model[nonce][1] if nonce in model else (height, step)]
         else:
-            session = sessions.open(bytes([nonce % 3]), bytes([nonce]), height, step)
-            model[nonce] = [height, session.id]
-            if len(model) > 5:
-                own = [known for known in model if known % 3 == nonce % 3]
-                del model[min(own if len(own) > 2 else model, key=lambda known: model[known])]
-        assert all(sessions.get(entry[1]) is not None for entry in model.values())
-        assert len(sessions) == len(model)
+            model.pop(nonce, None)
+        if len(model) > 6:
+            counts = Counter(known % 4 for known in model)
+            del model[min(model, key=lambda known: (-max(2, counts[known % 4]), model[known]))]
+        assert sorted(session.id for session in sessions) == sorted(entry[1] for entry in model.values())
         if step in restarts:
-            again = table(max_sessions=5)
-            again.load(sessions.dump())
-            sessions = again
+            sessions, dump = table(max_sessions=6), sessions.dump()
+            sessions.load(dump)
+        assert (sessions.root(), sessions.last_height) == (steady.root(), steady.last_height)
+
+
+def test_closed_sessions_leave_nothing_but_the_last_height():
+    sessions, rows = table(), dict[tuple[int, int], bytes | None]()
+    sessions.watch()
+    for height in range(1, 300):
+        opened = [sessions.open(b"k", bytes([index % 4]), height, index) for index in range(5)]
+        run(sessions, opened[-1], 1, (b"secret",), height=height)
+        assert sessions.tombstone(opened[0].id) is not None
+        rows |= sessions.take_changed()
+        for index in range(4):
+            sessions.close(b"k", bytes([index]))
+    (row,) = filter(None, (rows | sessions.take_changed()).values())
+    again = table()
+    again.load_each([row])
+    assert (again.root(), again.last_height, len(again)) == (sessions.root(), 299, 0)
+    assert len(sessions.dump()) < 30
+    assert not (sessions._by_key or sessions._eviction._all or sessions._forgetting._all)
+
+
+def test_a_holder_cannot_push_out_the_tombstones_of_others(monkeypatch):
+    monkeypatch.setattr("bftkit.execution.sessions.LEAST_TOMBSTONES", 8)
+    sessions = table(max_sessions=1)
+    idle = sessions.open(b"k", b"n", 1, 0, b"idle")
+    for height in range(2, 100):
+        sessions.open(b"%d" % height, b"n", height, 0, b"greedy")
+    assert sessions.tombstone(idle.id) is not None
+    assert len(sessions._tombstones) == 8
 
 
 OPERATIONS = st.lists(

@@ -423,8 +423,8 @@ class RawClient:
 
     async def open_session(self) -> tuple[int, int]:
         public_key, nonce = self._key.public_key, bytes(range(16))
-        signature = self._key.sign(open_session_statement(self._domain, public_key, nonce))
-        opened = await self.ask(OpenSession(public_key, nonce, signature))
+        signature = self._key.sign(open_session_statement(self._domain, public_key, nonce, b"client"))
+        opened = await self.ask(OpenSession(public_key, nonce, signature, b"client"))
         assert isinstance(opened, SessionOpened)
         return opened.session
 

@@ -52,8 +52,9 @@ class SteadyVerifier(SignatureVerifier):
 class Line:
     """The connection of a client, with what the member has written to it."""
 
-    def __init__(self, public_key: bytes = CLIENT.public_key) -> None:
+    def __init__(self, public_key: bytes = CLIENT.public_key, holder: bytes = b"") -> None:
         self.public_key = public_key
+        self.holder = holder
         self.writes: list[list[bytes]] = []
 
     @property

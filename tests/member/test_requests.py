@@ -15,11 +15,13 @@ from bftkit.execution.requests import (
     SESSION_NOT_OPEN_YET,
     UNKNOWN_SESSION,
     Busy,
+    OpenSession,
     ReadReply,
     ReadRequest,
     Reason,
     Reply,
     SessionOpened,
+    open_session_statement,
     request_key,
 )
 from bftkit.execution.sessions import TAG_BYTES
@@ -181,11 +183,22 @@ def test_an_overloaded_node_refuses_requests_without_verification():
         return 250 if len(asked) == 1 else 0
 
     rig.replica.dissemination.overload_ms = overload_ms
+    rig.requests.disconnect(rig.line)
+    rig.line.holder = b"web"
+    rig.requests.connect(rig.line)
     forged, good = spoilt(signature=bytes(64)), envelope(SESSION, 9, [b"good"])
     (busy,) = rig.take(forged, good)
     assert (busy.reason, busy.retry_after_ms, busy.first) == (OVERLOADED, 250, 1)
-    assert asked == [(CLIENT.public_key, request_key(each), len(canonical(each))) for each in (forged, good)]
-    assert [submission.client for submission in rig.submitted] == [CLIENT.public_key]
+    assert asked == [(b"web", request_key(each), len(canonical(each))) for each in (forged, good)]
+    assert [submission.client for submission in rig.submitted] == [b"web"]
+
+
+def test_a_session_counts_for_the_certificate_of_the_connection():
+    rig, key, nonce = Rig(), CLIENT.public_key, bytes(16)
+    signature = CLIENT.sign(open_session_statement(rig.requests.domain, key, nonce, b"victim"))
+    refusals = rig.take(OpenSession(key, nonce, signature, b"victim"), OpenSession(key, nonce, signature))
+    assert ["another name" in busy.reason.text for busy in refusals] == [True, False]
+    assert rig.submitted == []
 
 
 @pytest.mark.parametrize(("height", "reason"), [(9, UNKNOWN_SESSION), (10, SESSION_NOT_OPEN_YET)])

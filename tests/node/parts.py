@@ -40,6 +40,7 @@ class Channel:
 
     def __init__(self, public_key: bytes) -> None:
         self.public_key = public_key
+        self.holder = b""
         self.writes: list[list[bytes]] = []
         self.is_paused = False
         self.reason: str | None = None

@@ -82,8 +82,12 @@ def assert_refused(initiator, responder, reason, key="", refuser="responder"):
 def test_two_members_authenticate_each_other():
     initiator, responder = pair()
     carried = run(initiator, responder)
-    assert initiator.result == PeerIdentity("peer", "n1", KEYS["n1"].public_key, 3)
-    assert responder.result == PeerIdentity("peer", "n0", KEYS["n0"].public_key, 3)
+    assert initiator.result == PeerIdentity(
+        "peer", "n1", KEYS["n1"].public_key, 3, certificate_digest=channel("n1").certificate_digest
+    )
+    assert responder.result == PeerIdentity(
+        "peer", "n0", KEYS["n0"].public_key, 3, certificate_digest=channel("n0").certificate_digest
+    )
     assert [frame.type.name for frame in carried] == ["HELLO", "HELLO", "PROOF", "PROOF"]
 
 
@@ -101,7 +105,9 @@ def test_a_client_needs_no_membership_and_no_genesis(role, name, genesis):
     initiator = side(local, True, channel("n1"))
     responder = side(identity("n1"), False, channel(name, role), accepted_roles=frozenset({role}))
     run(initiator, responder)
-    assert responder.result == PeerIdentity(role, name, KEYS[name].public_key, 0)
+    assert responder.result == PeerIdentity(
+        role, name, KEYS[name].public_key, 0, certificate_digest=local.certificate_digest
+    )
 
 
 def test_an_observer_has_a_nodes_certificate_and_no_membership():

@@ -12,8 +12,8 @@ from cryptography import x509
 from bftkit.admin.node_folder import read_node_file
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders
-from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME
-from bftkit.client.config import CLIENT_FILE, read_client_file
+from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME, CLIENTS_FOLDER, record_issued
+from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_FOLDER, read_client_file
 from bftkit.clock import SystemClock
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis
@@ -26,7 +26,9 @@ from bftkit.network.credentials import (
     CERTIFICATE_DAYS,
     CERTIFICATE_FILE,
     CERTIFICATE_KEY_FILE,
+    Authority,
     Credentials,
+    certificate_file_digest,
     certificate_owner,
     issue,
     read_authority,
@@ -82,12 +84,10 @@ def renew(
     Raises ConfigurationError; a wrong name or authority is found before anything is written.
     """
     folder = authority or cluster / AUTHORITY_FOLDER
-    if not (folder / AUTHORITY_KEY_FILE).is_file():
-        raise ConfigurationError(f"there is no {AUTHORITY_KEY_FILE} in {folder}: name its folder with --authority")
-    issuer = read_authority(folder)
-    if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
-        raise ConfigurationError(f"the authority in {folder} expired on {end:%Y-%m-%d}")
-    owners = _chosen(_owners(cluster, epochs), names, role, cluster)
+    issuer = valid_authority(folder)
+    owners = _without_revoked(
+        _chosen(_owners(cluster, epochs), names, role, cluster), names, newest_config(cluster, epochs)
+    )
     issued = [(owner, issue(issuer, owner.role, owner.name, valid_days=days)) for owner in owners]
     for owner, credentials in issued:
         trusted = owner.files[-1] if owner.files else None
@@ -95,12 +95,46 @@ def renew(
             raise ConfigurationError(f"{owner.name} trusts the authority in {trusted}, which is not that in {folder}")
     renewed = []
     for owner, credentials in issued:
+        if owner.role != "node":
+            record_issued(folder, owner.name, credentials)
         own = None if out or _is_read_only(owner) else owner.files
         files = own or _files_in((out or cluster / RENEWED_FOLDER) / owner.name)
         _write(credentials, files, is_in_use=own is not None)
         expires_at = x509.load_pem_x509_certificate(credentials.certificate_pem).not_valid_after_utc
         renewed.append(Renewed(owner.name, owner.role, str(files[1].parent), own is not None, expires_at))
     return renewed
+
+
+def valid_authority(folder: Path) -> Authority:
+    """Return the authority in a folder; raises ConfigurationError if there is none, or it has expired."""
+    if not (folder / AUTHORITY_KEY_FILE).is_file():
+        raise ConfigurationError(f"there is no {AUTHORITY_KEY_FILE} in {folder}: name its folder with --authority")
+    issuer = read_authority(folder)
+    if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
+        raise ConfigurationError(f"the authority in {folder} expired on {end:%Y-%m-%d}")
+    return issuer
+
+
+def _without_revoked(owners: list[_Owner], names: Sequence[str], config: EpochConfig | None) -> list[_Owner]:
+    """Leave out the owners whose present certificate is revoked, unless they are named: they would get in again."""
+    revoked = {each.certificate for each in config.revoked} if config else set()
+
+    def is_revoked(owner: _Owner) -> bool:
+        files = owner.files
+        return files is not None and files[1].is_file() and certificate_file_digest(files[1]) in revoked
+
+    return owners if names or not revoked else [owner for owner in owners if not is_revoked(owner)]
+
+
+def newest_config(cluster: Path, epochs: Sequence[EpochConfig]) -> EpochConfig | None:
+    """Return the newest among these epochs and those of a folder's chain; None if only the genesis file is known."""
+    folder = _genesis_folder(cluster)
+    links = () if folder is None else read_proved_links(folder / CHAIN_FILE, folder / GENESIS_FILE)
+    return max([*epochs, *(link.config for link in links)], key=lambda each: each.epoch, default=None)
+
+
+def _genesis_folder(cluster: Path) -> Path | None:
+    return next((folder for folder in (cluster / CLIENT_NAME, cluster) if (folder / GENESIS_FILE).is_file()), None)
 
 
 def running_epochs(cluster: Path, address: str = "") -> list[EpochConfig]:
@@ -142,6 +176,7 @@ def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | N
 def _owners(cluster: Path, epochs: Sequence[EpochConfig]) -> list[_Owner]:
     """Return the nodes and clients whose folders are here, and then the other members."""
     folders = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
+    folders += sorted(cluster.glob(f"{CLIENTS_FOLDER}/*"))
     removed = removed_folders(cluster, epochs)
     here = [owner for folder in folders if folder not in removed and (owner := _owner_of(folder)) is not None]
     nodes = {owner.name for owner in here if owner.role == "node"}
@@ -156,6 +191,8 @@ def _owner_of(folder: Path) -> _Owner | None:
         keys = node.keys
         files = (folder / keys.tls_key, folder / keys.tls_certificate, folder / keys.authority)
         return _Owner(node.node.name, "node", files)
+    if (files := _files_in(folder / Path(OPERATOR_TLS_FOLDER).name))[1].is_file():
+        return _Owner(certificate_owner(files[1])[1], "admin", files)
     if not (folder / CLIENT_FILE).is_file():
         return None
     client = read_client_file(folder / CLIENT_FILE)
@@ -167,12 +204,11 @@ def _owner_of(folder: Path) -> _Owner | None:
 
 def _members(cluster: Path, epochs: Sequence[EpochConfig]) -> list[str]:
     """Return the members and learners of the newest epoch among these and those that a cluster's folder knows."""
-    for folder in (cluster / CLIENT_NAME, cluster):
-        if (genesis := folder / GENESIS_FILE).is_file():
-            if known := [*epochs, *(link.config for link in read_proved_links(folder / CHAIN_FILE, genesis))]:
-                return [member.name for member in max(known, key=lambda each: each.epoch).membership().replicas]
-            return [member.name for member in load_genesis(genesis, load_engines()).members]
-    return []
+    if (folder := _genesis_folder(cluster)) is None:
+        return []
+    if (config := newest_config(cluster, epochs)) is not None:
+        return [member.name for member in config.membership().replicas]
+    return [member.name for member in load_genesis(folder / GENESIS_FILE, load_engines()).members]
 
 
 def _files_in(folder: Path) -> tuple[Path, Path, Path]:

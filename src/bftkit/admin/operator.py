@@ -119,7 +119,7 @@ class Operator:
 
         `address` is that of `Client.open`.
         """
-        parts = client_parts(Path(where), address)
+        parts = client_parts(Path(where), address, as_operator=True)
         # Admin requests need no session. Without one, the client also opens while the cluster has no quorum, which an
         # operator may want to repair.
         settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)

@@ -7,7 +7,8 @@
     net/n0/bftkit.toml, n0/keys/     a node: everything it needs, so the folder can be moved to its machine
     net/client/client.toml, keys/    a client
     net/operator/signing.key         signs reconfigurations, such as another engine; it stays with the operator
-    net/operator-2/signing.key       the same for a second operator, where there are several
+    net/operator/tls/                the operator's certificate, which members admit beyond their limits
+    net/operator-2/                  the same for a second operator, where there are several
     net/authority/                   the private certificate authority; it stays with the operator
 """
 
@@ -23,6 +24,7 @@ import msgspec
 
 from bftkit.admin.deploy import write_instructions
 from bftkit.admin.node_folder import listen_for, write_identity, write_node
+from bftkit.client.config import OPERATOR_TLS_FOLDER
 from bftkit.config.addresses import next_port
 from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.loader import (
@@ -35,12 +37,14 @@ from bftkit.config.loader import (
     load_genesis,
     render_genesis,
 )
+from bftkit.config.render import toml_key, toml_value
 from bftkit.config.schema import reachable_address_rule, split_address
 from bftkit.core.engine import EngineSpec
 from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import (
-    Authority,
+    Credentials,
+    certificate_digest,
     create_authority,
     issue,
     write_authority,
@@ -49,6 +53,7 @@ from bftkit.network.credentials import (
 )
 from bftkit.node.load_application import name_at
 from bftkit.plugins import load_engine
+from bftkit.storage.plain_file import create_file
 from bftkit.wire.auth import SigningKey
 
 DEFAULT_BASE_PORT = 27100
@@ -60,12 +65,16 @@ _BLOCK = 16
 """Ports that are reserved together; `_NEVER_OUTGOING` starts at a multiple of it."""
 _FIRST_BLOCK = random.SystemRandom().randrange(len(_NEVER_OUTGOING) // _BLOCK)
 """Where this process starts to look for ports, so that two processes rarely try the same ones."""
-_RESERVED = re.compile(r"client|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
+_RESERVED = re.compile(r"clients?|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
 """Names in the folder of a cluster that no member's folder can have."""
 HOST = "127.0.0.1"
 CLIENT_NAME = "client"
 AUTHORITY_FOLDER = "authority"
 """The folder of the authority that makes certificates."""
+ISSUED_FOLDER = "issued"
+"""In the authority's folder: for each client and operator, a folder with the certificates that it was ever given."""
+CLIENTS_FOLDER = "clients"
+"""In a testnet's folder: the folders of further clients."""
 OPERATOR_FOLDER = "operator"
 """The operator's folder in that of a testnet."""
 OPERATOR_KEY_FILE = "signing.key"
@@ -138,10 +147,15 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     for number, operator in enumerate(operators, 1):
         folder = OPERATOR_FOLDER if number == 1 else f"{OPERATOR_FOLDER}-{number}"
         write_signing_key(_folder(directory / folder) / OPERATOR_KEY_FILE, operator)
+        credentials = issue(authority, "admin", folder)
+        record_issued(directory / AUTHORITY_FOLDER, folder, credentials)
+        write_credentials(credentials, directory / folder / Path(OPERATOR_TLS_FOLDER).name)
     for name, address in machines.items():
         write_identity(directory / name, name, keys[name], authority)
         write_node(directory / name, name, text, insecure=cluster.insecure, listen=listen_for(address))
-    _write_client(directory / "client", authority, text, insecure=cluster.insecure)
+    credentials = issue(authority, "client", CLIENT_NAME)
+    record_issued(directory / AUTHORITY_FOLDER, CLIENT_NAME, credentials)
+    write_client(directory / "client", CLIENT_NAME, credentials, text, insecure=cluster.insecure)
     write_instructions(directory, checked)
     return checked
 
@@ -249,19 +263,42 @@ def _folder(path: Path) -> Path:
     return path
 
 
-def _write_client(directory: Path, authority: Authority, genesis: str, *, insecure: bool) -> None:
+def record_issued(authority: Path, name: str, credentials: Credentials) -> None:
+    """Keep a copy of a client's certificate in the authority's folder, so that it can be revoked."""
+    folder = authority / ISSUED_FOLDER / name
+    try:
+        for each in (folder.parent, folder):
+            each.mkdir(mode=0o700, exist_ok=True)
+    except OSError as error:
+        raise ConfigurationError(f"{folder} cannot be made: {error.strerror}") from error
+    certificate = credentials.certificate_pem
+    create_file(folder / f"{certificate_digest(certificate).hex()}.pem", certificate, 0o644)
+
+
+def write_client(
+    directory: Path,
+    name: str,
+    credentials: Credentials,
+    genesis: str,
+    *,
+    insecure: bool,
+    peers: Mapping[str, str] | None = None,
+) -> None:
+    """Write the folder of a client, with a new signing key; `genesis` is the text of the genesis file."""
     keys = _folder(_folder(directory) / "keys")
     write_signing_key(keys / "signing.key", SigningKey.generate())
-    write_credentials(issue(authority, "client", CLIENT_NAME), keys)
+    write_credentials(credentials, keys)
     (directory / GENESIS_FILE).write_text(genesis, encoding="utf-8")
     lines = [
         "# A client of this cluster; paths are relative to this file.",
         *FORMAT_LINES,
-        f'name = "{CLIENT_NAME}"',
+        f'name = "{name}"',
         f'genesis = "{GENESIS_FILE}"',
         'keys = "keys"',
         "# Connect without TLS; for tests on one machine only.",
         f"insecure = {'true' if insecure else 'false'}",
         '# After machines have moved, add [peers] here with name = "host:port": a client address of a member.',
     ]
+    if peers:
+        lines += ["[peers]", *(f"{toml_key(member)} = {toml_value(address)}" for member, address in peers.items())]
     (directory / "client.toml").write_text("\n".join(lines) + "\n", encoding="utf-8")

@@ -118,6 +118,7 @@ class Bftkit(LazyGroup):
         "cluster": "cluster:cluster",
         "keys": "keys:keys",
         "certs": "certs:certs",
+        "clients": "clients:clients",
         "snapshot": "snapshot:snapshot",
         "engine": "engine:engine",
         "verify-chain": "verify:verify_chain",

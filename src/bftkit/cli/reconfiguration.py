@@ -117,7 +117,8 @@ def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., i
 
         change = function(**others)
         change.where = cluster.folder
-        conditions = ChangeConditions(allow_missing=allow_missing, lasts=lasts or EXPIRES_AFTER, **change.conditions)
+        chosen: dict[str, Any] = {"allow_missing": allow_missing, "lasts": lasts or EXPIRES_AFTER, **change.conditions}
+        conditions = ChangeConditions(**chosen)
 
         async def run() -> Any:
             async with cluster.operator() as operator:

@@ -60,7 +60,7 @@ class Watcher:
     async def follow(self, cluster: ClusterLocation, seconds: float | None, events: int | None) -> None:
         """Poll the replicas until the time is over, there are enough events, or none has replied the first time."""
         end = self._started + seconds if seconds is not None else None
-        async with cluster.client(sessions=0) as client:
+        async with cluster.client(as_operator=True, sessions=0) as client:
             while True:
                 self.take(await client.admin.status())
                 over = end is not None and time.monotonic() >= end

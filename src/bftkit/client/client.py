@@ -14,6 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+import anyio
 import msgspec
 
 from bftkit.client.admin import ClientAdmin
@@ -54,15 +55,16 @@ class Client(Openable, TypedCalls, RowProofs):
         self._task: BackgroundTask | None = None
 
     @classmethod
-    def open(cls, where: str | Path, *, address: str = "", **options: Any) -> Self:
+    def open(cls, where: str | Path, *, address: str = "", as_operator: bool = False, **options: Any) -> Self:
         """Return the client that a folder written by `testnet new` (or its `client` folder) describes.
 
         `address`, "host:port" of any one member, leads to the others where the folder's addresses are out of date.
+        `as_operator` connects with the operator's certificate if the folder has one, also to a full port.
         `options` override fields of `ClientSettings`. Raises `ConfigurationError` if the files cannot be used. Enter
         the client (``async with``) to connect, or await it; this raises `NotReady` if the cluster is not reached in
         time.
         """
-        parts = client_parts(Path(where), address)
+        parts = client_parts(Path(where), address, as_operator=as_operator)
         return cls(**parts | {"settings": msgspec.structs.replace(parts["settings"], **options)})
 
     async def __aenter__(self) -> Self:
@@ -75,14 +77,18 @@ class Client(Openable, TypedCalls, RowProofs):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Close all connections, also if the caller is cancelled; calls that wait raise `OutcomeUnknown` or `NotReady`.
+        """End the sessions and close all connections, also if the caller is cancelled; that takes a second at most.
 
-        Raises the error if the client has failed.
+        Calls that wait raise `OutcomeUnknown` or `NotReady`. Raises the error if the client has failed.
         """
         if self._task is not None and not self._task.ended.is_set():
             self._runtime.require_home()
             self._runtime.close()
-            await self._task.cancel()
+            try:
+                with anyio.CancelScope(shield=True):
+                    await self._runtime.end_sessions()
+            finally:
+                await self._task.cancel()
         if self._runtime.failure is not None:
             raise self._runtime.failure
 

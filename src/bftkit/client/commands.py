@@ -35,7 +35,8 @@ class ClientCommands:
         self._memory = memory
         self._clock = SystemClock()
         self._on_submitted = on_submitted
-        self._closed = False
+        self._closed = ""
+        """Why the client is closed; empty before."""
 
     async def submit(self, command: bytes, timeout: float) -> Receipt:
         """Submit a command and wait for its result, as `Client.submit`."""
@@ -62,7 +63,7 @@ class ClientCommands:
             if isinstance(outcome, RunExecuted):
                 results = outcome.results[offset : offset + number]
                 if CommandFailure not in map(type, results):
-                    ids = zip(repeat(run.session.id), count(run.first + offset))
+                    ids = zip(repeat(run.signed_in or run.session.id), count(run.first + offset))
                     receipts += map(Receipt, repeat(outcome.height), cast(Any, results), repeat(None), ids)
                     continue
             for place in range(offset, offset + number):
@@ -141,9 +142,9 @@ class ClientCommands:
                 raise OutcomeUnknown(run.command_id(offset), outcome.reason, is_final=True)
         # A run without data was never signed, so no replica can have it.
         if self._closed and not run.data:
-            raise NotReady("the client was closed before the command was sent")
+            raise NotReady(f"{self._closed}, and the command was not sent")
         refusal = run.session.refusal if run.refusals else None
-        reason = f"no answer in time: {refusal.text}" if refusal else "no answer in time"
+        reason = f"no answer in time: {refusal.text}" if refusal else self._closed or "no answer in time"
         if is_disputed(run.replies, run.session.quorum):
             reason = DISPUTED
         raise OutcomeUnknown(self._memory.keep(run, offset), reason)
@@ -167,9 +168,9 @@ class ClientCommands:
             if run.waiter is not None and run.wake_at <= now:
                 _wake(run)
 
-    def close(self) -> None:
+    def close(self, reason: str) -> None:
         """End all waiting calls."""
-        self._closed = True
+        self._closed = reason
         for run in self._sessions.unfinished():
             _wake(run)
 

@@ -47,6 +47,8 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     names: tuple[str, ...] = ()
     """Names of the members by index, for messages."""
+    holder: bytes = b""
+    """The name in this client's certificate, in whose share its sessions count."""
     policy: SessionPolicy = SessionPolicy()
     sessions: int = 1
     """Number of sessions; each prefers another replica, so several spread the load of building batches.
@@ -112,6 +114,10 @@ CLIENT_FOLDER = "client"
 CLIENT_FILE = "client.toml"
 
 
+OPERATOR_TLS_FOLDER = "operator/tls"
+"""Where a testnet's folder has the operator's certificate."""
+
+
 SIGNING_KEY_FILE = "signing.key"
 
 
@@ -168,10 +174,11 @@ def cluster_of(where: Path) -> GenesisConfig:
 
 
 @reading_files()
-def client_parts(where: Path, address: str = "") -> dict[str, Any]:
+def client_parts(where: Path, address: str = "", *, as_operator: bool = False) -> dict[str, Any]:
     """Return the arguments of `Client` for a client's folder, or a testnet's; raises `ConfigurationError`.
 
-    With an `address`, the client asks the replica there for the members and their addresses first.
+    With an `address`, the client asks the replica there for the members and their addresses first. With
+    `as_operator` it shows the operator's certificate, if the folder has one: members admit that beyond their limits.
     """
     if (problem := optional_address_rule(address)) is not None:
         raise ConfigurationError(f"{address!r}: {problem}")
@@ -188,11 +195,14 @@ def client_parts(where: Path, address: str = "") -> dict[str, Any]:
     members = config.membership().members
     keys = path.parent / file.keys
     key = read_signing_key(keys / SIGNING_KEY_FILE)
-    credentials = None if file.insecure else read_credentials(keys)
+    is_operator = as_operator and (where / OPERATOR_TLS_FOLDER).is_dir()
+    credentials = None if file.insecure else read_credentials(where / OPERATOR_TLS_FOLDER if is_operator else keys)
+    claimed = ("admin", "operator") if is_operator else ("client", file.name)
+    role, name = claimed if credentials is None else (credentials.role, credentials.name)
     identity = LocalIdentity(
         cluster=config.cluster,
-        role="admin" if credentials is not None and credentials.role == "admin" else "client",
-        name=credentials.name if credentials is not None else file.name,
+        role="admin" if role == "admin" else "client",
+        name=name,
         key=key,
         # The authenticator fills in a new nonce for each handshake.
         nonce=b"",
@@ -214,6 +224,7 @@ def client_parts(where: Path, address: str = "") -> dict[str, Any]:
         "connector": RemoteConnector(members, dial, book, config.learners, introduction),
         "settings": ClientSettings(
             names=tuple(member.name for member in members),
+            holder=identity.name.encode(),
             limits=first.config.limits,
             genesis=first,
             links=links,

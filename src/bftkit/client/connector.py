@@ -14,7 +14,7 @@ from bftkit.clock import SystemClock
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import longest_reply
 from bftkit.core.membership import Member
-from bftkit.errors import BftkitError, WireError
+from bftkit.errors import BftkitError, HandshakeRefused, WireError
 from bftkit.execution.requests import Reason, RefusalCode
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.record import AddressRecord
@@ -23,6 +23,7 @@ from bftkit.network.connection import FramedConnection
 from bftkit.network.dialer import RedialDelays, keep_connected
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit.wire.handshake import REVOKED
 from bftkit.wire.pieces import PieceJoiner
 
 _responses: Codec[AdminResponse] = Codec(AdminResponse)
@@ -120,6 +121,10 @@ class Reachability:
         """Return why a replica has sent no answer."""
         return self._failures.get(replica, NO_ANSWER)
 
+    def revocations(self) -> list[str]:
+        """Return the reasons of the replicas that refuse the client's certificate as revoked."""
+        return [reason.text for reason in self._failures.values() if reason.code is RefusalCode.REVOKED]
+
     def problems(self) -> list[str]:
         """Return the reason for each replica that cannot be reached."""
         return [f"{self.names[replica]}: {reason.text}" for replica, reason in sorted(self._failures.items())]
@@ -197,6 +202,8 @@ class RemoteConnector:
             # Another member may have this index by now, and a failure of the previous one says nothing about it.
             if not link.scope.cancel_called:
                 code = RefusalCode.NOT_DIALLED if isinstance(error, NotDialled) else RefusalCode.UNAVAILABLE
+                if isinstance(error, HandshakeRefused) and error.key == REVOKED:
+                    code = RefusalCode.REVOKED
                 sink.on_down(link.replica, Reason(code, str(error) or type(error).__name__))
 
         with link.scope:

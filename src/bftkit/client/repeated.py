@@ -7,10 +7,10 @@ and the sequence that it had. If the backup holds its effect, the session preven
 from collections.abc import Awaitable, Callable
 
 from bftkit.client.receipt import CommandId, Receipt
-from bftkit.client.session import ClientSession, CommandRun, Transmit
+from bftkit.client.session import ClientSession, CommandRun, NoAnswer, Transmit
 from bftkit.core.epoch import Genesis
 from bftkit.errors import OutcomeUnknown, Rejected
-from bftkit.execution.requests import SessionId
+from bftkit.execution.requests import Reason, SessionId
 from bftkit.typed.calls import TypedCalls
 
 
@@ -47,6 +47,14 @@ class EarlierSession(ClientSession):
         # Sequences that are not repeated never get an outcome here, and their results would fill the budget for good.
         self.acknowledged = max(self.acknowledged, min(self._runs) - 1)
         return super()._resume(now)
+
+    def _open_again(self, now: int) -> list[Transmit]:
+        """Go on under the same id: only the earlier client could open this session."""
+        return self._on_opened(self.id, now)
+
+    def _on_evicted(self, run: CommandRun, reason: Reason, now: int) -> list[Transmit]:
+        """End the run: the earlier client may have moved the command to another session."""
+        return self._finish(run, NoAnswer("its session was evicted before the backup"), now)
 
 
 class RepeatedCommand(TypedCalls):

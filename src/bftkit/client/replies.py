@@ -11,6 +11,7 @@ from bftkit.execution.requests import (
     Refusal,
     ReplyMessage,
     Result,
+    SessionClosed,
     SessionId,
     SessionOpened,
     decode_result,
@@ -27,9 +28,9 @@ class ReplyHead(ReplyMessage, frozen=True, tag=1):
     results: msgspec.Raw
 
 
-AnyReplyHead = SessionOpened | ReplyHead | Deferred | Refusal | Busy | ReadReply
+AnyReplyHead = SessionOpened | SessionClosed | ReplyHead | Deferred | Refusal | Busy | ReadReply
 
-SessionReply = SessionOpened | ReplyHead | Deferred | Refusal | Busy
+SessionReply = SessionOpened | SessionClosed | ReplyHead | Deferred | Refusal | Busy
 """The replies that belong to a session."""
 
 _decode_head = msgspec.msgpack.Decoder(AnyReplyHead).decode

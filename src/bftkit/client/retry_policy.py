@@ -51,6 +51,9 @@ class SessionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """The first such delay for the request that opens the session."""
     longest_retry_ms: int = 10_000
     """Upper bound of all these delays."""
+    confirm_after_ms: int = 10_000
+    """A session that has been idle for so long is confirmed before a command is signed in it. Earlier, its tombstone
+    is expected to be there if it was evicted."""
 
     def fitting(self, limits: Limits) -> "SessionPolicy":
         """Return this policy within a group's limits: an envelope must fit into a batch and the session's window."""

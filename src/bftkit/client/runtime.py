@@ -46,6 +46,9 @@ from bftkit.wire.auth import SigningKey
 BEHIND_RETRY_MS = 100
 """Delay before a request is repeated at a replica that does not know of raised limits yet."""
 
+CLOSE_S = 1.0
+"""Longest time that a closing client waits for the end of its sessions."""
+
 
 class ClientRuntime:
     """The connections, sessions and reads of one client; the `ClientSink` of its connector."""
@@ -87,6 +90,8 @@ class ClientRuntime:
         self._troubles: dict[int, Reason | None] = {}
         """Why each replica has last said that it is not available."""
         self._opened = anyio.Event()
+        self._scope: anyio.CancelScope | None = None
+        self._sessions_ended: anyio.Event | None = None
         self._home: Home | None = None
         self._refusal = "the client is not open yet"
         """Why calls are refused; empty while the client is open."""
@@ -97,17 +102,18 @@ class ClientRuntime:
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Connect and serve callers until cancelled; `task_status.started()` says that the client is open.
 
-        Raises NotReady if the cluster is not reached in time.
+        Raises NotReady if the cluster is not reached in time. Ends by itself if the client's certificate is revoked.
         """
         self._home = Home("this client")
-        problem = ""
+        problem, was_open = "", False
         try:
             async with anyio.create_task_group() as tasks:
+                self._scope = tasks.cancel_scope
                 problem = await self._open(tasks)
-                if problem:
+                if problem or self._is_closed:
                     tasks.cancel_scope.cancel()
                 else:
-                    self._refusal = ""
+                    self._refusal, was_open = "", True
                     task_status.started()
         except Exception as error:
             self.failure = error
@@ -115,8 +121,8 @@ class ClientRuntime:
             raise
         finally:
             self.close()
-        if problem:
-            raise NotReady(f"the cluster was not reached{problem}")
+        if not was_open:
+            raise NotReady(f"the cluster was not reached{problem}" if problem else self._refusal)
 
     async def _open(self, tasks: TaskGroup) -> str:
         """Start the tasks, and wait until the client is open; return why it is not, or nothing."""
@@ -172,9 +178,26 @@ class ClientRuntime:
         """Refuse further calls, and end those that wait; only the first call has an effect."""
         if not self._is_closed:
             self._is_closed, self._refusal = True, reason
-            self.commands.close()
+            self.commands.close(reason)
             self._queries.close()
             self._reads.close()
+
+    async def end_sessions(self) -> None:
+        """Have the replicas remove the sessions for good; wait briefly, and only while a quorum is connected.
+
+        A session that stays is evicted once the table is full.
+        """
+        if self._sessions and self._sessions_ended is None:
+            self._sessions_ended = anyio.Event()
+            self._send_open(self._sessions.close(self._clock.now_ms()))
+            self._check_ended()
+            with anyio.move_on_after(CLOSE_S):
+                await self._sessions_ended.wait()
+
+    def _check_ended(self) -> None:
+        is_cut_off = len(self._replicas.connected) < self._epochs.quorum.quorum
+        if self._sessions_ended is not None and (is_cut_off or self._sessions.is_closed):
+            self._sessions_ended.set()
 
     async def read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
         """Query the state machine, as `Client.read`."""
@@ -244,7 +267,13 @@ class ClientRuntime:
     def on_down(self, replica: int, reason: Reason) -> None:
         """Handle that a replica became unreachable."""
         self._disconnect(replica, reason)
+        # Of so many replicas one is correct.
+        if len(revocations := self._replicas.revocations()) >= self._epochs.quorum.weak:
+            self.close(revocations[0])
+            if self._scope is not None:
+                self._scope.cancel()
         self._check_opened()
+        self._check_ended()
 
     def _disconnect(self, replica: int, reason: Reason) -> None:
         self._replicas.on_down(replica, reason)
@@ -276,7 +305,9 @@ class ClientRuntime:
                 self._enqueue(sends)
         if finished := self._sessions.take_finished():
             self.commands.finish(finished)
-        if self._refusal:
+        if self._sessions_ended is not None:
+            self._check_ended()
+        elif self._refusal:
             self._check_opened()
         if self._outgoing:
             self._send_outgoing()

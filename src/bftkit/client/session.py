@@ -11,6 +11,7 @@ are signed again once all earlier ones have their outcome.
 from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from hashlib import sha256
 from itertools import accumulate
 from typing import Any, Generic, TypeVar
 
@@ -31,15 +32,18 @@ from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.execution.requests import (
     Busy,
+    CloseSession,
     Deferred,
     OpenSession,
     Reason,
     Refusal,
     RefusalCode,
     Result,
+    SessionClosed,
     SessionId,
     SessionOpened,
     SignedCommands,
+    close_session_statement,
     envelope_statement,
     open_session_statement,
 )
@@ -47,6 +51,9 @@ from bftkit.wire.auth import SigningKey
 
 RESUMED_AT_ONCE = 32
 """Deferred runs that are sent again together. Replicas may defer all but the first once more."""
+
+NO_SESSION: SessionId = (0, 0)
+"""In place of the id of a session that has none yet."""
 
 
 class RunExecuted(msgspec.Struct, frozen=True, gc=False):
@@ -132,6 +139,8 @@ class CommandRun(RequestInFlight, eq=False):
     """When it was sent for the first time, or after it was deferred."""
     acknowledged: int = 0
     """What its envelope acknowledges."""
+    signed_in: SessionId | None = None
+    """The id of the session under which it is signed."""
 
     @property
     def last(self) -> int:
@@ -139,8 +148,9 @@ class CommandRun(RequestInFlight, eq=False):
         return self.first + len(self.commands) - 1
 
     def reset_transmission(self) -> None:
-        """Return to the state before signing, so that another session can send the run."""
+        """Return to the state before signing, so that it can be signed under another id."""
         self.data: bytes = b""
+        self.signed_in = None
         for received in (self.replies, self.refusals, self.sent_to):
             received.clear()
         self.open_sends = self.sent_at = self.retry_at = self.retry_ms = 0
@@ -151,8 +161,8 @@ class CommandRun(RequestInFlight, eq=False):
         A session that is not open yet has no id. Its place is taken by height 0, at which no session is ever opened,
         and a part of the nonce.
         """
-        session = self.session
-        return session.id if session.is_open else (0, int.from_bytes(session.nonce[:8])), self.first + offset
+        known = self.signed_in or self.session.id
+        return known if known[0] else (0, int.from_bytes(self.session.nonce[:8])), self.first + offset
 
 
 class Transmit(msgspec.Struct, frozen=True, gc=False):
@@ -233,9 +243,9 @@ class RequestSender(ABC, Generic[R]):
 class ClientSession(RequestSender[CommandRun]):
     """One session of one client with all replicas of a group.
 
-    `id` is (0, 0) until the session is open; commands may be submitted before that, and wait. The session is `lost`
-    once the replicas have evicted it. Runs that a replica may have accepted then end as `NoAnswer`, and
-    `take_unsigned` returns the others.
+    `id` is `NO_SESSION` until the session is open; commands may be submitted before that, and wait. After an eviction
+    the session opens again, and gets another id; its sequences go on. A signed run is signed anew only if the reply
+    of the replicas is `EVICTED`: that follows from the log, and proves that it never ran and never can.
     """
 
     def __init__(
@@ -247,20 +257,21 @@ class ClientSession(RequestSender[CommandRun]):
         policy: SessionPolicy | None = None,
         *,
         contact: int = 0,
-        opens_at: int = 0,
+        holder: bytes = b"",
         avoided: AvoidedReplicas | None = None,
     ) -> None:
-        """Create a session that requests to be opened at `opens_at` (milliseconds, on the clock of the other methods).
+        """Create a session that requests to be opened once a replica is connected.
 
-        `contact` is the replica that requests are sent to first. `reopening_pause_ms` computes `opens_at` for the
-        successor of a lost session. Sessions of one client share `avoided`.
+        `contact` is the replica that requests are sent to first. `holder` is that of `OpenSession`. Sessions of one
+        client share `avoided`.
         """
         super().__init__(quorum, contact, avoided)
-        self.id: SessionId = (0, 0)
+        self.id: SessionId = NO_SESSION
         self.nonce = nonce
         self.is_open: bool = False
-        self.lost: str = ""
-        """Why the session has ended; empty while it is usable."""
+        """False while the session waits to be opened, confirmed or closed."""
+        self.is_closed: bool = False
+        """Whether the replicas have answered the request of `close`."""
         self.refusal: Reason | None = None
         """Why replicas have refused the last request that one of them refused."""
         self.acknowledged: int = 0
@@ -279,7 +290,6 @@ class ClientSession(RequestSender[CommandRun]):
         """The replica that the newest run went to first."""
         self._served = (0, 0)
         """First sequence and time of the last run that was executed."""
-        self._opens_at = opens_at
         self._next_sequence = 1
         self._queue: list[CommandRun] = []
         self._runs: dict[int, CommandRun] = {}
@@ -289,20 +299,62 @@ class ClientSession(RequestSender[CommandRun]):
         self._finished_ahead: dict[int, int] = {}
         """First and last sequence of the runs that finished before an earlier one."""
         self._unknown_session_at: set[int] = set()
-        request, retry_ms = self._open_request(), self._policy.open_retry_ms
-        self._opening = CommandRun(self, 0, [], data=request, retry_at=opens_at, retry_ms=retry_ms)
+        self._moving: list[CommandRun] = []
+        """Runs that never ran under the present id, and wait for the next one."""
+        self.is_evicted: bool = False
+        """Whether the present id is known to have ended."""
+        self._is_closing = False
+        self._losses = 0
+        """Evictions since the last run that was executed."""
+        self._confirmed_until = 0
+        signature = key.sign(open_session_statement(domain, key.public_key, nonce, holder))
+        self._open_request = canonical(OpenSession(key.public_key, nonce, signature, holder))
+        self._request(self._open_request, 0)
 
-    def _open_request(self) -> bytes:
-        key = self._key.public_key
-        signature = self._key.sign(open_session_statement(self._domain, key, self.nonce))
-        return canonical(OpenSession(key, self.nonce, signature))
+    # -- opening and closing ----------------------------------------------------------------------
+
+    def _request(self, data: bytes, at: int) -> None:
+        """Let a request about the session itself be due at a time; no run is signed until it is answered."""
+        self.is_open, self._opens_at = False, at
+        self._opening = CommandRun(self, 0, [], data=data, retry_at=at, retry_ms=self._policy.open_retry_ms)
+
+    def _request_now(self, data: bytes, now: int) -> list[Transmit]:
+        self._request(data, now)
+        return self._send(self._opening, self._next_contact(self._opening), now)
+
+    def _open_again(self, now: int) -> list[Transmit]:
+        """Ask for the id of the session: the replicas name the present one, or after an eviction a new one."""
+        losses, self._losses = self._losses, self._losses + self.is_evicted
+        if not (losses and self.is_evicted):
+            return self._request_now(self._open_request, now)
+        share = sha256(self.nonce + canonical(self.id)).digest()[0] / 256
+        self._request(self._open_request, now + retry_policy.reopening_pause_ms(self._policy, losses, share))
+        return []
+
+    def _on_opened(self, session: SessionId, now: int) -> list[Transmit]:
+        self.id, self.is_open, self.is_evicted = session, True, False
+        self._confirmed_until = now + self._policy.confirm_after_ms
+        self._unknown_session_at.clear()
+        moving, self._moving = sorted(self._moving, key=lambda run: run.first), []
+        return [send for run in moving for send in self._start(run, now)] + self.flush(now)
+
+    def close(self, now: int) -> list[Transmit]:
+        """Ask the replicas to remove the session. Runs without an outcome are no longer sent."""
+        key, self._is_closing = self._key.public_key, True
+        signature = self._key.sign(close_session_statement(self._domain, key, self.nonce))
+        return self._request_now(canonical(CloseSession(key, self.nonce, signature)), now)
+
+    @property
+    def is_refused(self) -> bool:
+        """Return whether all reachable replicas have refused to open or close the session."""
+        return not self.is_open and self.replicas.reachable <= self._opening.refusals.keys()
 
     # -- commands ---------------------------------------------------------------------------------
 
     @property
     def open_runs(self) -> int:
         """Return the number of runs that have no outcome."""
-        return len(self._runs) + len(self._queue)
+        return len(self._runs) + len(self._moving) + len(self._queue)
 
     @property
     def unsigned_runs(self) -> int:
@@ -312,7 +364,7 @@ class ClientSession(RequestSender[CommandRun]):
     @property
     def pending(self) -> bool:
         """Return whether `on_tick` has anything to do."""
-        return bool(self._runs or self._queue or not self.is_open) and not self.lost
+        return bool(self._runs or self._queue or not self.is_open) and not self.is_closed
 
     def submit(self, commands: Sequence[bytes]) -> list[tuple[CommandRun, int, int]]:
         """Queue commands; return the runs that hold them, each with the offset and the number of commands there.
@@ -359,19 +411,7 @@ class ClientSession(RequestSender[CommandRun]):
 
     def unfinished(self) -> list[CommandRun]:
         """Return the runs that have no outcome, those in flight first."""
-        return [*self._runs.values(), *self._queue]
-
-    def take_unsigned(self) -> list[CommandRun]:
-        """Remove and return the runs that are not signed; of a lost session also those that no replica accepted."""
-        queue, self._queue = self._queue, []
-        return queue
-
-    def adopt(self, runs: Iterable[CommandRun]) -> None:
-        """Queue the runs that a lost session returned from `take_unsigned`, under sequences of this session."""
-        for run in runs:
-            run.session, run.first = self, self._next_sequence
-            self._next_sequence += len(run.commands)
-            self._queue.append(run)
+        return [*self._runs.values(), *self._moving, *self._queue]
 
     def take_finished(self) -> list[CommandRun]:
         """Return the runs whose outcome has come since the last call."""
@@ -382,8 +422,16 @@ class ClientSession(RequestSender[CommandRun]):
 
     def flush(self, now: int) -> list[Transmit]:
         """Sign the queued runs, as far as the window allows, and return what to send."""
-        if not self.is_open or self.lost or not self.replicas.reachable:
+        if not self.is_open:
             return []
+        if self.is_evicted:
+            # The runs in flight get their answers first, under the id that they are signed with.
+            return [] if self._runs else self._open_again(now)
+        if not self.replicas.reachable:
+            return []
+        # Tombstones do not last. Without one, the outcome of a signed run would stay unknown.
+        if self._queue and not self._runs and now >= self._confirmed_until:
+            return self._open_again(now)
         sends: list[Transmit] = self._resume(now) if self._deferred else []
         # Replicas would defer later runs too.
         if self._deferred or not self._queue or (self._runs and self._is_moving()):
@@ -415,6 +463,7 @@ class ClientSession(RequestSender[CommandRun]):
     def _start(self, run: CommandRun, now: int) -> list[Transmit]:
         run.acknowledged = self.acknowledged
         run.data, run.sent_at, run.retry_ms = self._signed(run), now, self._timer.retry_ms
+        run.signed_in = self.id
         self._runs[run.first], contact = run, self._next_contact(run)
         self._route = contact[0] if contact else self._route
         return self._send(run, contact, now)
@@ -440,7 +489,7 @@ class ClientSession(RequestSender[CommandRun]):
         super().discard_replies(replica)
 
     def _open_requests(self) -> list[CommandRun]:
-        if self.lost:
+        if self.is_closed:
             return []
         if self._deferred:
             return [run for run in self._runs.values() if run.first not in self._deferred]
@@ -493,9 +542,11 @@ class ClientSession(RequestSender[CommandRun]):
                 if run is not None and reply.count == len(run.commands) and self._accepts(run, replica, payload):
                     return self._on_refused(run, reply, now)
             case SessionOpened():
-                if not self.is_open and self._accepts(self._opening, replica, payload):
-                    self.id, self.is_open = reply.session, True
-                    return self.flush(now)
+                if not (self.is_open or self._is_closing) and self._accepts(self._opening, replica, payload):
+                    return self._on_opened(reply.session, now)
+            case SessionClosed():
+                if self._is_closing and self._accepts(self._opening, replica, payload):
+                    self.is_closed = True
         return []
 
     def _on_executed(self, run: CommandRun, reply: ReplyHead, now: int) -> list[Transmit]:
@@ -504,6 +555,7 @@ class ClientSession(RequestSender[CommandRun]):
             # No correct replica replies like this, so more members are faulty than the group tolerates.
             return self._finish(run, NoAnswer("the reply of the replicas cannot be decoded"), now)
         self._unknown_session_at.clear()
+        self._losses, self._confirmed_until = 0, now + self._policy.confirm_after_ms
         self._timer.record_latency(now - run.sent_at)
         self.trials.record_latency(self._route, now - run.sent_at, now)
         self._served = run.first, now
@@ -535,10 +587,21 @@ class ClientSession(RequestSender[CommandRun]):
         return self.flush(now)
 
     def _on_refused(self, run: CommandRun, refusal: Refusal, now: int) -> list[Transmit]:
+        if refusal.reason.code in (RefusalCode.EVICTED, RefusalCode.UNKNOWN_SESSION):
+            return self._on_evicted(run, refusal.reason, now)
         # The whole envelope that a part was split from may have been executed before the part was refused.
         if refusal.executed or run.is_part:
             return self._finish(run, NoAnswer(refusal.reason.text), now)
         return self._finish(run, RunRefused(refusal.reason.text), now)
+
+    def _on_evicted(self, run: CommandRun, reason: Reason, now: int) -> list[Transmit]:
+        """Keep a run for the next id of the session if the replicated state proves that it never ran."""
+        self.is_evicted = True
+        if reason.code is not RefusalCode.EVICTED:
+            return self._finish(run, NoAnswer(reason.text), now)
+        self._moving.append(self._runs.pop(run.first))
+        run.reset_transmission()
+        return self.flush(now)
 
     def _finish(self, run: CommandRun, outcome: Outcome, now: int) -> list[Transmit]:
         """Set the outcome of a signed run, and send what the window has room for now."""
@@ -561,7 +624,7 @@ class ClientSession(RequestSender[CommandRun]):
 
     def _on_busy(self, replica: int, busy: Busy, now: int) -> list[Transmit]:
         run = self._runs.get(busy.first) if self.is_open else self._opening
-        if run is None or busy.session != self.id or self.lost or run.first in self._deferred:
+        if run is None or busy.session != (self.id if self.is_open else NO_SESSION) or run.first in self._deferred:
             return []
         if busy.count not in (0, len(run.commands)):
             return []  # A late refusal of the envelope that this run was split from.
@@ -572,7 +635,7 @@ class ClientSession(RequestSender[CommandRun]):
         if self.is_open and busy.reason.code is RefusalCode.UNKNOWN_SESSION:
             self._unknown_session_at.add(replica)
             if len(self._unknown_session_at) >= self.quorum.quorum:
-                return self._lose("the replicas have closed the session")
+                return self._lose(now)
         if self.is_open and not busy.retry_after_ms and has_refusal_quorum(run.refusals, self.quorum):
             return self._reject(run, busy.reason.text, now)
         if run.sent_to:
@@ -603,8 +666,17 @@ class ClientSession(RequestSender[CommandRun]):
             # Not an overload: the replicas accept the run as soon as they have executed the opening of the session.
             return []
         self.congested_until = max(self.congested_until, now + pause_ms)
-        if self.is_open and self._is_unaccepted(run) and len(run.refusals) == self.quorum.members:
-            return self._finish(run, NotAccepted(refusal_reason(run.refusals), pause_ms), now)
+        if len(run.refusals) < self.quorum.members:
+            return []
+        outcome = NotAccepted(refusal_reason(run.refusals), pause_ms)
+        if self.is_open:
+            return self._finish(run, outcome, now) if self._is_unaccepted(run) else []
+        if self.id != NO_SESSION:
+            # The callers of a session that was open get the refusal at once, as if it had needed no confirmation.
+            unsigned, self._moving, self._queue = self._moving + self._queue, [], []
+            for waiting in unsigned:
+                self._runs[waiting.first] = waiting
+                self._finish(waiting, outcome, now)
         return []
 
     def _is_unaccepted(self, run: CommandRun) -> bool:
@@ -615,16 +687,7 @@ class ClientSession(RequestSender[CommandRun]):
         """
         return self.quorum.weak == 1 and run.open_sends <= 0 and not run.is_part
 
-    def _lose(self, reason: str) -> list[Transmit]:
-        """End the session; runs that no replica accepted return to the queue, for `take_unsigned`."""
-        self.lost = reason
-        runs, self._runs = self._runs, {}
-        unaccepted = []
-        for run in runs.values():
-            if self._is_unaccepted(run):
-                run.reset_transmission()
-                unaccepted.append(run)
-            else:
-                self._conclude(run, NoAnswer(reason))
-        self._queue = unaccepted + self._queue
-        return []
+    def _lose(self, now: int) -> list[Transmit]:
+        """End the runs in flight: not even a tombstone of the session is left, so their outcome stays unknown."""
+        self.is_evicted, outcome = True, NoAnswer("the replicas have closed the session")
+        return [send for run in list(self._runs.values()) for send in self._finish(run, outcome, now)]

@@ -1,4 +1,4 @@
-"""The sessions of one client, sans-I/O: commands go to the least busy one, and a lost one gets a successor."""
+"""The sessions of one client, sans-I/O: commands go to the least busy one."""
 
 import secrets
 
@@ -7,12 +7,12 @@ from bftkit.client.connector import Reachability
 from bftkit.client.receipt import CommandId
 from bftkit.client.repeated import EarlierSession
 from bftkit.client.replies import SessionReply
-from bftkit.client.retry_policy import AvoidedReplicas, refusal_error, reopening_pause_ms
-from bftkit.client.session import ClientSession, CommandRun, Transmit
+from bftkit.client.retry_policy import AvoidedReplicas, refusal_error
+from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, Transmit
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady
-from bftkit.execution.requests import SessionId, SessionOpened
+from bftkit.execution.requests import Busy, SessionClosed, SessionId, SessionOpened
 from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
 from bftkit.wire.auth import SigningKey
 
@@ -43,8 +43,6 @@ class SessionPool:
         self._open: dict[SessionId, ClientSession] = {}
         self._earlier: dict[SessionId, EarlierSession] = {}
         """Sessions from the backup of a restored cluster, in which commands are repeated."""
-        self._losses: dict[int, int] = {}
-        """By place in `_sessions`: how many sessions in a row were lost before they finished a request."""
         self._turn = 0
         """The place of the session for the next commands."""
         self._turn_bytes = 0
@@ -55,10 +53,10 @@ class SessionPool:
         """Return the nonce for another session or read."""
         return secrets.token_bytes(NONCE_BYTES - TAG_BYTES) + self.tag
 
-    def _new_session(self, place: int, opens_at: int = 0) -> ClientSession:
+    def _new_session(self, place: int) -> ClientSession:
         about = (self.new_nonce(), self._quorum, self._settings.policy)
-        contact = self._contact + place
-        return ClientSession(self._key, self._domain, *about, contact=contact, opens_at=opens_at, avoided=self.avoided)
+        contact, holder = self._contact + place, self._settings.holder
+        return ClientSession(self._key, self._domain, *about, contact=contact, holder=holder, avoided=self.avoided)
 
     def _all(self) -> list[ClientSession]:
         return [*self._sessions, *self._earlier.values()] if self._earlier else self._sessions
@@ -75,6 +73,15 @@ class SessionPool:
     def pending(self) -> bool:
         """Return whether `on_tick` has anything to do."""
         return any(session.pending for session in self._all())
+
+    def close(self, now: int) -> list[Transmit]:
+        """Ask the replicas to remove this client's own sessions."""
+        return [send for session in self._sessions for send in session.close(now)]
+
+    @property
+    def is_closed(self) -> bool:
+        """Return whether each session is closed, or all reachable replicas have refused that."""
+        return all(session.is_closed or session.is_refused for session in self._sessions)
 
     def refusals(self) -> list[str]:
         """Return the reasons that replicas gave for not opening a session."""
@@ -114,7 +121,7 @@ class SessionPool:
     def repeat(self, command_id: CommandId, command: bytes, now: int) -> CommandRun:
         """Queue a command in the session of an earlier client; raises as `EarlierSession.repeat`."""
         session = self._earlier.get(command_id[0])
-        if session is None or session.lost:
+        if session is None:
             session = EarlierSession(self._key, self._domain, b"", self._quorum, self._settings.policy)
             for replica in sorted(self._reachability.connected):
                 session.on_connected(replica, now)  # its request to be opened is not sent
@@ -189,27 +196,19 @@ class SessionPool:
 
     def on_reply(self, replica: int, reply: SessionReply, payload: bytes | memoryview, now: int) -> list[Transmit]:
         """Pass a reply of one replica to the session that it is for; `payload` is its encoding."""
-        known = self._open.get(reply.session) or self._earlier.get(reply.session)
-        if known is not None:
+        if isinstance(reply, SessionOpened | SessionClosed):
+            receivers = [session for session in self._sessions if session.nonce == reply.nonce]
+        elif (known := self._open.get(reply.session) or self._earlier.get(reply.session)) is not None:
             sends = known.on_reply(replica, reply, payload, now)
             self._finished += known.take_finished()
-            return sends + self._replace(known, now) if known.lost and known.id in self._open else sends
+            return sends
+        else:
+            # The refusal of a request to open or close a session does not say which one.
+            receivers = [session for session in self._sessions if not session.is_open and isinstance(reply, Busy)]
         sends = []
-        # A session has no id before it is open.
-        for session in [session for session in self._sessions if not session.is_open]:
-            if not isinstance(reply, SessionOpened) or reply.nonce == session.nonce:
-                sends += session.on_reply(replica, reply, payload, now)
-                if session.is_open:
-                    self._open[session.id] = session
+        for session in receivers:
+            sends += session.on_reply(replica, reply, payload, now)
+            self._finished += session.take_finished()
+        # Replies under an earlier id must not count for a run that has moved.
+        self._open = {session.id: session for session in self._sessions if session.id != NO_SESSION}
         return sends
-
-    def _replace(self, lost: ClientSession, now: int) -> list[Transmit]:
-        """Open a successor for a session that the replicas have evicted, and move its unsent commands there."""
-        del self._open[lost.id]
-        place = self._sessions.index(lost)
-        self._losses[place] = 0 if lost.acknowledged else self._losses.get(place, 0) + 1
-        share = secrets.randbelow(1_024) / 1_024
-        pause_ms = reopening_pause_ms(self._settings.policy, self._losses[place], share)
-        self._sessions[place] = session = self._new_session(place, now + pause_ms)
-        session.adopt(lost.take_unsigned())
-        return [send for replica in sorted(self._reachability.connected) for send in session.on_connected(replica, now)]

@@ -117,7 +117,7 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     max_sessions: Annotated[
         int,
         key(
-            "Client sessions that are kept. When there are more, the least recently used one is dropped.",
+            "Client sessions that are kept. When there are more, one of the client with the most is evicted.",
             CLUSTER_CHANGE,
             ge=1,
             le=HIGHEST["max_sessions"],

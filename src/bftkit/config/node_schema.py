@@ -12,6 +12,8 @@ from bftkit.core.membership import name_problem
 DATA_FOLDER: Final = "data"
 MOST_WORKERS: Final = 16
 """Worker processes of one node; its event loop can keep about four of them busy."""
+MAX_CLIENTS: Final = 2_000
+"""Default of `runtime.max_clients`: 1,000 workers, and as many that replace them."""
 _PLACE = re.compile(r"[0-9]{1,18}/[0-9]{1,9}")
 
 
@@ -178,6 +180,16 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
             le=1 << 32,
         ),
     ] = 16_777_216
+    max_clients: Annotated[
+        int,
+        key(
+            "Connections of clients, of which each has one to every member. Operators connect beyond it. The node "
+            "takes at most a quarter of its limit of open files.",
+            RESTART,
+            ge=1,
+            le=100_000,
+        ),
+    ] = MAX_CLIENTS
 
 
 class MetricsSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -23,7 +23,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     checkpoint_interval: int = 128
     """Positions between two checkpoints (K in PBFT §4.3)."""
     max_sessions: int = 10_000
-    """Maximum number of open client sessions. Beyond it, the least recently used session is closed."""
+    """Maximum number of open client sessions. Beyond it one is evicted, see `EvictionOrder`."""
     session_window: int = 65_536
     """How far the sequence numbers of a session may run ahead of the last result that the client acknowledged."""
     session_reply_bytes: int = 4_194_304
@@ -61,6 +61,17 @@ class Fallback(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     milliseconds."""
 
 
+class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The certificate of a client that members refuse."""
+
+    name: str
+    """The name in it. The sessions in this name are evicted when `epoch` begins."""
+    certificate: bytes
+    """Its SHA-256 (DER)."""
+    epoch: int
+    """The first epoch that refuses it."""
+
+
 class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration that all replicas of an epoch share."""
 
@@ -85,6 +96,12 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Name of the application that every replica runs; empty: any."""
     application_version: int = 1
     """Version of the application in force. Replicas that cannot run it have no part in the epoch."""
+    revoked: tuple[Revocation, ...] = ()
+    """The revoked certificates of clients, also those of earlier epochs."""
+
+    def newly_revoked(self) -> list[bytes]:
+        """Return the holders whose sessions end when this epoch begins."""
+        return [each.name.encode() for each in self.revoked if each.epoch == self.epoch]
 
     def membership(self) -> Membership:
         """Return the members and learners with their indices. Raise ValueError if they cannot form a group."""

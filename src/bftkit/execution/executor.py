@@ -24,11 +24,13 @@ from bftkit.execution.ordered_queries import OrderedQueries
 from bftkit.execution.requests import (
     AnyReply,
     AnyRequest,
+    CloseSession,
     OpenSession,
     ReadRequest,
     Reason,
     Refusal,
     Result,
+    SessionClosed,
     SessionId,
     SessionOpened,
     SignedCommands,
@@ -38,7 +40,7 @@ from bftkit.execution.requests import (
     open_batch,
     request_claims,
 )
-from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES, Session, SessionTable
+from bftkit.execution.sessions import MAX_HOLDER_BYTES, NONCE_BYTES, TAG_BYTES, Session, SessionTable
 from bftkit.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_image
 from bftkit.execution.state_machine import (
     DurableStateMachine,
@@ -195,7 +197,9 @@ class Executor:
         # The batch comes before the reconfiguration state: if the epoch ends with this height, the batch still belongs
         # to it.
         answers = [] if ref.control else self._execute(ref, blob, height, is_verified=is_verified)
-        self.changes.take(height, decode_control(blob) if ref.control else None)
+        pending = self.changes.state.open
+        if self.changes.take(height, decode_control(blob) if ref.control else None) and pending is not None:
+            self.sessions.evict_all(pending.change.config.newly_revoked(), height)
         self.height = height  # last, so that a thread which reads this height also finds its sessions
         return answers
 
@@ -235,6 +239,7 @@ class Executor:
         # different times.
         answers: list[Answer | None] = [None] * len(requests)
         accepted: list[tuple[int, _Accepted]] = []
+        openings: list[tuple[int, OpenSession | CloseSession]] = []
         batch = _CurrentBatch(height)
         for index, (request, commands) in enumerate(requests):
             if isinstance(request, SignedCommands):
@@ -243,27 +248,41 @@ class Executor:
                     accepted.append((index, outcome))
                 else:
                     answers[index] = outcome
-            elif isinstance(request, OpenSession):
-                answers[index] = self._open_session(request, height, index)
+            elif isinstance(request, OpenSession | CloseSession):
+                openings.append((index, request))
         if accepted:
             self._apply(height, accepted, answers)
+        # After the commands: a tombstone must cover them, and no envelope may run in a session that this batch opens,
+        # because its signature could not be verified.
+        for index, opening in openings:
+            answers[index] = self._open_or_close(opening, height, index)
         return [answer for answer in answers if answer is not None]
 
-    def _open_session(self, request: OpenSession, height: int, index: int) -> Answer | None:
-        if public_key_problem(request.public_key) is not None or len(request.nonce) != NONCE_BYTES:
+    def _open_or_close(self, request: OpenSession | CloseSession, height: int, index: int) -> Answer | None:
+        key, nonce = request.public_key, request.nonce
+        if isinstance(request, CloseSession):
+            self.sessions.close(key, nonce)
+            return Answer(key, SessionClosed(nonce[:NONCE_BYTES]), nonce[-TAG_BYTES:])
+        if public_key_problem(key) is not None or len(nonce) != NONCE_BYTES or len(request.holder) > MAX_HOLDER_BYTES:
             return None
-        session = self.sessions.open(request.public_key, request.nonce, height, index)
-        return Answer(request.public_key, SessionOpened(request.nonce, session.id), request.nonce[-TAG_BYTES:])
+        session = self.sessions.open(key, nonce, height, index, request.holder)
+        return Answer(key, SessionOpened(nonce, session.id), nonce[-TAG_BYTES:])
+
+    def _refuse_evicted(self, envelope: SignedCommands) -> Answer | None:
+        """Answer an envelope from the tombstone of its session; without that there is no client to answer."""
+        tombstone = self.sessions.tombstone(envelope.session)
+        if tombstone is None:
+            return None
+        refusal = self.sessions.refuse_evicted(tombstone, envelope.first, envelope.count)
+        return Answer(tombstone.public_key, refusal, tombstone.nonce[-TAG_BYTES:])
 
     def _admit(
         self, envelope: SignedCommands, commands: list[bytes], batch: _CurrentBatch
     ) -> _Accepted | Answer | None:
         """Accept an envelope for execution, or return the answer to give instead; None if there is no answer yet."""
-        # Without the session there is no client to answer. A session that this very batch has opened was unknown when
-        # the signatures were verified, and its client does not know its id yet.
         session = self.sessions.get(envelope.session)
-        if session is None or session.id[0] == batch.height:
-            return None
+        if session is None:
+            return self._refuse_evicted(envelope)
         first, count = envelope.first, envelope.count
         runs = batch.accepted_runs.setdefault(session.id, [])
         # Before `sessions.admit`: the first envelope is not marked as executed there yet.

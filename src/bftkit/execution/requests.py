@@ -30,12 +30,23 @@ class ClientRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 # The tags are part of the log and of the protocol with clients, so they must not change.
 class OpenSession(ClientRequest, frozen=True, tag=0):
-    """Open a session. The same key and nonce always return the same session."""
+    """Open a session. The same key and nonce return the same session for as long as it is open."""
 
     public_key: bytes
     """Ed25519 key that identifies the client."""
     nonce: bytes
     """16 random bytes. Another nonce opens another session."""
+    signature: bytes
+    holder: bytes = b""
+    """The name in the client's certificate, in whose share the session counts. The member that takes the request
+    compares it with the connection."""
+
+
+class CloseSession(ClientRequest, frozen=True, tag=3):
+    """Remove all that the state holds of the sessions with this key and nonce. The client never uses them again."""
+
+    public_key: bytes
+    nonce: bytes
     signature: bytes
 
 
@@ -66,7 +77,7 @@ class ReadRequest(ClientRequest, frozen=True, tag=2):
     signature: bytes
 
 
-AnyRequest = OpenSession | SignedCommands | ReadRequest
+AnyRequest = OpenSession | SignedCommands | ReadRequest | CloseSession
 """Every kind of entry of a batch; the codec's union."""
 
 
@@ -86,7 +97,7 @@ class RefusalCode(IntEnum):
     UNAVAILABLE = 5
     """The replica cannot serve now: for example it stops, is frozen, lags, or has no vote."""
     UNKNOWN_SESSION = 6
-    """The session was closed, or never existed."""
+    """The state does not show whether the commands were executed: their session was closed, or never existed."""
     SESSION_NOT_OPEN_YET = 7
     """The replica has not yet executed the batch that opens the session."""
     STALLED = 8
@@ -97,8 +108,12 @@ class RefusalCode(IntEnum):
     """Made by the client: it could not even connect to the replica's port."""
     STILL_READING = 11
     """No refusal: the state machine is busy with this query or an earlier one, and the answer will follow."""
+    EVICTED = 14
+    """The session was evicted, and none of the commands was executed in it or ever will be."""
     TOO_LONG = 15
     """The request is longer than the limits of the replica's epoch allow."""
+    REVOKED = 16
+    """Made by the client: the replica refuses its certificate, which the operators have revoked."""
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -139,6 +154,7 @@ _FINAL = (
 
 OVERLOADED = Reason(RefusalCode.OVERLOADED, "overloaded")
 UNKNOWN_SESSION = Reason(RefusalCode.UNKNOWN_SESSION, "the session is not known")
+EVICTED = Reason(RefusalCode.EVICTED, "the session was evicted before these commands")
 SESSION_NOT_OPEN_YET = Reason(RefusalCode.SESSION_NOT_OPEN_YET, "the session is not open here yet")
 READS_ARE_ORDERED = Reason(RefusalCode.READS_ARE_ORDERED, "the read must be ordered in the log")
 STILL_READING = Reason(RefusalCode.STILL_READING, "the query is running")
@@ -153,6 +169,12 @@ class SessionOpened(ReplyMessage, frozen=True, tag=0):
 
     nonce: bytes
     session: SessionId
+
+
+class SessionClosed(ReplyMessage, frozen=True, tag=5):
+    """The state holds nothing any more of the sessions that a `CloseSession` request named."""
+
+    nonce: bytes
 
 
 class CommandFailure(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -252,7 +274,7 @@ def missing_session_problem(session: SessionId, executed: int) -> Reason:
     return UNKNOWN_SESSION if session[0] <= executed else SESSION_NOT_OPEN_YET
 
 
-AnyReply = SessionOpened | Reply | Deferred | Refusal | Busy | ReadReply
+AnyReply = SessionOpened | SessionClosed | Reply | Deferred | Refusal | Busy | ReadReply
 """Every kind of reply; the codec's union."""
 
 _result: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
@@ -282,10 +304,15 @@ def client_domain(first: Genesis) -> bytes:
     return sha256(b"bftkit/client\x00" + first.cluster_digest()).digest()
 
 
-def open_session_statement(domain: bytes, public_key: bytes, nonce: bytes) -> bytes:
+def open_session_statement(domain: bytes, public_key: bytes, nonce: bytes, holder: bytes = b"") -> bytes:
     """Return the bytes that a client signs to open a session."""
     # Each kind of request has its own label, so the signature of one is never valid for another kind.
-    return b"bftkit/open\x00" + domain + canonical((public_key, nonce))
+    return b"bftkit/open\x00" + domain + canonical((public_key, nonce, holder))
+
+
+def close_session_statement(domain: bytes, public_key: bytes, nonce: bytes) -> bytes:
+    """Return the bytes that a client signs to close a session."""
+    return b"bftkit/close\x00" + domain + canonical((public_key, nonce))
 
 
 def envelope_statement(
@@ -308,7 +335,9 @@ def request_statement(domain: bytes, request: AnyRequest) -> bytes:
         commands = memoryview(request.commands)
         return envelope_statement(domain, request.session, request.first, request.count, request.acknowledged, commands)
     if isinstance(request, OpenSession):
-        return open_session_statement(domain, request.public_key, request.nonce)
+        return open_session_statement(domain, request.public_key, request.nonce, request.holder)
+    if isinstance(request, CloseSession):
+        return close_session_statement(domain, request.public_key, request.nonce)
     return read_statement(domain, request.public_key, request.nonce, request.request)
 
 
@@ -317,7 +346,7 @@ def request_claims(
 ) -> Iterator[SignedBytes]:
     """Yield the signatures to verify in requests, in the order of the requests.
 
-    Commands of a session that is not open have no signer. Replicas refuse them for that reason alone.
+    Commands of a session that is not known have no signer. Replicas refuse them for that reason alone.
     """
     for request in requests:
         signer = owner_of(request.session) if isinstance(request, SignedCommands) else request.public_key
@@ -331,7 +360,7 @@ def request_key(request: AnyRequest) -> bytes:
         # The commands are not part of the key: of two envelopes with the same sequences only one can execute. But one
         # that acknowledges more may execute where the other is deferred.
         return canonical((request.session, request.first, request.count, request.acknowledged))
-    kind = b"o" if isinstance(request, OpenSession) else b"r"
+    kind = b"o" if isinstance(request, OpenSession) else b"c" if isinstance(request, CloseSession) else b"r"
     return kind + request.public_key + request.nonce
 
 

@@ -9,23 +9,35 @@ client sends them again (decision 0069).
 
 The table is part of the replicated state, so every rule here depends on the log alone. Memory is bounded by the number
 of sessions, by a window of sequences in each session, and by a budget for stored results.
+
+A session that its client closes leaves nothing. One that is evicted leaves a *tombstone*, which proves that its later
+sequences never ran, so that the client may send those commands in another session (decision 0070).
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from hashlib import sha256
-from heapq import heappop, heappush, heapreplace
 
 import msgspec
 
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import Deferred, Reason, Refusal, RefusalCode, Reply, Result, SessionId
+from bftkit.execution.eviction import EvictionOrder
+from bftkit.execution.requests import EVICTED, Deferred, Reason, Refusal, RefusalCode, Reply, Result, SessionId
 
 NONCE_BYTES = 16
 """Length of the nonces in client requests."""
 
 TAG_BYTES = 8
 """Length of the end that all nonces of one client share. Members route replies by it; it is not part of any rule."""
+
+MAX_HOLDER_BYTES = 256
+"""Longest holder of a session."""
+
+LEAST_TOMBSTONES = 10_000
+"""The table keeps as many tombstones as sessions, and at least this many."""
+
+_MARK: SessionId = (0, 0)
+"""Id of the stored entry that is no session. It keeps `SessionTable.last_height` when a session leaves nothing."""
 
 RESULT_OVERHEAD_BYTES = 8
 """What a result counts beyond its length. Otherwise any number of empty results would fit into the budget."""
@@ -60,6 +72,10 @@ class Session(msgspec.Struct, array_like=True):
     """Length of all stored results."""
     deferred: int = 0
     """The highest sequence that the budget has stopped. Until it is acknowledged, no envelope overtakes another."""
+    holder: bytes = b""
+    """The name in the certificate of the client that opened it."""
+    is_evicted: bool = False
+    """Whether this is a tombstone. No sequence above `low` was executed then, and `last_height` is the eviction's."""
 
 
 class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -74,96 +90,41 @@ class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True
     kept: list[tuple[int, _Kept]]
     kept_bytes: int
     deferred: int
+    holder: bytes
+    is_evicted: bool
 
 
 _stored = msgspec.msgpack.Decoder(list[_StoredSession])
 _stored_one = msgspec.msgpack.Decoder(_StoredSession)
 
 
-_SHARES = 16
-"""The table has room for this many shares, of two sessions at least. A key with more than one share evicts its own
-sessions."""
-
-_LastUse = tuple[int, SessionId, Session]
-"""A session, preceded by the height of its last use, or of an earlier use."""
-
-
-class EvictionOrder:
-    """Chooses the session to close if there are too many: the least recently used one.
-
-    A key that holds more than its share loses one of its own sessions instead, so that one client cannot close those of
-    all others. The order follows from the sessions alone, so no snapshot contains it. Each call costs O(log n),
-    amortized.
-    """
-
-    def __init__(self, max_sessions: int, sessions: Iterable[Session] = ()) -> None:
-        self._share = max(2, max_sessions // _SHARES)
-        # Both heaps may hold outdated heights: a session that was used since moves back once it reaches the front.
-        self._by_key: dict[bytes, list[_LastUse]] = {}
-        """For each key a heap of its sessions."""
-        self._keys: list[tuple[int, SessionId, bytes]] = []
-        """Heap of all keys, each preceded by the last use of its least recently used session."""
-        # `add` expects the sessions in the order of their last use.
-        for session in sorted(sessions, key=lambda session: (session.last_height, session.id)):
-            self.add(session)
-
-    def add(self, session: Session) -> None:
-        """Add a session that was used later than all others."""
-        if session.public_key not in self._by_key:
-            self._by_key[session.public_key] = []
-            heappush(self._keys, (session.last_height, session.id, session.public_key))
-        heappush(self._by_key[session.public_key], (session.last_height, session.id, session))
-
-    def pop(self, opener: bytes) -> Session:
-        """Remove and return the session to close, after `opener` has opened one too many."""
-        public_key = opener if len(self._by_key[opener]) > self._share else self._least_recent_key()
-        session = self._least_recent_session(public_key)
-        heappop(self._by_key[public_key])
-        if not self._by_key[public_key]:
-            # The opener's key still has its new session. So this is another key, which `_least_recent_key` left in
-            # front.
-            del self._by_key[public_key]
-            heappop(self._keys)
-        return session
-
-    def _least_recent_key(self) -> bytes:
-        """Return the key of the least recently used session, and leave it at the front of `_keys`."""
-        # The last use of a session only rises. So an outdated entry is too far in front, never too far behind, and the
-        # first entry that is up to date is the least recent one.
-        while True:
-            last_height, session_id, public_key = self._keys[0]
-            oldest = self._least_recent_session(public_key)
-            if (oldest.last_height, oldest.id) == (last_height, session_id):
-                return public_key
-            heapreplace(self._keys, (oldest.last_height, oldest.id, public_key))
-
-    def _least_recent_session(self, public_key: bytes) -> Session:
-        """Return the least recently used session of a key, and leave it at the front of the key's heap."""
-        sessions = self._by_key[public_key]
-        while sessions[0][0] != (session := sessions[0][2]).last_height:
-            heapreplace(sessions, (session.last_height, session.id, session))
-        return sessions[0][2]
-
-
 class SessionTable:
-    """All open sessions of a group."""
+    """All open sessions of a group, and the tombstones of evicted ones."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._sessions: dict[SessionId, Session] = {}
-        # By key and nonce of the request that opened the session.
-        self._by_key: dict[tuple[bytes, bytes], SessionId] = {}
+        self._tombstones: dict[SessionId, Session] = {}
+        # By key and nonce of the request that opened them, the oldest first. Only the last one can be open.
+        self._by_key: dict[tuple[bytes, bytes], dict[SessionId, None]] = {}
         self._digests: dict[SessionId, bytes] = {}
         # None unless the application has a database: only that needs to know which sessions changed.
         self._changed: dict[SessionId, None] | None = None
-        self._eviction = EvictionOrder(limits.max_sessions)
+        self._eviction = EvictionOrder[Session](limits.max_sessions)
+        self._forgetting = EvictionOrder[Session](self._most_tombstones)
+        self._mark: dict[SessionId, Session] = {}
         self.last_height: int = 0
-        """The last height at which a session was opened or used."""
+        """The last height at which a session was opened, used or evicted."""
+
+    @property
+    def _most_tombstones(self) -> int:
+        return max(LEAST_TOMBSTONES, self._limits.max_sessions)
 
     def use_limits(self, limits: Limits) -> None:
         """Apply the limits of another epoch."""
         self._limits = limits
         self._eviction = EvictionOrder(limits.max_sessions, self._sessions.values())
+        self._forgetting = EvictionOrder(self._most_tombstones, self._tombstones.values())
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -175,36 +136,76 @@ class SessionTable:
         """Return an open session, or None."""
         return self._sessions.get(session)
 
+    def tombstone(self, session: SessionId) -> Session | None:
+        """Return the tombstone of an evicted session, or None."""
+        return self._tombstones.get(session)
+
     def owner_of(self, session: SessionId) -> bytes | None:
-        """Return the key that opened a session, or None if it is not open here. Other threads may call this."""
-        # A single look-up, because the executor's thread may close the session at any time.
-        known = self._sessions.get(session)
+        """Return the key that opened a session, or None if not even a tombstone is here. Other threads may call it."""
+        # In this order, because the executor's thread may evict the session at any time.
+        known = self._sessions.get(session) or self._tombstones.get(session)
         return None if known is None else known.public_key
 
-    def open(self, public_key: bytes, nonce: bytes, height: int, index: int) -> Session:
-        """Open a session, or return the one that the same key and nonce opened before.
+    def open(self, public_key: bytes, nonce: bytes, height: int, index: int, holder: bytes = b"") -> Session:
+        """Open a session, or return the open one of the same key and nonce. No envelope may be half executed.
 
-        Height and index of the request in the log become the session's id.
+        Height and index of the request in the log become the session's id. So no id returns, and an envelope of an
+        earlier session never runs in a later one.
         """
         # A client repeats its request until it has an answer, so the request may be ordered more than once.
-        known = self._by_key.get((public_key, nonce))
-        if known is not None:
-            return self._sessions[known]
-        session = Session((height, index), public_key, nonce, height)
-        self._sessions[session.id] = session
-        self._by_key[(public_key, nonce)] = session.id
+        ids = self._by_key.setdefault((public_key, nonce), {})
+        if ids and (known := self._sessions.get(next(reversed(ids)))) is not None:
+            return known
+        session = Session((height, index), public_key, nonce, height, holder=holder)
+        self._sessions[session.id], ids[session.id] = session, None
         self._eviction.add(session)
         self.last_height = height
         self._touch(session.id)
         if len(self._sessions) > self._limits.max_sessions:
-            self._evict(public_key)
+            self._evict(self._eviction.first(), height)
         return session
 
-    def _evict(self, opener: bytes) -> None:
-        closed = self._eviction.pop(opener)
-        del self._sessions[closed.id]
-        del self._by_key[(closed.public_key, closed.nonce)]
-        self._touch(closed.id)
+    def close(self, public_key: bytes, nonce: bytes) -> None:
+        """Remove the session of a key and nonce, and the tombstones of its predecessors."""
+        for session_id in list(self._by_key.get((public_key, nonce), ())):
+            self._remove(self._sessions.get(session_id) or self._tombstones[session_id])
+
+    def evict_all(self, holders: Container[bytes], height: int) -> None:
+        """Evict the sessions of these holders."""
+        for session_id in sorted(session.id for session in self if session.holder in holders):
+            self._evict(self._sessions[session_id], height)
+
+    def _evict(self, session: Session, height: int) -> None:
+        """Replace a session by its tombstone."""
+        highest = session.low + session.executed.bit_length()
+        tombstone = Session(
+            session.id, session.public_key, session.nonce, height, highest, holder=session.holder, is_evicted=True
+        )
+        self._tombstones[session.id] = tombstone
+        self._forgetting.add(tombstone)
+        self._eviction.remove(self._sessions.pop(session.id))
+        self.last_height = height
+        self._touch(session.id)
+        if len(self._tombstones) > self._most_tombstones:
+            self._remove(self._forgetting.first())
+
+    def _remove(self, session: Session) -> None:
+        if session.is_evicted:
+            self._forgetting.remove(self._tombstones.pop(session.id))
+        else:
+            self._eviction.remove(self._sessions.pop(session.id))
+        opener = session.public_key, session.nonce
+        del self._by_key[opener][session.id]
+        if not self._by_key[opener]:
+            del self._by_key[opener]
+        self._mark = {_MARK: Session(_MARK, b"", b"", self.last_height)}
+        self._touch(_MARK)
+        self._touch(session.id)
+
+    def refuse_evicted(self, tombstone: Session, first: int, count: int) -> Refusal:
+        """Return the answer to a run of sequences of an evicted session: `EVICTED` only if none was executed."""
+        unknown = Reason(RefusalCode.UNKNOWN_SESSION, "the session was evicted, perhaps after these commands")
+        return Refusal(tombstone.id, first, count, EVICTED if first > tombstone.low else unknown)
 
     def admit(self, session: Session, first: int, count: int, acknowledged: int) -> Reply | Refusal | None:
         """Return None if a run of sequences must be executed now, else the reply or refusal to send instead."""
@@ -296,26 +297,29 @@ class SessionTable:
     def take_changed(self) -> dict[SessionId, bytes | None]:
         """Return the sessions that changed since the last call, encoded for `load_each`; None for closed ones."""
         changed, self._changed = self._changed or {}, {}
-        return {
-            session: canonical(_store(self._sessions[session])) if session in self._sessions else None
-            for session in changed
-        }
+        entries = {id: self._sessions.get(id) or self._tombstones.get(id) or self._mark.get(id) for id in changed}
+        return {id: None if entry is None else canonical(_store(entry)) for id, entry in entries.items()}
+
+    def _entries(self) -> dict[SessionId, Session]:
+        return self._sessions | self._tombstones | self._mark
 
     def root(self) -> bytes:
         """Return the digest of all sessions. Only sessions that changed since the last call are hashed again."""
         state = sha256(b"bftkit/sessions\x00")
         # Sorted, so that the digest does not depend on the order in which sessions came into the table.
-        for session_id in sorted(self._sessions):
+        entries = self._entries()
+        for session_id in sorted(entries):
             digest = self._digests.get(session_id)
             if digest is None:
-                digest = sha256(canonical(_store(self._sessions[session_id]))).digest()
+                digest = sha256(canonical(_store(entries[session_id]))).digest()
                 self._digests[session_id] = digest
             state.update(digest)
         return state.digest()
 
     def dump(self) -> bytes:
         """Encode all sessions for a snapshot."""
-        return canonical([_store(self._sessions[session_id]) for session_id in sorted(self._sessions)])
+        entries = self._entries()
+        return canonical([_store(entries[session_id]) for session_id in sorted(entries)])
 
     def load(self, data: bytes | memoryview) -> None:
         """Replace all sessions by those of a snapshot; raise msgspec.DecodeError if it is malformed."""
@@ -329,9 +333,9 @@ class SessionTable:
         if not _are_distinct(stored):
             raise msgspec.ValidationError("two sessions have the same id, or the same key and nonce")
         # This includes sessions that the snapshot lacks: `take_changed` must report them as closed.
-        for known in (*self._sessions, *(entry.id for entry in stored)):
+        for known in (*self._entries(), *(entry.id for entry in stored)):
             self._touch(known)
-        sessions = {
+        entries = {
             entry.id: Session(
                 entry.id,
                 entry.public_key,
@@ -342,23 +346,31 @@ class SessionTable:
                 dict(entry.kept),
                 entry.kept_bytes,
                 entry.deferred,
+                entry.holder,
+                entry.is_evicted,
             )
-            for entry in stored
+            for entry in sorted(stored, key=lambda entry: entry.id)
         }
-        self._by_key = {(session.public_key, session.nonce): session.id for session in sessions.values()}
+        self.last_height = max((entry.last_height for entry in entries.values()), default=0)
+        self._mark = {_MARK: entries.pop(_MARK)} if _MARK in entries else {}
+        self._by_key = {}
+        for entry in entries.values():
+            self._by_key.setdefault((entry.public_key, entry.nonce), {})[entry.id] = None
+        sessions = {id: entry for id, entry in entries.items() if not entry.is_evicted}
+        tombstones = {id: entry for id, entry in entries.items() if entry.is_evicted}
         self._eviction = EvictionOrder(self._limits.max_sessions, sessions.values())
-        self.last_height = max((session.last_height for session in sessions.values()), default=0)
-        self._sessions = sessions  # last and at once, because other threads call `owner_of`
+        self._forgetting = EvictionOrder(self._most_tombstones, tombstones.values())
+        self._tombstones, self._sessions = tombstones, sessions  # last, because other threads call `owner_of`
 
 
 def _are_distinct(stored: list[_StoredSession]) -> bool:
-    """Return whether ids are unique, and pairs of key and nonce too.
+    """Return whether ids are unique, and the pairs of key and nonce of open sessions too.
 
     The root would not reveal a duplicate: it covers only the last session of an id, while an invented one could still
     serve its client.
     """
-    ids, openers = {entry.id for entry in stored}, {(entry.public_key, entry.nonce) for entry in stored}
-    return len(ids) == len(openers) == len(stored)
+    openers = [(entry.public_key, entry.nonce) for entry in stored if not entry.is_evicted]
+    return len({entry.id for entry in stored}) == len(stored) and len(set(openers)) == len(openers)
 
 
 def _size(results: tuple[Result, ...]) -> int:
@@ -389,4 +401,6 @@ def _store(session: Session) -> _StoredSession:
         sorted(session.kept.items()),
         session.kept_bytes,
         session.deferred,
+        session.holder,
+        session.is_evicted,
     )

@@ -29,6 +29,11 @@ class Connection(Hashable, Protocol):
         """Return the key that the client has proved to hold."""
         ...
 
+    @property
+    def holder(self) -> bytes:
+        """Return the name in the client's certificate. Shares count for it, because keys cost nothing."""
+        ...
+
 
 # -- peers ----------------------------------------------------------------------------------------
 

@@ -20,11 +20,13 @@ from bftkit.execution.requests import (
     AnyReply,
     AnyRequest,
     Busy,
+    CloseSession,
     OpenSession,
     ReadReply,
     ReadRequest,
     Reason,
     RefusalCode,
+    SessionClosed,
     SessionId,
     SessionOpened,
     SignedCommands,
@@ -93,12 +95,13 @@ _encode_reply = Codec[Any](AnyReply).encode
 class _Client:
     """One connection of a client."""
 
-    __slots__ = ("connection", "is_paused", "one_suffices", "public_key", "requests", "tag", "ticket")
+    __slots__ = ("connection", "holder", "is_paused", "one_suffices", "public_key", "requests", "tag", "ticket")
 
     def __init__(self, connection: Connection) -> None:
         self.connection: Connection | None = connection
         """None once it has ended: it must not stay in memory, with all its buffers, until its tokens expire."""
         self.public_key = connection.public_key
+        self.holder = connection.holder
         self.tag: bytes | None = None
         self.one_suffices = False
         self.requests: deque[bytes | memoryview] = deque()
@@ -147,6 +150,8 @@ class Requests:
         """Size of the replies that wait while the replica's state is in doubt."""
         self.closed: str = ""
         """Why all requests are refused; empty while they are accepted."""
+        self.is_stopping: bool = False
+        """Whether it is `closed` for an orderly stop, before which sessions can still be closed."""
         self.last_refusal: str = ""
 
     # -- connections ------------------------------------------------------------------------------
@@ -252,19 +257,20 @@ class Requests:
             self._context.counters.requests += 1
             key, place = request_key(request), request_id(request)
             # Before the signature is verified: under overload, a refusal must cost less than the request.
-            busy_ms = 0 if self.closed else self._overload_ms(client, key, len(data))
+            closed = "" if self.is_stopping and isinstance(request, CloseSession) else self.closed
+            busy_ms = 0 if closed else self._overload_ms(client, key, len(data))
             if busy_ms:
                 self._refuse(client, place, OVERLOADED, busy_ms)
-            elif problem := (Reason.unavailable(self.closed) if self.closed else self._problem(client, request)):
+            elif problem := (Reason.unavailable(closed) if closed else self._problem(client, request)):
                 retry_ms = LAGGING_RETRY_MS if problem.is_temporary else 0
-                self._refuse(client, place, problem, CLOSED_RETRY_MS if self.closed else retry_ms)
+                self._refuse(client, place, problem, CLOSED_RETRY_MS if closed else retry_ms)
             else:
                 self._next_token += 1
                 self._tokens[self._next_token] = _Token(client, place)
                 if len(self._tokens) > MAX_TOKENS:
                     self._tokens.popitem(last=False)
                 commands, is_read = place.count or 1, type(request) is ReadRequest
-                accepted.append(Submission(self._next_token, key, bytes(data), commands, client.public_key, is_read))
+                accepted.append(Submission(self._next_token, key, bytes(data), commands, client.holder, is_read))
 
     def _overload_ms(self, client: _Client, key: bytes, size: int) -> int:
         """Return after which delay a client may repeat a request, or 0 if the replica accepts it now."""
@@ -273,7 +279,7 @@ class Requests:
         if self._disk.unsynced_bytes > HIGH_BYTES:
             self._context.counters.deferred += 1
             return SLOW_DISK_RETRY_MS
-        return self._replica.dissemination.overload_ms(client.public_key, key, size)
+        return self._replica.dissemination.overload_ms(client.holder, key, size)
 
     def _items(self, client: _Client) -> Iterator[Item]:
         """Yield the signatures of short requests that are not refused for overload: only those repay a lane."""
@@ -291,6 +297,8 @@ class Requests:
                 return problem
         elif request.public_key != client.public_key:
             return Reason.invalid("the request is signed with another key than the connection")
+        elif isinstance(request, OpenSession) and request.holder != client.holder:
+            return Reason.invalid("the session is requested in another name than that of the certificate")
         elif isinstance(request, ReadRequest):
             if not is_well_formed(request):
                 return Reason.invalid("the nonce of a read has the wrong length")
@@ -382,7 +390,7 @@ class Requests:
 
 
 class RequestId(msgspec.Struct, frozen=True, gc=False):
-    """Identifies a request to its client: session and first sequence, or the nonce of a read; empty for OpenSession."""
+    """Identifies a request to its client: session and first sequence, or the nonce of a read; else empty."""
 
     session: SessionId = (0, 0)
     first: int = 0
@@ -399,7 +407,7 @@ class RequestId(msgspec.Struct, frozen=True, gc=False):
 def request_id(message: AnyRequest | AnyReply) -> RequestId:
     """Return the identifier of a request, from the request or from a reply to it."""
     match message:
-        case OpenSession() | SessionOpened():
+        case OpenSession() | SessionOpened() | CloseSession() | SessionClosed():
             return RequestId()
         case ReadRequest() | ReadReply():
             return RequestId(nonce=message.nonce)

@@ -253,6 +253,11 @@ def certificate_owner(path: Path) -> tuple[str, str]:
         raise ConfigurationError(f"{path}: {refusal.reason}") from None
 
 
+def certificate_expiry(path: Path) -> datetime:
+    """Return when the certificate in a file expires, or has expired; raises `ConfigurationError`."""
+    return _read_certificate(path).not_valid_after_utc
+
+
 def certificate_file_digest(path: Path) -> bytes:
     """Return SHA-256 of the certificate (DER) that a file holds now; raises `ConfigurationError`."""
     return _read_certificate(path).fingerprint(hashes.SHA256())

@@ -9,7 +9,7 @@ from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
-_EXCLUDED = frozenset({"cluster", "group", "epoch", "members"})
+_EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "revoked"})
 """Fields of an `EpochConfig` that a hello has as fields of its own, or covers by the digest of the whole."""
 
 
@@ -69,6 +69,7 @@ class HelloFactory:
             key=key,
             epoch=config.epoch,
             config_digest=config.digest(),
+            revoked=config.revoked,
         )
         self._without_program = shown_settings({**self._lasting, **included})
         self._version = config.application_version

@@ -166,7 +166,15 @@ def connected_parts(
     tuning = NetworkTuning(outbox_bytes=config.runtime.outbox_bytes)
     transport = TcpTransport(hello, own.listen, addresses, members, credentials=credentials, tuning=tuning, clock=clock)
     # Not with `tuning`: the outbox of a peer would be too large for each of a thousand clients.
-    port = ClientListener(hello, own.client_listen, members, credentials=credentials, addresses=addresses, clock=clock)
+    port = ClientListener(
+        hello,
+        own.client_listen,
+        members,
+        credentials=credentials,
+        addresses=addresses,
+        max_connections=config.runtime.max_clients,
+        clock=clock,
+    )
     others = [address for name, (address, _) in book.newest(members).items() if name != config.node.name]
     users = (transport.use_credentials, port.use_credentials)
     return NodeComponents(

@@ -78,7 +78,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     _use_one_heap()
     # Before the components are made: the client port derives its limit of connections from this one.
-    raise_open_files()
+    raise_open_files(config.runtime.max_clients)
     if failpoints:
         # Before the level is set: armed failpoints must always be visible in the log.
         log_event(_LOGGER, logging.WARNING, config.node.name, "failpoints", f"failpoints are armed: {text}", armed=text)

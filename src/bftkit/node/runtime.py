@@ -138,6 +138,7 @@ class NodeRuntime:
             task_status.started()
             await self._stopped.wait()
             self._refuse_work(STOPPING)
+            await self.local.end_session()
             self._handed_over = anyio.Event()
             self.member.hand_over()
             self.driver.turn()
@@ -398,6 +399,7 @@ class NodeRuntime:
         self.audit.entered(settings.epoch)
         self.changes.enter(output)
         if self._parts.port is not None:
+            self._parts.port.close_revoked()
             self._parts.port.broadcast(epoch_notification(self.changes, self.apply_loop.executor.height))
 
     def _on_applied(self, result: ApplyResult) -> None:

@@ -26,7 +26,7 @@ class Submission(msgspec.Struct, frozen=True, gc=False):
     count: int
     """Number of commands in the request."""
     client: bytes = b""
-    """Public key of the client. Clients take turns."""
+    """The name in the client's certificate. Clients take turns."""
     is_read: bool = False
     """Whether it is a read. Those get batches of their own."""
 

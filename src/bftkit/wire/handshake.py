@@ -24,6 +24,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from bftkit.core.epoch import Revocation
 from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 from bftkit.core.public_key import public_key_problem
 from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, WireError
@@ -88,6 +89,8 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """The epoch that it was in when it connected."""
     protocol: int = PROTOCOL_VERSION
     """The highest protocol version that both sides speak: that of all further messages on this connection."""
+    certificate_digest: bytes = b""
+    """SHA-256 of its certificate (DER); empty on an insecure channel."""
 
 
 class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -158,6 +161,8 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     """The oldest and the newest protocol version that it speaks."""
     newer_keys: tuple[SigningKey, ...] = ()
     """Keys by which members in a later epoch may know it, the newest first; a handshake uses only `key`."""
+    revoked: tuple[Revocation, ...] = ()
+    """The certificates of clients that it refuses."""
 
 
 # The codecs accept canonical encodings only, so a signature over the bytes of a hello is one over its content.
@@ -170,7 +175,17 @@ _FIRST_UPGRADABLE: Final = 2
 """The first protocol version from which a running cluster can be upgraded."""
 OTHER_ROLE: Final = "role"
 """The `key` in the refusal of a client at the port for members, and the reverse."""
+REVOKED: Final = "revoked"
+"""The `key` in the refusal of a revoked certificate."""
 _OTHER_KEY: Final = "the key of {!r} is not the registered one"
+
+
+def revocation_problem(local: LocalIdentity, name: str, certificate_digest: bytes) -> str | None:
+    """Return why a client is refused, or None. Without TLS there is no certificate, so the claimed name decides."""
+    for each in local.revoked:
+        if each.certificate == certificate_digest or (not certificate_digest and each.name == name):
+            return f"the operators have revoked the certificate of {name!r} in epoch {each.epoch}"
+    return None
 
 
 def refuse_frame(reason: str, key: str = "") -> bytes:
@@ -287,7 +302,9 @@ class Handshake:
         proof = _PROOF.decode(payload)
         if not verify(remote.public_key, self._statement(initiator=not self._initiator), proof.signature):
             raise HandshakeRefused(f"the proof of {remote.name!r} is not signed by its key")
-        self._result = PeerIdentity(remote.role, remote.name, remote.public_key, remote.epoch, self._protocol)
+        self._result = PeerIdentity(
+            remote.role, remote.name, remote.public_key, remote.epoch, self._protocol, remote.certificate_digest
+        )
         # The initiator proves its identity only after it has verified the responder's.
         return [self._proof()] if self._initiator else []
 
@@ -312,6 +329,10 @@ class Handshake:
         if remote.role not in self._accepted_roles:
             raise HandshakeRefused(f"role {remote.role!r} is not accepted on this connection", OTHER_ROLE)
         self._check_channel(remote)
+        if remote.role not in _REPLICAS and (
+            problem := revocation_problem(local, remote.name, remote.certificate_digest)
+        ):
+            raise HandshakeRefused(problem, REVOKED)
         if self._expected_name is not None and remote.name != self._expected_name:
             raise HandshakeRefused(f"{remote.name!r} answers at the address of {self._expected_name!r}")
         problem = public_key_problem(remote.public_key)

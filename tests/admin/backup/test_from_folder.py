@@ -35,7 +35,7 @@ async def test_snapshots_and_log_of_a_stopped_node_are_saved_and_stay_as_they_ar
         saved, _ = save_from_folder(folder, tmp_path / "snapshot")
         assert (saved.height, saved.is_certified, saved.is_complete) == (heights[-1], True, False)
     replayed, _ = replay_folder(node, tmp_path / "replayed")
-    assert (replayed.height, replayed.is_certified) == (last, False)
+    assert (replayed.height, replayed.is_certified) == (last + 1, False), "the end of the session is the last batch"
     assert before.items() <= contents(node).items()
 
     with pytest.raises(ConfigurationError, match="--allow-uncertified"):
@@ -59,5 +59,5 @@ async def test_a_node_without_a_snapshot_has_its_log(tmp_path):
         save_from_folder(net.folder / "n0", tmp_path / "backup")
     with pytest.raises(ConfigurationError, match="this cluster runs KeyValue"):
         replay_folder(net.folder / "n0", tmp_path / "backup", "bftkit.batteries.counter:Counter")
-    assert replay_folder(net.folder / "n0", tmp_path / "backup")[0].height == last
+    assert replay_folder(net.folder / "n0", tmp_path / "backup")[0].height == last + 1
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "net"]

@@ -59,9 +59,8 @@ async def origin(tmp_path_factory, anyio_backend) -> Origin:
     folder = tmp_path_factory.mktemp("origin")
     net = new_net(folder / "net")
     shutil.copytree(net.folder, folder / "unused")
-    async with running(net), Operator.open(net.folder) as operator:
-        async with Client.open(net.folder, open_timeout_s=60) as client:
-            together = await client.submit_many([add(b"n", 1)] * 2, timeout=60)
+    async with running(net), Operator.open(net.folder) as operator, Client.open(net.folder, open_timeout_s=60) as first:
+        together = await first.submit_many([add(b"n", 1)] * 2, timeout=60)
         async with Client.open(net.folder, open_timeout_s=60) as client:
             alone = await client.submit(add(b"n", 1), timeout=60)
             later = SwapRequest(engine="raft", options={"election_timeout_ms": "777"}, at=10_000)

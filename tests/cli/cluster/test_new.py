@@ -42,7 +42,7 @@ def test_the_folder_of_a_machine_needs_no_other(prod, tmp_path):
 
 def test_no_private_key_is_in_two_folders(prod):
     keys = [path.read_bytes() for path in prod.rglob("*.key")]
-    assert len(set(keys)) == len(keys) == 2 * len(MEMBERS) + 4
+    assert len(set(keys)) == len(keys) == 2 * len(MEMBERS) + 5
     assert not list((prod / "container").rglob("*.key"))
 
 

@@ -9,13 +9,14 @@ import anyio
 from anyio.streams.stapled import StapledObjectStream
 from trio.testing import MockClock
 
+from bftkit.core.epoch import Revocation
 from bftkit.errors import HandshakeRefused
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import STALLED_WRITE_MS, FramedConnection, NetworkTuning
 from bftkit.network.listener import UnauthenticatedConnections
 from bftkit.wire.auth import SigningKey
-from bftkit.wire.framing import CAPS, FrameDecoder, FrameType, encode_frame
-from bftkit.wire.handshake import LocalIdentity
+from bftkit.wire.framing import CAPS, HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
+from bftkit.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
 from bftkit.wire.priority_channel import PROPOSALS
 from tests.mutants.library.wire import shake_hands
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
@@ -184,7 +185,29 @@ def _look_at_ever_new_addresses() -> str | None:
     return f"{places} get a handshake" if places > 200 else None
 
 
+def _look_at_a_revoked_client() -> str | None:
+    """A member refuses the hello of a revoked client."""
+    keys = [SigningKey(bytes([seed]) * 32) for seed in (1, 2)]
+    revoked = (Revocation("web", b"c" * 32, 1),)
+    own = LocalIdentity(cluster="c", role="peer", name="n0", key=keys[0], nonce=bytes(32), revoked=revoked)
+    other = LocalIdentity(
+        cluster="c", role="client", name="web", key=keys[1], nonce=bytes(32), certificate_digest=b"c" * 32
+    )
+    channel, roles = ChannelIdentity("client", "web", b"c" * 32), frozenset({"client"})
+    member = Handshake(own, initiator=False, members={}, channel=channel, accepted_roles=roles)
+    (hello,) = Handshake(other, initiator=True, members={}, channel=None).start()
+    member.receive(FrameDecoder(HANDSHAKE_FRAMES).feed(hello)[0])
+    return None if member.failure else "the member goes on with the handshake"
+
+
 MUTANTS = (
+    Mutant(
+        "handshake: a revoked certificate is accepted",
+        "A client goes on after the operators have revoked its certificate.",
+        "bftkit.wire.handshake:revocation_problem",
+        doing_nothing,
+        (DirectCheck(_look_at_a_revoked_client),),
+    ),
     Mutant(
         "connection: a backlog is never dropped",
         "A peer that has lost messages and reads again gets all old batches before the state that it needs.",

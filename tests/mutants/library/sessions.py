@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 
@@ -10,14 +11,15 @@ from bftkit.client.session import ClientSession
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.execution.requests import OpenSession, SessionOpened, SignedCommands
+from bftkit.execution.requests import EVICTED, CloseSession, OpenSession, Refusal, SessionOpened, SignedCommands
 from bftkit.execution.sessions import SessionTable
 from bftkit.testing.simulation import seeded_world
 from bftkit.wire.auth import SigningKey
-from tests.client import test_deferred_commands
+from tests.client import test_deferred_commands, test_eviction
 from tests.client.test_runtime import Rig
 from tests.client.test_session_pool import open_pool, receivers
 from tests.execution import test_executor, test_sessions
+from tests.member import test_requests
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, POWER_CUTS, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, answering, doing_nothing, fails, rewriting
@@ -101,12 +103,12 @@ def _look_at_answers_of_two_epochs() -> str | None:
 
 
 def _look_at_a_crowd() -> str | None:
-    """More clients than there are sessions are all served within half a minute."""
+    """More clients than there are sessions are all served within ten seconds."""
     world = seeded_world(
         1, engine="solo", replicas=1, profile=msgspec.structs.replace(CROWDED, clients=16, envelopes=2)
     )
     world.start()
-    world.events.run(30_000_000)
+    world.events.run(10_000_000)
     waiting = sum(not client.done for client in world.clients)
     return f"{waiting} of {len(world.clients)} clients wait" if waiting else None
 
@@ -150,9 +152,9 @@ def _look_at_a_late_opening() -> str | None:
 
 
 def _opening_again(original: Any) -> Any:
-    def open_session(self: Any, public_key: bytes, nonce: bytes, height: int, index: int) -> Any:
+    def open_session(self: Any, public_key: bytes, nonce: bytes, *more: Any) -> Any:
         self._by_key.pop((public_key, nonce), None)
-        return original(self, public_key, nonce, height, index)
+        return original(self, public_key, nonce, *more)
 
     return open_session
 
@@ -188,7 +190,105 @@ def _acknowledging_past_gaps(original: Any) -> Any:
     return finish
 
 
+def _fails(test: Callable[..., None], *arguments: Any) -> DirectCheck:
+    """Return the hunt that runs a test."""
+
+    def look() -> str | None:
+        try:
+            test(*arguments)
+        except AssertionError:
+            return f"{test.__name__} fails"
+        return None
+
+    look.__doc__ = test.__name__.removeprefix("test_").replace("_", " ").capitalize()
+    return DirectCheck(look)
+
+
+def _an_idle_caller_needs_no_tombstone() -> None:
+    with patch("bftkit.execution.sessions.LEAST_TOMBSTONES", 1):
+        test_eviction.check_an_idle_caller(test_eviction.crowded(), 5)
+
+
+def _without_the_marks(original: Any) -> Any:
+    return lambda self, session, height: original(self, msgspec.structs.replace(session, executed=0), height)
+
+
+def _moving_all_runs(original: Any) -> Any:
+    return lambda self, now: [send for run in list(self._runs.values()) for send in self._on_evicted(run, EVICTED, now)]
+
+
+def _never_confirming(original: Any) -> Any:
+    def flush(self: Any, now: int) -> Any:
+        self._confirmed_until = now + 1
+        return original(self, now)
+
+    return flush
+
+
+def _in_the_name_of_the_key(original: Any) -> Any:
+    return lambda self, key, nonce, height, index, holder=b"": original(self, key, nonce, height, index, key)
+
+
+def _taking_any_holder(original: Any) -> Any:
+    def problem(self: Any, client: Any, request: Any) -> Any:
+        client.holder = getattr(request, "holder", client.holder)
+        return original(self, client, request)
+
+    return problem
+
+
+_EVICTING = msgspec.structs.replace(REPEATING, max_sessions=2, loss=0.2)
+
 MUTANTS = (
+    Mutant(
+        "sessions: a tombstone covers only acknowledged commands",
+        "A command whose reply was lost before the eviction is executed again in the next session.",
+        "bftkit.execution.sessions:SessionTable._evict",
+        _without_the_marks,
+        (Schedules("raft", 3, _EVICTING),),
+    ),
+    Mutant(
+        "sessions: every command of an evicted session may move",
+        "Replicas say that commands never ran, without a look at the tombstone.",
+        "bftkit.execution.sessions:SessionTable.refuse_evicted",
+        lambda original: lambda self, tombstone, first, count: Refusal(tombstone.id, first, count, EVICTED),
+        (Schedules("raft", 3, _EVICTING),),
+    ),
+    Mutant(
+        "client: counted refusals move a command",
+        "A command moves to another session although the state no longer shows whether it ran.",
+        "bftkit.client.session:ClientSession._lose",
+        _moving_all_runs,
+        (_fails(test_eviction.test_refusals_that_the_client_has_counted_move_no_command, FaultModel.CRASH),),
+    ),
+    Mutant(
+        "client: an idle session is not confirmed",
+        "A caller that was idle for longer than tombstones last gets no outcome for its next command.",
+        "bftkit.client.session:ClientSession.flush",
+        _never_confirming,
+        (_fails(_an_idle_caller_needs_no_tombstone),),
+    ),
+    Mutant(
+        "sessions: closing needs no signature",
+        "The origin of a batch may close the session of any client.",
+        "bftkit.execution.executor:request_claims",
+        _unverified(CloseSession),
+        (_fails(test_eviction.test_only_its_client_closes_a_session),),
+    ),
+    Mutant(
+        "sessions: shares count for each key",
+        "A client that takes a new key for each session evicts those of all others.",
+        "bftkit.execution.sessions:SessionTable.open",
+        _in_the_name_of_the_key,
+        (_fails(test_sessions.test_a_client_that_opens_many_sessions_closes_only_its_own),),
+    ),
+    Mutant(
+        "sessions: a client chooses its holder",
+        "A client opens sessions in the shares of others.",
+        "bftkit.member.requests:Requests._problem",
+        _taking_any_holder,
+        (_fails(test_requests.test_a_session_counts_for_the_certificate_of_the_connection),),
+    ),
     Mutant(
         "sessions: everything is admitted",
         "A repeated request is executed once more.",

@@ -136,7 +136,7 @@ MUTANTS = (
     Mutant(
         "executor: any key opens a session",
         "A key of small order is refused where it is registered (decision 0054).",
-        "bftkit.execution.executor:Executor._open_session",
+        "bftkit.execution.executor:Executor._open_or_close",
         _any_key,
         fails(test_executor.test_a_key_of_small_order_opens_no_session),
     ),

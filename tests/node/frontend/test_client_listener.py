@@ -13,7 +13,7 @@ from bftkit.network.dialer import connect_client
 from bftkit.node.frontend import client_listener
 from bftkit.node.frontend.client_listener import (
     CLIENT_OUTBOX_BYTES,
-    MAX_CONNECTIONS_PER_KEY,
+    MAX_OPERATOR_CONNECTIONS,
     ClientListener,
     reply_frame,
 )
@@ -214,7 +214,8 @@ async def test_operators_may_connect_beyond_the_limit_of_clients(cluster):
         assert "more than 2 clients" in await reason_of(await connect("carol"))
         await connect("op", "admin")
         await handler.until(lambda: len(handler.ups) == 3)
-        assert [refusal.reason for refusal in port.refusals.latest()] == handler.refused == ["more than 2 clients"]
+        assert [refusal.reason for refusal in port.refusals.latest()] == handler.refused
+        assert handler.refused == ["more than 2 clients, which runtime.max_clients allows"]
         handler.ups[0].close("make room")
         await handler.until(lambda: handler.downs)
         handler.ups[2].close("make room")
@@ -224,16 +225,27 @@ async def test_operators_may_connect_beyond_the_limit_of_clients(cluster):
         await handler.until(lambda: len(handler.ups) == 4)
 
 
-async def test_connections_with_one_key_are_limited(tmp_path):
+async def test_the_connections_of_an_operator_are_limited(tmp_path):
     cluster = Cluster(tmp_path, ("n0",), secure=False)
-    key = cluster.keys["n0"].generate()
-    async with open_port(cluster) as (_, handler, connect):
-        for _ in range(MAX_CONNECTIONS_PER_KEY):
-            await connect(key=key)
-        await handler.until(lambda: len(handler.ups) == MAX_CONNECTIONS_PER_KEY)
-        assert "connections with one key" in await reason_of(await connect(key=key))
-        await connect()
-        await handler.until(lambda: len(handler.ups) == MAX_CONNECTIONS_PER_KEY + 1)
+    async with open_port(cluster, max_connections=1) as (_, handler, connect):
+        for _ in range(MAX_OPERATOR_CONNECTIONS):
+            await connect("op", "admin")
+        await handler.until(lambda: len(handler.ups) == MAX_OPERATOR_CONNECTIONS)
+        assert "op has 64 connections" in await reason_of(await connect("op", "admin"))
+        await connect("other", "admin")
+        await connect("alice")
+        await handler.until(lambda: len(handler.ups) == MAX_OPERATOR_CONNECTIONS + 2)
+
+
+async def test_one_certificate_may_fill_the_port_but_gives_way_to_others(cluster):
+    async with open_port(cluster, max_connections=5) as (_, handler, connect):
+        for count, name in enumerate(["greedy"] * 5 + ["modest"] * 2, 1):
+            await connect(name, key=cluster.keys["n0"].generate())
+            await handler.until(lambda count=count: len(handler.ups) == count)
+        await handler.until(lambda: len(handler.downs) == 2)
+        assert set(handler.downs) == set(handler.ups[3:5])
+        for name in ("greedy", "modest"):
+            assert "runtime.max_clients" in await reason_of(await connect(name))
 
 
 async def test_an_error_of_the_handler_closes_only_that_connection(cluster):

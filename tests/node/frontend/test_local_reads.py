@@ -193,6 +193,13 @@ async def test_reads_need_no_log_entry_if_the_engine_supports_it():
         assert answer == AdminResponse(7, encode_result(b"5"), height)
 
 
+def channel_of(holder: bytes) -> Channel:
+    """Return a connection with the same key as all others, and a certificate of its own."""
+    channel = Channel(CLIENT.public_key)
+    channel.holder = holder
+    return channel
+
+
 async def test_the_limit_of_reads_is_fair_between_clients(monkeypatch):
     monkeypatch.setattr(read_queue, "MAX_READERS", 4)
     async with Cluster.in_memory(1, Sum, engine="solo") as cluster:
@@ -201,7 +208,7 @@ async def test_the_limit_of_reads_is_fair_between_clients(monkeypatch):
         answers: list[AdminResponse] = []
         for number, key in enumerate((CLIENT, CLIENT, CLIENT, KEYS[0])):
             await node.runtime._admin.take(
-                AdminRequest(number, LinearizableQuery(b"", 0)), answers.append, Channel(key.public_key)
+                AdminRequest(number, LinearizableQuery(b"", 0)), answers.append, channel_of(key.public_key)
             )
         node.runtime.driver.turn()
         assert [(answer.id, answer.refusal) for answer in answers] == [(2, OVERLOADED)]

@@ -94,7 +94,7 @@ async def test_an_engine_swap_and_a_new_member_are_recorded(tmp_path, capsys):
     for each in asked:
         assert [(actor["kind"], actor.get("name")) for actor in each["actors"]] == [
             ("operator", None),
-            ("client", "client"),
+            ("admin", "operator"),
         ]
     assert told(log_of(net, "n4"), AuditAction.STARTED)[0]["anchor"]["epoch"] == 2
     chain = str(net.folder / "client" / "chain.json")

@@ -272,7 +272,7 @@ def test_a_request_is_never_longer_than_what_may_wait():
 def test_bounds_are_reached():
     expected = {
         "sessions lost",
-        "refused: the session is not known",
+        "runs moved",
         "refused: overloaded",
         "refused: the sequences are beyond the session's window: 6, and session_window is 5",
         "replies cut at the budget",

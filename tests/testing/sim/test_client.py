@@ -117,13 +117,13 @@ def test_a_session_unknown_to_a_quorum_is_replaced():
     for member, busy in ((0, unknown), (0, unknown), (1, Busy((9, 9), 1, UNKNOWN_SESSION)), (1, unknown)):
         watched.client.receive(member, busy)
     watched.client.receive(2, Busy(SESSION, 1, OVERLOADED))
-    assert watched.world.counters["sessions lost"] == 0, "one of them may lag, the other be Byzantine"
+    assert watched.envelopes() == given_up
+    assert not any(isinstance(request, OpenSession) for _, request in watched.sent), (
+        "one of them may lag, the other be Byzantine"
+    )
     watched.sent.clear()
     watched.client.receive(2, unknown)
-    assert watched.world.counters["sessions lost"] == 1
-    assert watched.sent == [], "others want a session too"
-    watched.run(POLICY.longest_retry_ms)
-    assert watched.nonce != before, "a new nonce asks for another session"
+    assert watched.nonce == before
     assert not watched.client.done
     watched.answer(given_up[0], 0, 1, 2, 3)
     assert watched.believed == [], "what was given up has no outcome"
@@ -138,7 +138,16 @@ def test_a_session_unknown_to_a_quorum_is_replaced():
                 watched.client.receive(member, Reply(other, envelope.first, envelope.count, 9, (b"",) * envelope.count))
     assert {envelope.session for envelope in watched.envelopes()} == {other}
     assert watched.client.done
+    assert watched.world.counters["sessions lost"] == 1
     assert len(watched.believed) == 4, "it asked for as much again"
+
+
+@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+def test_commands_move_between_sessions_and_are_executed_once(engine):
+    profile = Profile(clients=4, envelopes=6, think_ms=20, max_sessions=2, repeat=0.5, loss=0.05)
+    world = seeded_world(1, engine=engine, replicas=4, profile=profile)
+    assert finish(world).ok
+    assert world.counters["runs moved"]
 
 
 def test_an_unanswered_client_asks_all_members():

@@ -110,7 +110,7 @@ async def save_from_member(where: Path, path: Path, member: str, options: Backup
 
 @asynccontextmanager
 async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIterator["_Members"]:
-    parts, keys = client_parts(where, options.address), read_operator_keys(where)
+    parts, keys = client_parts(where, options.address, as_operator=True), read_operator_keys(where)
     if not keys:
         raise ConfigurationError(f"{NO_KEY}: only operators may fetch the whole state")
     options = msgspec.structs.replace(options, application=options.application or cluster_of(where).cluster.application)

@@ -6,6 +6,7 @@ from shutil import copyfileobj
 import msgspec
 
 from bftkit.admin.backup.writing import scratch_folder
+from bftkit.admin.testnet import CLIENTS_FOLDER
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis, load_node_config
 from bftkit.config.render import render_start
@@ -61,7 +62,8 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
     _require_application(backup, genesis, directory)
     _require_limits(backup, genesis, directory)
     # Clients and operators have copies, too. The one of the whole cluster comes last.
-    copies = dict.fromkeys(file.resolve() for file in (*genesis_files, *directory.glob(f"*/{GENESIS_FILE}")))
+    others = (*directory.glob(f"*/{GENESIS_FILE}"), *directory.glob(f"{CLIENTS_FOLDER}/*/{GENESIS_FILE}"))
+    copies = dict.fromkeys(file.resolve() for file in (*genesis_files, *others))
     files = [*copies, (directory / GENESIS_FILE).resolve()]
     lacking = [file for file in dict.fromkeys(files) if _lacks_start(file, start)]
     _copy_to(backup, [file.with_name(START_FILE) for file in genesis_files])

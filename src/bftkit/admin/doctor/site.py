@@ -163,7 +163,9 @@ class Site:
     async def _ask(self, cluster: Path) -> Answers:
         answers, timeout = Answers(), self._timeout
         try:
-            async with Client.open(cluster, address=self._address, sessions=0, open_timeout_s=timeout) as client:
+            async with Client.open(
+                cluster, address=self._address, as_operator=True, sessions=0, open_timeout_s=timeout
+            ) as client:
                 answers.statuses = await client.admin.status(timeout=timeout)
                 before = time.time()
                 replies = await client.admin.ask(

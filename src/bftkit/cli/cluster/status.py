@@ -115,7 +115,7 @@ def explain(cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
 
 async def _status(cluster: ClusterLocation, timeout: float) -> list[NodeStatus | SilentNode]:
 
-    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.client(as_operator=True, sessions=0, open_timeout_s=timeout) as client:
         return await client.admin.status(timeout=timeout)
 
 
@@ -123,7 +123,7 @@ async def _explain(
     cluster: ClusterLocation, timeout: float
 ) -> tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]:
 
-    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.client(as_operator=True, sessions=0, open_timeout_s=timeout) as client:
         statuses = await client.admin.status(timeout=timeout)
         answering = [status.id for status in statuses if isinstance(status, NodeStatus)]
         return statuses, await client.admin.explain(timeout=timeout, expected=answering)

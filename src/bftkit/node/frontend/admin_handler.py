@@ -55,7 +55,7 @@ class AdminHandler:
         self, number: int, operation: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None
     ) -> None:
         """Begin a read; `asker` is as in `take`."""
-        node, query, client = self._node, operation.query, b"" if asker is None else asker.public_key
+        node, query, client = self._node, operation.query, b"" if asker is None else asker.holder
         limits, problem = node.replica.settings.limits, None
         if isinstance(operation, admin_messages.LinearizableQuery):
             read = Read(None, client, operation.epoch)

@@ -1,6 +1,5 @@
 """The port that clients and operators connect to. Each connection has its own bounded outbox."""
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
@@ -11,6 +10,7 @@ from anyio.abc import TaskStatus
 
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.clock import Clock
+from bftkit.config.node_schema import MAX_CLIENTS
 from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.authenticator import Authenticator, HelloFactory
 from bftkit.network.connection import FramedConnection, NetworkTuning
@@ -18,15 +18,14 @@ from bftkit.network.credentials import CredentialFiles
 from bftkit.network.listener import Listener, OnRefused, Refusals, host_and_port
 from bftkit.node.safety.data_folder import room_for_clients
 from bftkit.wire.framing import Frame, FrameType, message_header
+from bftkit.wire.handshake import revocation_problem
 from bftkit.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 from bftkit.wire.priority_channel import CLIENTS
 
 CLIENT_ROLES: Final = frozenset({"client", "admin"})
 """Roles in a certificate that may connect to this port."""
-MAX_CONNECTIONS: Final = 1024
-"""Default limit of client connections; operators may connect beyond it."""
-MAX_CONNECTIONS_PER_KEY: Final = 64
-"""Limit of connections with one key, for clients and operators alike."""
+MAX_OPERATOR_CONNECTIONS: Final = 64
+"""Limit of connections in the name of one operator, which do not count as those of clients."""
 CLIENT_BACKLOG_BYTES: Final = 16 * 1024 * 1024
 """While a client has this many unread bytes, the node reads no further requests of it."""
 CLIENT_UNREAD_BYTES: Final = 64 * 1024 * 1024
@@ -38,7 +37,7 @@ CLIENT_OUTBOX_BYTES: Final = 1024 * 1024 * 1024
 class ClientConnection:
     """One connection of a client or operator, compared by identity: a client may have several."""
 
-    __slots__ = ("__weakref__", "_connection", "address", "name", "public_key", "role")
+    __slots__ = ("__weakref__", "_connection", "address", "certificate_digest", "holder", "name", "public_key", "role")
 
     def __init__(self, connection: FramedConnection) -> None:
         self._connection = connection
@@ -46,6 +45,10 @@ class ClientConnection:
         """"client" or "admin"."""
         self.name: str = connection.peer.name
         """The name in the certificate; on an insecure port, only what the client claims."""
+        self.holder: bytes = self.name.encode()
+        """The same, as the member takes it."""
+        self.certificate_digest: bytes = connection.peer.certificate_digest
+        """SHA-256 of the certificate; empty on an insecure port."""
         self.public_key: bytes = connection.peer.public_key
         """The key that the client has proved to hold."""
         self.address: str = connection.address
@@ -128,7 +131,7 @@ class ClientListener:
         credentials: CredentialFiles | None,
         addresses: AddressExchange | None = None,
         tuning: NetworkTuning | None = None,
-        max_connections: int = MAX_CONNECTIONS,
+        max_connections: int = MAX_CLIENTS,
         clock: Clock | None = None,
     ) -> None:
         """Prepare to listen at "host:port"; `hello` identifies this replica in handshakes.
@@ -147,7 +150,10 @@ class ClientListener:
         self._listener = Listener(listen_address, self._endpoint, self.refusals)
         self._addresses = addresses
         self._max_connections = room_for_clients(max_connections)
-        self._per_key: Counter[bytes] = Counter()
+        self._limit = "runtime.max_clients" if self._max_connections == max_connections else "the limit of open files"
+        self._by_name: dict[str, dict[str, list[ClientConnection]]] = {role: {} for role in sorted(CLIENT_ROLES)}
+        """The connections that count, by role and name, the oldest first."""
+        self._counts = dict.fromkeys(self._by_name, 0)
         self._announcements: dict[int, bytes] = {}
 
     @property
@@ -192,8 +198,18 @@ class ClientListener:
         """Use renewed certificates for new connections."""
         self._endpoint.use_credentials(credentials)
 
+    def close_revoked(self) -> None:
+        """Close the connections whose certificates the present epoch refuses."""
+        local = self._endpoint.hello()
+        for client in self.connections:
+            if (problem := revocation_problem(local, client.name, client.certificate_digest)) is not None:
+                client.close(problem)
+
     async def _serve(self, handler: ClientHandler, on_refused: OnRefused, connection: FramedConnection) -> None:
-        fault = self._limit_problem(connection)
+        client = ClientConnection(connection)
+        # Another epoch may have begun since the handshake did.
+        fault = revocation_problem(self._endpoint.hello(), client.name, client.certificate_digest)
+        fault = fault or self._make_room(client)
         if fault is not None:
             host = host_and_port(connection.address)[0]
             self.refusals.note(host, fault)
@@ -204,9 +220,9 @@ class ClientListener:
             return
         if self._addresses is not None:
             self._addresses.greet(connection)
-        client = ClientConnection(connection)
         self.connections.append(client)
-        self._per_key[client.public_key] += 1
+        self._by_name[client.role].setdefault(client.name, []).append(client)
+        self._counts[client.role] += 1
         handler.connect(client)
         if self._announcements:
             client.send(list(self._announcements.values()))
@@ -214,17 +230,32 @@ class ClientListener:
             await connection.run(partial(handler.take_frames, client))
         finally:
             self.connections.remove(client)
-            self._per_key[client.public_key] -= 1
-            if not self._per_key[client.public_key]:
-                del self._per_key[client.public_key]
+            self._uncount(client)
             handler.disconnect(client)
 
-    def _limit_problem(self, connection: FramedConnection) -> str | None:
-        """Return the limit that one more connection would exceed, or None."""
-        if self._per_key[connection.peer.public_key] >= MAX_CONNECTIONS_PER_KEY:
-            return f"more than {MAX_CONNECTIONS_PER_KEY} connections with one key"
-        if connection.peer.role == "client" and len(self.connections) >= self._max_connections:
-            return f"more than {self._max_connections} clients"
+    def _uncount(self, client: ClientConnection) -> None:
+        by_name = self._by_name[client.role]
+        if client in by_name.get(client.name, ()):
+            self._counts[client.role] -= 1
+            by_name[client.name].remove(client)
+            if not by_name[client.name]:
+                del by_name[client.name]
+
+    def _make_room(self, client: ClientConnection) -> str | None:
+        """Return why a connection is refused, or None. On a full port, the name with the most gives way to others."""
+        by_name = self._by_name[client.role]
+        own = len(by_name.get(client.name, ()))
+        if client.role == "admin":
+            return f"{client.name} has {own} connections already" if own >= MAX_OPERATOR_CONNECTIONS else None
+        if self._counts[client.role] < self._max_connections:
+            return None
+        problem = f"more than {self._max_connections} clients, which {self._limit} allows"
+        most = max(by_name.values(), key=len, default=[])
+        # Two names that differ by one connection would displace each other for ever.
+        if len(most) <= own + 1:
+            return problem
+        most[-1].close(problem)
+        self._uncount(most[-1])
         return None
 
 

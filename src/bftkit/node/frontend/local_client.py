@@ -30,6 +30,9 @@ from bftkit.wire.framing import HEADER_BYTES
 PROBE_S = 1.0
 """How long `ready` waits for one read, before it looks at the node again."""
 
+CLOSE_S = 0.25
+"""Longest time that a stopping node waits for the end of its session."""
+
 
 class LocalClient:
     """Serves the program that the node runs in, with one client whose only replica is this node."""
@@ -147,6 +150,15 @@ class LocalClient:
                 raise OutcomeUnknown(error.command_id, f"{error.reason}, {lack}", is_final=error.is_final) from None
             raise NotReady(f"{error}: {lack}", activity) from None
 
+    async def end_session(self) -> None:
+        """Have the group remove the session before the node stops; wait briefly, and only if it can decide."""
+        replica = self._replica
+        if self._client is None or self._scope.cancel_called or lack_of_members(replica.settings, replica.peers):
+            return
+        self._requests.is_stopping = True
+        with anyio.move_on_after(CLOSE_S):
+            await self._client._runtime.end_sessions()
+
     def end(self) -> None:
         """Cancel the client and all its callers: this node will send no more replies."""
         self._scope.cancel()
@@ -165,8 +177,8 @@ class LocalClient:
         """Run the client once it is needed, until cancelled."""
         await self._wanted.wait()
         settings, key = self._replica.settings, SigningKey.generate()
-        config = settings.genesis.config
-        connector = self._connector = LocalConnector(key.public_key, self._edge)
+        config, holder = settings.genesis.config, f"node {settings.name}".encode()  # no certificate has such a name
+        connector = self._connector = LocalConnector(key.public_key, self._edge, holder)
         client = Client(
             key,
             self._requests.domain,
@@ -175,6 +187,7 @@ class LocalClient:
             ClientSettings(
                 names=(settings.name,),
                 limits=config.limits,
+                holder=holder,
                 policy=SessionPolicy().fitting(config.limits),
                 open_timeout_s=math.inf,
             ),
@@ -193,9 +206,10 @@ class LocalClient:
 class LocalChannel:
     """Pass reply frames from the node to the client; the member's `Connection` for it."""
 
-    def __init__(self, public_key: bytes, sink: ClientSink) -> None:
+    def __init__(self, public_key: bytes, sink: ClientSink, holder: bytes) -> None:
         self.public_key = public_key
         """The client's public key."""
+        self.holder = holder
         self._sink = sink
 
     def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
@@ -215,8 +229,9 @@ class LocalConnector:
     The client is built with a quorum of one, because a program trusts the node that it runs.
     """
 
-    def __init__(self, public_key: bytes, edge: ClientFrames) -> None:
+    def __init__(self, public_key: bytes, edge: ClientFrames, holder: bytes) -> None:
         self._public_key = public_key
+        self._holder = holder
         self._edge = edge
         self._channel: LocalChannel | None = None
         self.sink: ClientSink | None = None
@@ -224,7 +239,7 @@ class LocalConnector:
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Stay connected until cancelled."""
-        channel = self._channel = LocalChannel(self._public_key, sink)
+        channel = self._channel = LocalChannel(self._public_key, sink, self._holder)
         self.sink = sink
         self._edge.connect(channel)
         try:

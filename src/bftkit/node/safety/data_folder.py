@@ -69,13 +69,14 @@ def damage_found(log: Log, state: StateKeeper) -> str:
 
 
 WANTED: Final = 4096
-"""Open files that suffice for all clients, members and files of a node; the usual default is 1,024 or fewer."""
+"""Open files that suffice for 1,024 clients, the members and the files of a node; the usual default is 1,024."""
 
 
-def raise_open_files() -> None:
-    """Raise the limit of open files of this process to `WANTED`, or as far as the system allows."""
+def raise_open_files(clients: int = 0) -> None:
+    """Raise the limit of open files of this process to `WANTED`, or for more clients, as far as the system allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = WANTED if hard == resource.RLIM_INFINITY else min(WANTED, hard)
+    wanted = max(WANTED, 4 * clients)
+    wanted = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 

@@ -4,10 +4,12 @@ All Byzantine members of a group send the same ones, so that a client that accep
 """
 
 from bftkit.execution.requests import (
+    EVICTED,
     UNKNOWN_SESSION,
     AnyReply,
     AnyRequest,
     Busy,
+    CloseSession,
     Deferred,
     OpenSession,
     ReadReply,
@@ -16,6 +18,7 @@ from bftkit.execution.requests import (
     Refusal,
     RefusalCode,
     Reply,
+    SessionClosed,
     SessionId,
     SessionOpened,
     SignedCommands,
@@ -48,6 +51,8 @@ def false_replies(message: AnyRequest | AnyReply) -> tuple[AnyReply, ...]:
                 Busy((0, 0), 0, FALSE_REASON),
                 Busy((0, 0), 0, FALSE_REASON, FOR_EVER_MS),
             )
+        case CloseSession() | SessionClosed():
+            return (SessionClosed(message.nonce), Busy((0, 0), 0, FALSE_REASON))
         case ReadRequest() | ReadReply():
             nonce = message.nonce
             return (
@@ -71,6 +76,7 @@ def _about_commands(session: SessionId, first: int, count: int) -> tuple[AnyRepl
         Reply(session, first, count, FALSE_HEIGHT, (FALSE_RESULT,)),
         Refusal(session, first, count, FALSE_REASON),
         Refusal(session, first, count, Reason(RefusalCode.EXECUTED, FALSE_REASON.text)),
+        Refusal(session, first, count, EVICTED),
         Busy(session, first, FALSE_REASON, count=count),
         Busy(session, first, FALSE_REASON, FOR_EVER_MS, count=count),
         Busy(session, first, UNKNOWN_SESSION, count=count),

@@ -88,7 +88,7 @@ class Checkers:
         """The result of `check` for the commands of each request; empty if they were accepted."""
         self._refused: set[bytes] = set()
         """Commands that were refused for good, by a reply to their client."""
-        self._requested_nonces: set[bytes] = set()
+        self._requested_nonces: dict[bytes, bool] = {}  # whether the client has closed its session
         self._sessions: dict[SessionId, bytes] = {}
         """For each opened session, its nonce."""
         self._positions: dict[int, tuple[int, tuple[BatchRef, ...]]] = {}
@@ -138,7 +138,11 @@ class Checkers:
 
     def asks_for_session(self, nonce: bytes) -> None:
         """Note that a client requests a session."""
-        self._requested_nonces.add(nonce)
+        self._requested_nonces[nonce] = False
+
+    def closes_session(self, nonce: bytes) -> None:
+        """Note that a client closes its session. A late copy of its first request may open another one."""
+        self._requested_nonces[nonce] = True
 
     def answered(self, member: ReplicaIndex, reply: AnyReply) -> None:
         """Check that all members send the same reply to the same request."""
@@ -165,7 +169,7 @@ class Checkers:
             raise Violation(f"n{member} opens session {reply.session} for two clients")
         first = self._replies.setdefault((nonce,), reply)
         gone = self._settings is not None and len(self._sessions) > self._settings.limits.max_sessions
-        if first != reply and not gone:
+        if first != reply and not gone and not self._requested_nonces[nonce]:
             raise Violation(f"n{member} answers {reply} where another answered {first}")
 
     def acknowledged(self, reply: AnyReply, versions: tuple[tuple[bytes, ...], ...]) -> None:

@@ -4,14 +4,14 @@ Sequence numbers, signatures, reply counting and retries are the product's own. 
 several members, and two-faced clients that sign different commands under the same sequence numbers.
 """
 
-from hashlib import sha256
 from typing import cast
 
 import msgspec
 
 from bftkit.client.replies import SessionReply, decode_reply
-from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy, reopening_pause_ms
+from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy
 from bftkit.client.session import (
+    NO_SESSION,
     ClientSession,
     CommandRun,
     NotAccepted,
@@ -29,7 +29,9 @@ from bftkit.execution.requests import (
     ReadReply,
     Reason,
     Refusal,
+    RefusalCode,
     Reply,
+    SessionClosed,
     SessionOpened,
     SignedCommands,
     client_domain,
@@ -62,13 +64,12 @@ LENGTH_BYTES = 5
 ENVELOPE_BYTES = 200
 """Most bytes that an encoded request needs besides its commands."""
 
-FINE = 1_024
-"""In how many steps a pause is drawn."""
-
 TICK_US = 50_000
 """How often retries are checked, while requests are in flight."""
 
-POLICY = SessionPolicy(run_commands=MOST_COMMANDS, retry_after_ms=400, open_retry_ms=200, longest_retry_ms=800)
+POLICY = SessionPolicy(
+    run_commands=MOST_COMMANDS, retry_after_ms=400, open_retry_ms=200, longest_retry_ms=800, confirm_after_ms=1_000
+)
 """The default policy, with retries that are short compared with the bound for healing.
 
 The client's window is wider than that of many drawn groups, so that runs include requests beyond the group's window,
@@ -82,6 +83,7 @@ def longest(limits: Limits) -> int:
 
 
 _Commands = tuple[bytes, ...]
+_LOST = (RefusalCode.UNKNOWN_SESSION, RefusalCode.EVICTED)
 
 
 class SimulatedClient:
@@ -99,6 +101,7 @@ class SimulatedClient:
     ) -> None:
         self.name = name
         self.public_key: bytes = key.public_key
+        self.holder: bytes = name.encode()
         self._key = key
         self._context = context
         self._links = links
@@ -111,8 +114,6 @@ class SimulatedClient:
         self.tag: bytes = self._number.to_bytes(TAG_BYTES)
         """The end of all its nonces."""
         self._nonce = self.public_key[: NONCE_BYTES - TAG_BYTES] + self.tag
-        self._losses = 0
-        """Consecutive sessions that were lost before they served a request."""
         self._session: ClientSession | None = None
         self._versions: dict[tuple[int, int], list[_Commands]] = {}
         """For each run of this session, by first sequence and count, its commands; two-faced clients have two lists."""
@@ -153,20 +154,22 @@ class SimulatedClient:
         return self._has_left or (session is not None and not session.pending and not self._left and self.reader.idle)
 
     def finish_soon(self, *, leaves: bool) -> None:
-        """Reconnect, and send only a few more requests. A client that `leaves` sends none and waits for no reply."""
+        """Reconnect, and send only a few more requests. A client that `leaves` closes its session instead."""
         for member in sorted(self._broken):
             self._reconnect(member)
         self._left = min(self._left, MOST_AFTER_FAULTS)
         if leaves:
             self._context.counters["clients left"] += 1
             self._has_left = True
+            if self._session is not None:
+                self._context.checkers.closes_session(self._nonce)
+                self._post(self._session.close(self._now_ms))
             self._session, self._left = None, 0
 
-    def start(self, pause_ms: int = 0) -> None:
-        """Request a session, at once or after a pause."""
+    def start(self) -> None:
+        """Request a session."""
         self._context.checkers.asks_for_session(self._nonce)
         contact = self._below("contact", self._members)
-        opens_at = self._now_ms + pause_ms
         self._session = session = ClientSession(
             cast(SigningKey, self._key),
             self._domain,
@@ -174,8 +177,8 @@ class SimulatedClient:
             self._quorum,
             POLICY,
             contact=contact,
-            opens_at=opens_at,
             avoided=AvoidedReplicas(unavailable=self._links.unavailable),
+            holder=self.holder,
         )
         for step in range(self._members):
             member = (contact + step) % self._members
@@ -273,7 +276,12 @@ class SimulatedClient:
             self._thinking = False
             return
         pause_us = 1_000 * self._below("think", 1 + self._context.profile.think_ms)
-        if session.open_runs < MOST_OPEN and not session.unsigned_runs and self._has_connection:
+        if (
+            session.open_runs < MOST_OPEN
+            and not session.unsigned_runs
+            and self._has_connection
+            and not session.is_evicted
+        ):
             self._left -= 1
             self._send(session)
             if self._choices.chance("read", self._number, self._context.profile.reads):
@@ -324,20 +332,23 @@ class SimulatedClient:
             self.reader.receive(member, reply)
             return
         session = self._session
-        if session is None or (isinstance(reply, SessionOpened) and reply.nonce != session.nonce):
+        if session is None or isinstance(reply, SessionClosed):
             return
-        if not isinstance(reply, SessionOpened) and reply.session != session.id:
+        if isinstance(reply, SessionOpened):
+            if reply.nonce != session.nonce:
+                return
+        elif reply.session != (session.id if session.is_open else NO_SESSION):
             return
         if isinstance(reply, Deferred):
             self._context.counters["envelopes deferred"] += 1
         payload = canonical(reply)
-        was_open = session.is_open
+        was_open, earlier = session.is_open, session.id
         self._post(session.on_reply(member, cast(SessionReply, decode_reply(payload)), payload, self._now_ms))
         self._finish(session.take_finished(), reply)
-        if session.lost:
-            self._replace(session)
-        elif session.is_open and not was_open:
+        if session.is_open and not was_open:
             self._context.checkers.acknowledged(SessionOpened(session.nonce, session.id), ())
+            if earlier not in (NO_SESSION, session.id):
+                self._record_move(session)
             self._begin_thinking(0)
         elif self._left:
             self._begin_thinking(BUSY_US)
@@ -354,7 +365,7 @@ class SimulatedClient:
                     self._refused(run, run.outcome.reason)
                 case RunRefused() if isinstance(reply, Busy):
                     self._refused(run, reply.reason)
-                case _ if isinstance(reply, Reply | Refusal):
+                case _ if isinstance(reply, Reply) or (isinstance(reply, Refusal) and reply.reason.code not in _LOST):
                     self._answered(run, reply)
                 case _:
                     self._left += 1  # its session is lost, and its outcome stays unknown
@@ -394,14 +405,11 @@ class SimulatedClient:
         elif reply.executed:
             self.acknowledged_commands += reply.count
 
-    def _replace(self, lost: ClientSession) -> None:
-        """Open another session, and submit the unanswered commands of the lost one as new ones."""
+    def _record_move(self, session: ClientSession) -> None:
+        """Tell the checkers the new places of the commands that have moved; each may still be executed only once."""
         self._context.counters["sessions lost"] += 1
-        self._losses = 0 if lost.acknowledged else self._losses + 1
-        self._left += len(lost.take_unsigned())
         self._versions.clear()
         self._others.clear()
-        self._copied.clear()
-        self._sent_us.clear()
-        self._nonce = sha256(self._nonce).digest()[: NONCE_BYTES - TAG_BYTES] + self.tag
-        self.start(reopening_pause_ms(POLICY, self._losses, self._below("reopen", FINE) / FINE))
+        for run in session.unfinished():
+            self._context.counters["runs moved"] += 1
+            self._record_submission(session, run.first, run.commands)

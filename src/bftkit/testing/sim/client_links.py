@@ -23,6 +23,7 @@ class Line:
     def __init__(self, client: "SimulatedClient", *, is_for_copies: bool) -> None:
         self.client = client
         self.public_key: bytes = client.public_key
+        self.holder: bytes = client.holder
         self.is_for_copies = is_for_copies
         """Whether it carries requests that the client's session does not know of; nothing is read from it."""
 
@@ -90,7 +91,7 @@ class ClientLinks:
         """Send a client's query to a member, or lose it; without an epoch, the client is that member's own program."""
         self._context.checkers.voted_positions(node for node in self._nodes if node.alive)
         sender = self.clients[client]
-        read = Read((sender, number, query), b"" if epoch is None else sender.public_key, epoch)
+        read = Read((sender, number, query), b"" if epoch is None else sender.holder, epoch)
         for instance in self._instances[member]:
             self._carry("requests", member, self._nodes[instance].read, read)
 

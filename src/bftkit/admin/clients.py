@@ -1,0 +1,132 @@
+"""Give clients keys and certificates of their own, list them, and revoke their certificates."""
+
+import shutil
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+
+import msgspec
+
+from bftkit.admin.certificates import newest_config, running_epochs, valid_authority
+from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued, write_client
+from bftkit.client.config import SIGNING_KEY_FILE, find_client_file, read_client_file
+from bftkit.config.chain_file import CHAIN_FILE
+from bftkit.core.epoch import EpochConfig, Revocation
+from bftkit.errors import ConfigurationError, Rejected
+from bftkit.network.credentials import (
+    CERTIFICATE_DAYS,
+    CERTIFICATE_FILE,
+    certificate_expiry,
+    certificate_file_digest,
+    certificate_owner,
+    issue,
+    read_signing_key,
+)
+
+
+class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """One certificate of a client or operator."""
+
+    name: str
+    role: str
+    certificate: str
+    """Its SHA-256 (DER), in hexadecimal digits."""
+    expires_at: datetime | None
+    """None if only its revocation is known here."""
+    revoked_in: int | None = None
+    """The first epoch that refuses it."""
+
+
+class AddedClient(IssuedCertificate, frozen=True, kw_only=True):
+    """A new client."""
+
+    folder: str
+    """What `Client.open` takes."""
+    public_key: str
+    """What `caller()` returns in its commands, in hexadecimal digits."""
+
+
+def add_client(
+    cluster: Path,
+    name: str,
+    *,
+    authority: Path | None = None,
+    out: Path | None = None,
+    days: int = CERTIFICATE_DAYS,
+    address: str = "",
+) -> AddedClient:
+    """Write the folder of a new client, by default `clients/NAME` in the cluster's. The members need not be told.
+
+    Raises ConfigurationError if the name has a certificate that is not revoked, or the folder exists.
+    """
+    model, authority = find_client_file(cluster), authority or cluster / AUTHORITY_FOLDER
+    file = read_client_file(model)
+    credentials = issue(valid_authority(authority), "client", name, valid_days=days)
+    if _issued(authority, name):
+        known = list_clients(authority, newest_config(cluster, running_epochs(cluster, address)))
+        if any(each.name == name and each.revoked_in is None for each in known):
+            raise ConfigurationError(f"{name} has a certificate already: choose another name, or use `certs renew`")
+    folder = out or cluster / CLIENTS_FOLDER / name
+    if folder.exists():
+        raise ConfigurationError(f"{folder} exists: move it away, or name another folder with --out")
+    try:
+        genesis = (model.parent / file.genesis).read_text(encoding="utf-8")
+        folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_client(folder, name, credentials, genesis, insecure=file.insecure, peers=file.peers)
+        if (model.parent / CHAIN_FILE).is_file():
+            shutil.copyfile(model.parent / CHAIN_FILE, folder / CHAIN_FILE)
+        record_issued(authority, name, credentials)
+    except (OSError, ConfigurationError) as error:
+        shutil.rmtree(folder, ignore_errors=True)  # a certificate that is not on record must not stay
+        raise ConfigurationError(f"the client cannot be written to {folder}: {error}") from error
+    return AddedClient(
+        **msgspec.structs.asdict(_described(folder / "keys" / CERTIFICATE_FILE)),
+        folder=str(folder),
+        public_key=read_signing_key(folder / "keys" / SIGNING_KEY_FILE).public_key.hex(),
+    )
+
+
+def list_clients(authority: Path, config: EpochConfig | None) -> list[IssuedCertificate]:
+    """Return the certificates that an authority's folder has on record, and those that an epoch refuses."""
+    known = {each.certificate: each for each in _issued(authority)}
+    for revoked in config.revoked if config else ():
+        digest = revoked.certificate.hex()
+        unknown = IssuedCertificate(name=revoked.name, role="client", certificate=digest, expires_at=None)
+        known[digest] = msgspec.structs.replace(known.get(digest, unknown), revoked_in=revoked.epoch)
+    return sorted(known.values(), key=lambda each: (each.name, str(each.expires_at)))
+
+
+def certificates_of(name: str, authority: Path, files: Sequence[Path] = ()) -> list[IssuedCertificate]:
+    """Return the certificates in these files, or without any all that a client was given; raises ConfigurationError."""
+    certificates = [*map(_described, files)] or _issued(authority, name)
+    for file, each in zip(files, certificates, strict=False):
+        if each.name != name or each.role == "node":
+            raise ConfigurationError(f"{file} is for the {each.role} {each.name}, not for the client {name}")
+    if not certificates:
+        raise ConfigurationError(
+            f"{authority} has no certificate of {name} on record: `bftkit clients list` shows the names. Name another "
+            "folder with --authority, or the file with --certificate"
+        )
+    return certificates
+
+
+def with_revoked(config: EpochConfig, certificates: Sequence[IssuedCertificate]) -> EpochConfig:
+    """Return the configuration of the next epoch, which refuses these certificates; Rejected if this one does."""
+    known, epoch = {each.certificate.hex() for each in config.revoked}, config.epoch + 1
+    names = {each.certificate: each.name for each in certificates if each.certificate not in known}
+    if not names:
+        raise Rejected(f"the certificate of {certificates[0].name} is revoked already")
+    revoked = (*config.revoked, *(Revocation(name, bytes.fromhex(digest), epoch) for digest, name in names.items()))
+    # The present engine orders this very change, so it is known to decide.
+    return msgspec.structs.replace(config, epoch=epoch, revoked=revoked, fallback=None)
+
+
+def _issued(authority: Path, name: str | None = None) -> list[IssuedCertificate]:
+    files = sorted((authority / ISSUED_FOLDER).glob("*/*.pem"))
+    return [_described(file) for file in files if name in (None, file.parent.name)]
+
+
+def _described(file: Path) -> IssuedCertificate:
+    role, name = certificate_owner(file)
+    digest = certificate_file_digest(file).hex()
+    return IssuedCertificate(name=name, role=role, certificate=digest, expires_at=certificate_expiry(file))

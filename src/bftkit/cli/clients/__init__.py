@@ -1,0 +1,125 @@
+"""`bftkit clients`: the clients of a cluster, each with a key and a certificate of its own."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import anyio
+import msgspec
+import rich_click as click
+
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.main import FINE, VerbGroup
+from bftkit.cli.options import emit, json_option
+from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, tell_problems
+
+if TYPE_CHECKING:
+    from bftkit.admin.clients import IssuedCertificate
+    from bftkit.admin.operator import Operator
+    from bftkit.client.reconfigure import ChangeConditions
+    from bftkit.core.epoch import EpochConfig
+
+_authority_option = click.option(
+    "--authority",
+    type=click.Path(path_type=Path),
+    show_default="authority in the cluster's folder",
+    help="Folder of the authority, which keeps the certificates that it has issued.",
+)
+
+
+@click.group(cls=VerbGroup)
+def clients() -> None:
+    """Add, list and revoke clients."""
+
+
+@clients.command()
+@click.argument("name")
+@cluster_option
+@_authority_option
+@click.option("--out", type=click.Path(path_type=Path), help="The new folder, in place of clients/NAME.")
+@click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="How long the certificate is valid.")
+@json_option
+def add(
+    *, name: str, cluster: ClusterLocation, authority: Path | None, out: Path | None, days: int | None, as_json: bool
+) -> int:
+    """Write the folder of the client NAME, with a key and a certificate of its own.
+
+    `Client.open` and --cluster take that folder. The cluster need not run.
+    """
+    from bftkit.admin.clients import add_client
+    from bftkit.network.credentials import CERTIFICATE_DAYS
+
+    days = days or CERTIFICATE_DAYS
+    added = add_client(cluster.folder, name, authority=authority, out=out, days=days, address=cluster.address)
+    emit(msgspec.to_builtins(added), f"{_line(added)}, in {added.folder}", as_json=as_json)
+    return FINE
+
+
+@clients.command("list")
+@cluster_option
+@_authority_option
+@json_option
+def list_all(*, cluster: ClusterLocation, authority: Path | None, as_json: bool) -> int:
+    """List the certificates of clients and operators, and ask the cluster which are revoked."""
+    from bftkit.admin.clients import list_clients
+    from bftkit.admin.testnet import AUTHORITY_FOLDER
+
+    async def ask() -> "EpochConfig":
+        async with cluster.operator() as operator:
+            await operator.refresh()
+            return operator.genesis.config
+
+    known = list_clients(authority or cluster.folder / AUTHORITY_FOLDER, anyio.run(ask))
+    text = "\n".join(map(_line, known)) or "no certificate is on record here, and none is revoked"
+    emit({"clients": msgspec.to_builtins(known)}, text, as_json=as_json)
+    return FINE
+
+
+def _line(each: "IssuedCertificate") -> str:
+    state = f"revoked in epoch {each.revoked_in}" if each.revoked_in else f"valid until {each.expires_at:%Y-%m-%d}"
+    return f"{each.role} {each.name}: certificate {each.certificate[:16]}, {state}"
+
+
+class _Revoking(EpochChange):
+    """The revocation of a client's certificates."""
+
+    def __init__(self, name: str, authority: Path | None, files: tuple[Path, ...]) -> None:
+        # A member that is down must not keep a stolen certificate valid.
+        super().__init__(f"revocation of {name}", self._next_config, allow_missing=True)
+        self._name, self._authority, self._files = name, authority, files
+
+    def _certificates(self) -> list["IssuedCertificate"]:
+        from bftkit.admin.clients import certificates_of
+        from bftkit.admin.testnet import AUTHORITY_FOLDER
+
+        return certificates_of(self._name, self._authority or self.where / AUTHORITY_FOLDER, self._files)
+
+    def _next_config(self, config: "EpochConfig") -> "EpochConfig":
+        from bftkit.admin.clients import with_revoked
+
+        return with_revoked(config, self._certificates())
+
+    async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
+        """Revoke the certificates, and note that in the cluster's folder for `certs renew`."""
+        report = await super().make(operator, conditions, timeout)
+        self.folder.update_if_possible(operator)
+        tell_problems(self.folder)
+        return {"name": self._name, "certificates": [each.certificate for each in self._certificates()], **report}
+
+
+@clients.command()
+@click.argument("name")
+@click.option(
+    "--certificate",
+    "files",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    help="Revoke only the certificate in this file.",
+)
+@_authority_option
+@changes_the_cluster
+def revoke(name: str, files: tuple[Path, ...], authority: Path | None) -> EpochChange:
+    """Revoke every certificate that the client NAME was given, and end its connections and sessions.
+
+    The operators sign this, and the group orders it in its log, also while as many members are down as may be faulty.
+    """
+    return _Revoking(name, authority, files)

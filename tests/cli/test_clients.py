@@ -1,0 +1,120 @@
+"""`bftkit clients`, and what members do with the certificates of clients and operators."""
+
+import json
+import shutil
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import anyio
+import pytest
+
+from bftkit import Client, Node, NotReady
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.batteries.dictionary import Dict
+from bftkit.cli.main import FINE, USAGE, run
+from bftkit.network.credentials import read_credentials, read_signing_key
+
+pytestmark = pytest.mark.network
+PATIENCE_S = 120
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture(autouse=True)
+def _in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def bftkit(capsys):
+    async def command(line: str):
+        capsys.readouterr()
+        assert await anyio.to_thread.run_sync(run, [*line.split(), "--json"]) == FINE, capsys.readouterr()
+        return json.loads(capsys.readouterr().out)
+
+    return command
+
+
+async def until(condition) -> None:
+    with anyio.fail_after(PATIENCE_S):
+        while not condition():
+            await anyio.sleep(0.02)
+
+
+def holders(node: Node) -> list[bytes]:
+    return sorted(session.holder for session in node.runtime.apply_loop.executor.sessions)
+
+
+def test_a_new_client_has_its_own_key_and_certificate_and_bad_names_leave_nothing(capsys):
+    write_testnet(Path("net"), NewCluster(base_port=0))
+    assert run(["clients", "add", "web", "--json"]) == FINE
+    added = json.loads(capsys.readouterr().out)
+    files = read_credentials(Path(added["folder"], "keys"))
+    assert (files.role, files.name, files.digest.hex()) == ("client", "web", added["certificate"])
+    assert Client.open(added["folder"]).public_key.hex() == added["public_key"]
+    assert added["public_key"] != read_signing_key(Path("net/client/keys/signing.key")).public_key.hex()
+    before = sorted(Path().rglob("*"))
+    for arguments in (["../n0"], ["a b"], ["other", "--out", "net/n0"], ["other", "--out", "net/genesis.toml/x"]):
+        assert run(["clients", "add", *arguments]) == USAGE
+    assert sorted(Path().rglob("*")) == before
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("engine", "replicas", "insecure"), [("pbft", 4, False), ("raft", 3, True)])
+async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_that_was_away(
+    bftkit, engine, replicas, insecure
+):
+    write_testnet(Path("net"), NewCluster(base_port=0, engine=engine, replicas=replicas, insecure=insecure))
+    folder = (await bftkit("clients add web"))["folder"]
+    shutil.copytree(folder, "before-renewal")
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(Node.open(f"net/n{index}", Dict())) for index in range(replicas)]
+        await bftkit("certs renew web")
+        web = await stack.enter_async_context(Client.open(folder, open_timeout_s=PATIENCE_S))
+        other = await stack.enter_async_context(Client.open("net", open_timeout_s=PATIENCE_S))
+        await until(lambda: holders(nodes[-1]) == [b"client", b"web"])
+        await nodes.pop().close()
+
+        assert len((await bftkit(f"clients revoke web --timeout {PATIENCE_S}"))["certificates"]) == 2
+        await until(web._task.ended.is_set)
+        with pytest.raises(NotReady, match="revoked the certificate of 'web'"):
+            await web.call(Dict.put, "a", "b")
+        with pytest.raises(NotReady, match="revoked the certificate of 'web'"):
+            await Client.open("before-renewal", open_timeout_s=PATIENCE_S)
+        await other.within(PATIENCE_S).call(Dict.put, "a", "c")
+        listed = [(each["name"], each["revoked_in"]) for each in (await bftkit("clients list"))["clients"]]
+        assert listed == [("client", None), ("operator", None), ("web", 1), ("web", 1)]
+        assert "web" not in [each["name"] for each in (await bftkit("certs renew"))["renewed"]]
+
+        returned = await stack.enter_async_context(Node.open(f"net/n{replicas - 1}", Dict()))
+        await until(
+            lambda: returned.runtime.settings.epoch and all(holders(n) == [b"client"] for n in (*nodes, returned))
+        )
+        with pytest.raises(NotReady, match="revoked"):
+            await Client.open(folder, address=returned.runtime._parts.port.address, open_timeout_s=3)
+        if not insecure:
+            await bftkit("clients add web --out again")
+            async with Client.open("again", open_timeout_s=PATIENCE_S) as again:
+                assert await again.within(PATIENCE_S).call(Dict.get, "a") == "c"
+
+
+@pytest.mark.anyio
+async def test_operators_get_into_a_full_node_and_a_node_ends_its_own_session(bftkit, monkeypatch):
+    monkeypatch.setattr("bftkit.node.frontend.local_client.CLOSE_S", PATIENCE_S)
+    monkeypatch.setattr("bftkit.client.runtime.CLOSE_S", PATIENCE_S)
+    write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=1))
+    settings = Path("net/n0/bftkit.toml")
+    settings.write_text(settings.read_text().replace("max_clients = 2000", "max_clients = 1"))
+    async with Node.open("net/n0", Dict()) as node, Client.open("net", open_timeout_s=PATIENCE_S):
+        await node.ready()
+        with pytest.raises(NotReady):
+            await Client.open("net", open_timeout_s=1)
+        for line in ("cluster status", "cluster explain", "snapshot save now.backup", "clients list"):
+            await bftkit(line)
+        assert await anyio.to_thread.run_sync(run, ["clients", "add", "client"]) == USAGE
+        assert await anyio.to_thread.run_sync(run, ["clients", "revoke", "stranger"]) == USAGE
+        assert holders(node) == [b"client", b"node n0"]
+    assert holders(node) == []
