@@ -74,7 +74,8 @@ class Run:
             if replica.settings.spec.view_for_each_position or replica.engine.status().leader not in faulty:
                 break
             self.wait(500)
-        self.wait(1_000)
+        # Where leaders take turns, the first turns of each faulty one cost timeouts, which have a bound of their own.
+        self.wait(1_000 + 3_000 * (len(faulty) - 1) * replica.settings.spec.view_for_each_position)
 
     def throughput(self, ms: int = MEASURED_MS) -> float:
         """Return the part of the next milliseconds for which a correct member executes batches of correct members."""

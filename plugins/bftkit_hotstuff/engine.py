@@ -220,6 +220,10 @@ def consecutive_leaders_needed(options: HotStuffOptions) -> int:
     return options.chain_length + waits_for_the_collector
 
 
+def _voted_position(engine: HotStuffEngine) -> int | None:
+    return voted_position(engine.state)
+
+
 SPEC = EngineSpec(
     name="hotstuff",
     version="1",
@@ -236,7 +240,7 @@ SPEC = EngineSpec(
     commit_problem=commit_problem,
     is_redundant=is_redundant,
     suspects_leaders=True,
-    voted_position=lambda engine: voted_position(engine.state),
+    voted_position=_voted_position,
     skips_away_members=True,
     signing={
         PROPOSAL_KIND: SigningRule(guarded=True),

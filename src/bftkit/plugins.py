@@ -9,6 +9,7 @@ import importlib
 import site
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
+from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 from typing import Any
 
@@ -109,11 +110,12 @@ def _import(point: EntryPoint) -> Any:
 class _LazyEngines(Mapping[str, EngineSpec]):
     def __init__(self) -> None:
         self._names = installed_engines()
+        self._load = cache(load_engine)  # each look-up would read the metadata of all installed packages
 
     def __getitem__(self, name: str) -> EngineSpec:
         if name not in self._names:
             raise KeyError(name)
-        return load_engine(name)
+        return self._load(name)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._names)

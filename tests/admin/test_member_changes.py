@@ -188,8 +188,8 @@ async def test_a_new_key_stays_if_the_answers_to_its_request_come_too_late(tmp_p
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         ask, folder = operator._replicas.ask, ClusterFolder(net.folder)
 
-        async def hurried(operation, *, timeout):
-            return await ask(operation, timeout=0 if isinstance(operation, SubmitChange) else timeout)
+        async def hurried(operation, *, timeout, **more):
+            return await ask(operation, timeout=0 if isinstance(operation, SubmitChange) else timeout, **more)
 
         monkeypatch.setattr(operator._replicas, "ask", hurried)
         with pytest.raises(ChangePending, match="one may have"):
@@ -274,10 +274,10 @@ async def test_a_new_key_stays_if_only_one_member_was_reached_and_refused_it(tmp
     async with loopback_net(tmp_path) as net, Operator.open(net.folder) as operator:
         ask, folder = operator._replicas.ask, ClusterFolder(net.folder)
 
-        async def lied_to(operation: AdminOperation, *, timeout: float) -> dict[str, AdminResponse]:
+        async def lied_to(operation: AdminOperation, *, timeout: float, **more) -> dict[str, AdminResponse]:
             if isinstance(operation, SubmitChange):
                 operation = SubmitChange(msgspec.structs.replace(operation.command, epoch=99))
-            return await ask(operation, timeout=timeout)
+            return await ask(operation, timeout=timeout, **more)
 
         monkeypatch.setattr(operator._replicas, "ask", lied_to)
         for name in ("n1", "n2", "n3"):

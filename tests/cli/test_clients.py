@@ -2,11 +2,14 @@
 
 import json
 import shutil
+import ssl
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import anyio
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 
 from bftkit import Client, Node, NotReady
 from bftkit.admin.testnet import NewCluster, write_testnet
@@ -48,6 +51,16 @@ def holders(node: Node) -> list[bytes]:
     return sorted(session.holder for session in node.runtime.apply_loop.executor.sessions)
 
 
+def alter_signature(file: Path) -> None:
+    """Replace the ECDSA signature (r, s) of a certificate by (r, -s), which is valid too."""
+    order = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of P-256
+    certificate = x509.load_pem_x509_certificate(file.read_bytes())
+    r, s = decode_dss_signature(certificate.signature)
+    other, der = encode_dss_signature(r, order - s), ssl.PEM_cert_to_DER_cert(file.read_text())
+    body = der[4 : -len(certificate.signature) - 3] + bytes([3, len(other) + 1, 0]) + other
+    file.write_text(ssl.DER_cert_to_PEM_cert(b"\x30\x82" + len(body).to_bytes(2) + body))
+
+
 def test_a_new_client_has_its_own_key_and_certificate_and_bad_names_leave_nothing(capsys):
     write_testnet(Path("net"), NewCluster(base_port=0))
     assert run(["clients", "add", "web", "--json"]) == FINE
@@ -84,6 +97,11 @@ async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_tha
             await web.call(Dict.put, "a", "b")
         with pytest.raises(NotReady, match="revoked the certificate of 'web'"):
             await Client.open("before-renewal", open_timeout_s=PATIENCE_S)
+        if not insecure:
+            alter_signature(Path("before-renewal/keys/certificate.pem"))
+            with pytest.raises(NotReady, match="revoked the certificate of 'web'"):
+                await Client.open("before-renewal", open_timeout_s=PATIENCE_S)
+            assert await anyio.to_thread.run_sync(run, ["clients", "revoke", "operator"]) != 0
         await other.within(PATIENCE_S).call(Dict.put, "a", "c")
         listed = [(each["name"], each["revoked_in"]) for each in (await bftkit("clients list"))["clients"]]
         assert listed == [("client", None), ("operator", None), ("web", 1), ("web", 1)]
@@ -116,5 +134,6 @@ async def test_operators_get_into_a_full_node_and_a_node_ends_its_own_session(bf
             await bftkit(line)
         assert await anyio.to_thread.run_sync(run, ["clients", "add", "client"]) == USAGE
         assert await anyio.to_thread.run_sync(run, ["clients", "revoke", "stranger"]) == USAGE
+        await node.within(PATIENCE_S).call(Dict.put, "a", "b")
         assert holders(node) == [b"client", b"node n0"]
     assert holders(node) == []

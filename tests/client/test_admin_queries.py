@@ -20,7 +20,7 @@ from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.connector import NO_ANSWER
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ClientError
-from bftkit.execution.requests import STILL_READING, Reason, RefusalCode
+from bftkit.execution.requests import OVERLOADED, STILL_READING, Reason, RefusalCode
 from bftkit.observability.node_status import Silence, SilentNode
 from tests.cli.node_statuses import replica
 
@@ -51,8 +51,9 @@ def make(answers):
             return False
         if answer is SILENT:
             return True
-        if isinstance(answer, Later):
-            replies.append((replica, AdminResponse(request.id, refusal=Reason.unavailable("not yet"))))
+        if isinstance(answer, Later | Reason):
+            reason = Reason.unavailable("not yet") if isinstance(answer, Later) else answer
+            replies.append((replica, AdminResponse(request.id, refusal=reason)))
             return True
         body, refusal = (b"", Reason.invalid(answer)) if isinstance(answer, str) else (answer, None)
         replies.append((replica, AdminResponse(request.id, body, refusal=refusal)))
@@ -157,6 +158,30 @@ async def test_a_linearizable_read_needs_a_quorum_and_is_sent_once():
         assert (result, len(sent)) == (None, 4)
 
 
+async def test_overloaded_replicas_are_asked_again_and_one_liar_cannot_keep_a_read_from_being_ordered():
+    linearizable = partial(_agree, query=LINEARIZABLE)
+    result, sent = await run([[b"a"], [b"a"], [OVERLOADED, b"a"], [OVERLOADED]], linearizable)
+    assert (result, [replica for replica, _ in sent]) == (b"a", [0, 1, 2, 3, 2, 3])
+    assert (await run([[b"a"], [b"a"], [Later()], [OVERLOADED]], linearizable))[0] is None
+
+
+async def test_reads_leave_a_replica_that_is_much_slower():
+    async def read_often(queries, send):
+        queries._replicas.reachable.update(range(4))
+        queries._trials.prefer(0)
+        queries._clock = clock = SimpleNamespace(ms=0)
+        clock.now_ms = lambda: clock.ms
+
+        def slowly(replica, request):
+            clock.ms += 2 if replica else 300
+            return send(replica, request)
+
+        return [await queries.first_reply(LINEARIZABLE, slowly, [].append, lambda: True) for _ in range(100)]
+
+    _, sent = await run([[b"a"]] * 4, read_often)
+    assert [replica for replica, _ in sent].count(0) < 20
+
+
 async def test_a_stale_read_is_ordered_if_a_quorum_disagrees():
     result, sent = await run([[b"0"], [b"1"], [b"2"], [SILENT]], _agree)
     assert (result, len(sent)) == (None, 4)
@@ -173,6 +198,9 @@ async def test_a_replica_that_is_still_reading_keeps_the_read(monkeypatch):
         queries.on_answer(replica, AdminResponse(request.id, refusal=STILL_READING))
         await anyio.wait_all_tasks_blocked()
         assert queries._pending[request.id].patience.deadline > anyio.current_time() + 10_000
+        monkeypatch.setattr(admin_queries, "NEXT_REPLICA_S", 10**9)
+        queries.on_piece(replica)
+        assert queries._pending[request.id].patience.deadline > anyio.current_time() + 10**8
         queries.on_answer(replica, AdminResponse(request.id, b"a"))
     assert len(sent) == 1
 
@@ -186,7 +214,7 @@ async def test_a_single_answer_does_not_count_once_the_epoch_has_ended():
 
 async def first(answers):
     async def query_twice(queries, send):
-        queries._preferred = 0
+        queries._trials.prefer(0)
         result = [await queries.first_reply(LINEARIZABLE, send, [].append, lambda: True) for _ in range(2)]
         assert not queries._pending
         return [answer.refusal or answer.body for answer in result]

@@ -155,3 +155,29 @@ def test_only_its_client_closes_a_session():
     world = opened()
     order(world, canonical(CloseSession(world.key.public_key, world.session.nonce, bytes(64))))
     assert len(world.executors[0].sessions) == 1
+
+
+@BOTH_MODELS
+def test_deferred_commands_move_on_after_an_eviction(fault_model):
+    limits, commands = Limits(max_sessions=1, session_reply_bytes=10), [b"c%d" % number for number in range(12)]
+    world = opened(fault_model=fault_model, limits=limits, policy=SessionPolicy(run_commands=4))
+    world.session.submit(commands)
+    world.flush()
+    world.settle(rounds=1)
+    evict(world)
+    world.heal()
+    assert (world.diaries[0].entries, world.session.acknowledged) == (commands, 12)
+
+
+def test_a_copy_of_a_deferred_run_may_meet_the_eviction():
+    limits, commands = Limits(max_sessions=1, session_reply_bytes=10), [b"c%d" % number for number in range(12)]
+    world = opened(limits=limits, policy=SessionPolicy(run_commands=4))
+    world.session.submit(commands)
+    world.flush()
+    last = world.sent[-1].data
+    world.settle(rounds=1)
+    evict(world)
+    world.log.append(make_batch(0, 0, [last], 4))
+    world.to_replicas.clear()
+    world.heal()
+    assert world.diaries[0].entries == commands

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bftkit.config.loader import LONGEST_BATCH_BYTES
 from bftkit.core.batch import (
     REF_BYTES,
     BatchHeader,
@@ -21,6 +20,7 @@ from bftkit.core.batch import (
     request_count,
 )
 from bftkit.core.ids import canonical
+from bftkit.core.limits import HIGHEST
 
 blobs = st.lists(st.binary(max_size=20), min_size=1, max_size=30)
 
@@ -117,8 +117,8 @@ def test_the_requests_of_a_batch_are_counted_without_decoding_them(count):
 
 
 def test_the_longest_reference_that_a_peer_can_send_has_at_most_the_stated_length():
-    longest = BatchRef(bytes(32), 65_535, 2**32 - 1, LONGEST_BATCH_BYTES, True, 2**32 - 1, 2**63 - 1, bytes(32))
-    assert ref_problem(longest, 65_536, LONGEST_BATCH_BYTES) is None
+    longest = BatchRef(bytes(32), 65_535, 2**32 - 1, HIGHEST["max_batch_bytes"], True, 2**32 - 1, 2**63 - 1, bytes(32))
+    assert ref_problem(longest, 65_536, HIGHEST["max_batch_bytes"]) is None
     assert len(canonical(longest)) <= REF_BYTES
 
 

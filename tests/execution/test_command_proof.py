@@ -21,7 +21,7 @@ from bftkit.execution.command_proof import (
 from bftkit.execution.requests import client_domain
 from bftkit.reconfig.inclusion_proof import InclusionPath, InclusionProof
 from bftkit.wire.auth import SigningKey, verify
-from tests.replica.parts import CLIENT, KEYS, batch_of, envelope, genesis_of, open_session, read_request
+from tests.replica.parts import CLIENT, KEYS, batch_of, envelope, genesis_of, open_session
 
 GENESIS = genesis_of()
 DOMAIN = client_domain(GENESIS)
@@ -31,7 +31,7 @@ ROOT = b"r" * 32
 BATCH = batch_of(
     open_session(nonce=b"2" * 16),
     envelope((1, 1), 1, [b"x", b"y"], key=OTHER),
-    read_request(b"?"),
+    open_session(nonce=b"3" * 16),
     envelope(SESSION, 5, [b"a", b"b", b"c"]),
 )
 

@@ -101,7 +101,7 @@ def test_only_the_latest_answers_are_kept(monkeypatch, bound, value):
 
 def test_the_answer_is_for_the_client_that_signed():
     body = batch_of(read_request(key=KEYS[3]))
-    (answer,) = executor_of().read(body.ref, body.blob)
+    (answer,) = executor_of().read(body.ref, body.blob) or []
     assert answer.public_key == KEYS[3].public_key
 
 

@@ -156,3 +156,17 @@ def test_the_word_of_a_byzantine_leader_is_not_enough():
         follower.hear(peer, Ping(is_fit=True))
     follower.hear(0, Ping(is_fit=True, backs=0, leads=True))
     assert follower.member.leadership.leader is None
+
+
+@pytest.mark.parametrize("deceived", [("n1", "n2", "n3"), ("n3",)])
+def test_a_primary_that_says_that_it_is_unfit_keeps_no_member_from_being_ready(deceived):
+    group, primary = idle("pbft")
+    answer = primary.member.egress.answer
+
+    def lie(peer, message):
+        is_lie = isinstance(message, Ping) and peer in deceived
+        answer(peer, Ping(asks=message.asks, answers=message.answers) if is_lie else message)
+
+    primary.member.egress.answer = lie
+    live(group, 6_000)
+    assert [driven.member.health.activity() for driven in group.members[1:]] == [None] * 3

@@ -13,6 +13,7 @@ from bftkit.execution.sessions import TAG_BYTES
 from bftkit.member import requests
 from bftkit.member.effects import Announce, Applied, RunQueries, Sampled
 from bftkit.member.health import HEARS_TOO_FEW
+from bftkit.member.reads import Read
 from bftkit.plugins import load_engine
 from bftkit.replica.inputs import EngineLoaded, SnapshotInstalled
 from bftkit.replica.messages import EpochTransitions, PeerStatus
@@ -96,7 +97,7 @@ def test_held_replies_are_bounded(monkeypatch):
 
 def test_a_read_waits_for_the_majority():
     driven = connected_to(1)
-    driven.member.read("reader")
+    driven.member.read(Read("reader"))
     driven.turn()
     driven.put_out(ReadIndexReady(1, 0))
     assert not driven.of(RunQueries)

@@ -391,3 +391,12 @@ def test_a_connection_gets_all_replies_of_its_key_until_it_names_its_tag_and_non
         rig.requests.listen(rig.line, tag, one_suffices=False)
         rig.answer(*answers)
     assert ([reply.first for reply in rig.line.replies], stranger.replies) == ([0, 1, 1, 0], [])
+
+
+def test_short_requests_cannot_make_a_member_encode_a_long_result_without_end(monkeypatch):
+    monkeypatch.setattr(requests_module, "TURN_REPLY_BYTES", 2_500)
+    driven = Driven()
+    line, answer = driven.connect(), Answer(CLIENT.public_key, Reply((1, 0), 1, 1, 2, (bytes(1_000),)))
+    for _ in range(2):
+        driven.turn(Applied([BatchAnswers([answer])] * 100, []))
+    assert list(map(len, line.writes)) == [3, 3]

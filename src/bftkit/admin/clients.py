@@ -9,7 +9,7 @@ import msgspec
 
 from bftkit.admin.certificates import newest_config, running_epochs, valid_authority
 from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued, write_client
-from bftkit.client.config import SIGNING_KEY_FILE, find_client_file, read_client_file
+from bftkit.client.config import OPERATOR_TLS_FOLDER, SIGNING_KEY_FILE, find_client_file, read_client_file
 from bftkit.config.chain_file import CHAIN_FILE
 from bftkit.core.epoch import EpochConfig, Revocation
 from bftkit.errors import ConfigurationError, Rejected
@@ -30,7 +30,7 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     role: str
     certificate: str
-    """Its SHA-256 (DER), in hexadecimal digits."""
+    """SHA-256 of its signed part, in hexadecimal digits."""
     expires_at: datetime | None
     """None if only its revocation is known here."""
     revoked_in: int | None = None
@@ -108,6 +108,16 @@ def certificates_of(name: str, authority: Path, files: Sequence[Path] = ()) -> l
             "folder with --authority, or the file with --certificate"
         )
     return certificates
+
+
+def require_other_certificate(cluster: Path, revoked: Sequence[IssuedCertificate]) -> None:
+    """Raise Rejected if the operators of a cluster's folder connect with one of these certificates."""
+    own = cluster / OPERATOR_TLS_FOLDER / CERTIFICATE_FILE
+    if own.is_file() and (used := _described(own)) in revoked:
+        raise Rejected(
+            f"that would lock the operators out: keep a copy of {own}, run `bftkit certs renew {used.name}`, and "
+            "revoke the copy with --certificate"
+        )
 
 
 def with_revoked(config: EpochConfig, certificates: Sequence[IssuedCertificate]) -> EpochConfig:

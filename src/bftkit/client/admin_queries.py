@@ -2,6 +2,7 @@
 
 import secrets
 from collections.abc import Callable, Container, Sequence
+from functools import partial
 
 import anyio
 
@@ -13,6 +14,7 @@ from bftkit.client.admin_messages import (
     StaleQuery,
 )
 from bftkit.client.equal_answers import EqualAnswers
+from bftkit.client.retry_policy import AvoidedReplicas, ContactTrials, ReplicaSelector
 from bftkit.clock import SystemClock
 from bftkit.core.quorum import Quorum
 from bftkit.execution.requests import Reason, RefusalCode
@@ -40,6 +42,12 @@ class _PendingQuery:
         self.changed = anyio.Event()
         self.patience: anyio.CancelScope | None = None
         """Ends the wait for a single replica, unless that says that it is still reading."""
+        self.on_refusal: Callable[[Reason], None] = lambda reason: None
+
+    def wait_on(self) -> None:
+        """Give the replica as much time again."""
+        if self.patience is not None:
+            self.patience.deadline = anyio.current_time() + NEXT_REPLICA_S
 
     def notify(self) -> None:
         """Wake the task that waits for responses."""
@@ -51,10 +59,15 @@ class AdminQueries:
     """The admin requests of one client that wait for responses, by their number."""
 
     def __init__(
-        self, quorum: Quorum, names: Sequence[str], unavailable: Container[int] = (), outdated: Container[int] = ()
+        self,
+        quorum: Quorum,
+        names: Sequence[str],
+        unavailable: set[int] | None = None,
+        outdated: Container[int] = (),
+        connected: set[int] | None = None,
     ) -> None:
-        """No query starts at an `unavailable` replica, and `outdated` ones form no quorum; the client updates both."""
-        self._unavailable = unavailable
+        """No query starts at an `unavailable` replica, and `outdated` ones do not count; the client updates them."""
+        self._unavailable = set() if unavailable is None else unavailable
         self._outdated = outdated
         self.quorum = quorum
         """The thresholds for replies; the client replaces them when the group changes."""
@@ -66,8 +79,12 @@ class AdminQueries:
         self._last_number = 0
         self._closed = False
         self._clock = SystemClock()
-        # Queries that need one response start at the replica that responded last; at first, at a random one.
-        self._preferred = secrets.randbelow(quorum.members)
+        # Queries that need one response start at a random replica, and leave it if it fails or is much slower.
+        self._replicas = ReplicaSelector(
+            secrets.randbelow(quorum.members), AvoidedReplicas(unavailable=self._unavailable)
+        )
+        self._replicas.reachable = set() if connected is None else connected
+        self._trials = ContactTrials(self._replicas)
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
         """Store the first response of a replica to a request; ignore further ones."""
@@ -76,12 +93,18 @@ class AdminQueries:
         if query is None or replica not in query.missing:
             return
         if answer.refusal is not None and answer.refusal.code is RefusalCode.STILL_READING:
-            if query.patience is not None:
-                query.patience.deadline = anyio.current_time() + NEXT_REPLICA_S
+            query.on_refusal(answer.refusal)
+            query.wait_on()
         else:
             query.missing.discard(replica)
             query.responses[replica] = answer
             query.notify()
+
+    def on_piece(self, replica: int) -> None:
+        """Keep waiting for a replica that sends a long reply: the responses may be behind that one."""
+        for query in self._pending.values():
+            if replica in query.missing:
+                query.wait_on()
 
     def on_down(self, replica: int) -> None:
         """Stop waiting for a replica that became unreachable."""
@@ -143,11 +166,12 @@ class AdminQueries:
         """Query all replicas, and return what enough of them answer alike; None if the read should be ordered.
 
         A stale read needs f + 1 answers, and is repeated instead while too few replicas respond to order anything.
-        `on_refusal` gets the reasons of replicas that cannot answer now.
+        Overloaded replicas are asked again too. `on_refusal` gets the reasons of replicas that cannot answer now.
         """
         is_stale, weak = isinstance(operation, StaleQuery), self.quorum.weak
-        answers = EqualAnswers(weak if is_stale else self.quorum.quorum, weak, self._clock.now_ms())
-        number, query = self._send_to_all(operation, send)
+        begin = partial(EqualAnswers, weak if is_stale else self.quorum.quorum, weak)
+        answers, (number, query) = begin(self._clock.now_ms()), self._send_to_all(operation, send)
+        query.on_refusal = on_refusal
         try:
             while not self._closed:
                 counted = {replica: each for replica, each in query.responses.items() if replica not in self._outdated}
@@ -159,13 +183,16 @@ class AdminQueries:
                 if answers.gives_up_at is None or now < answers.gives_up_at:
                     with anyio.move_on_after(answers.gives_up_at and (answers.gives_up_at - now) / 1000):
                         await query.changed.wait()
-                elif not is_stale or (answers.differ and answers.count >= self.quorum.quorum):
+                elif (answers.differ and answers.count >= self.quorum.quorum) or not (
+                    is_stale or answers.is_overloaded
+                ):
                     break
                 else:
                     # Different answers are no use. A replica that lags catches up, also without a quorum.
                     kept = () if answers.differ else (each for each in counted.items() if each[1].is_final)
                     query.responses = dict(kept)
                     await anyio.sleep(RETRY_S)
+                    answers = begin(self._clock.now_ms())
                     for replica in range(self.quorum.members):
                         has_it = replica in query.missing or replica in query.responses
                         if not has_it and send(replica, AdminRequest(number, operation)):
@@ -182,12 +209,11 @@ class AdminQueries:
         Only for groups in which a single reply suffices: return None once `is_valid` says that this has ended.
         """
         number, query = self._open()
-        turns = 0
-        in_turn = ((self._preferred + step) % self.quorum.members for step in range(self.quorum.members))
-        self._preferred = min(in_turn, key=lambda replica: replica in self._unavailable)
+        turns, began, query.on_refusal = 0, self._clock.now_ms(), on_refusal
+        in_turn = ((self._replicas.preferred + step) % self.quorum.members for step in range(self.quorum.members))
+        replica = min(in_turn, key=lambda replica: replica in self._unavailable)
         try:
             while not self._closed and is_valid():
-                replica = self._preferred
                 # After a round through all members, a slow replica may still have the request: do not repeat it.
                 if replica not in query.missing and send(replica, AdminRequest(number, operation)):
                     query.missing.add(replica)
@@ -197,6 +223,10 @@ class AdminQueries:
                             await query.changed.wait()
                 for other, response in query.responses.items():
                     if response.is_final and other not in self._outdated and is_valid():
+                        if turns:
+                            self._trials.prefer(other)
+                        else:
+                            self._trials.record_latency(other, (now := self._clock.now_ms()) - began, now)
                         return response
                     if response.refusal is not None:
                         on_refusal(response.refusal)
@@ -205,7 +235,7 @@ class AdminQueries:
                 if turns % self.quorum.members == 0:
                     # Every reachable replica has refused, and would do so again at once.
                     await anyio.sleep(RETRY_S)
-                self._preferred = (replica + 1) % self.quorum.members
+                replica = (replica + 1) % self.quorum.members
         finally:
             del self._pending[number]
         return None

@@ -15,7 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import anyio
 import msgspec
+from anyio.lowlevel import RunVar
 
 from bftkit.client.connector import RemoteConnector
 from bftkit.client.introduction import introduce
@@ -40,6 +42,11 @@ from bftkit.plugins import load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.storage.plain_file import reading_files
 from bftkit.wire.handshake import LocalIdentity
+
+DIALS_AT_ONCE = 4
+"""Handshakes that the clients of one event loop have under way with one member."""
+
+_TURNS: RunVar[dict[bytes, anyio.Semaphore]] = RunVar("bftkit_turns_to_dial")
 
 
 class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -232,13 +239,22 @@ def client_parts(where: Path, address: str = "", *, as_operator: bool = False) -
     }
 
 
+def _turns_to_dial(member: Member) -> anyio.Semaphore:
+    """Return what all clients of this event loop share: a member takes few handshakes from one address at a time."""
+    turns = _TURNS.get(None)
+    if turns is None:
+        _TURNS.set(turns := {})
+    return turns.setdefault(member.public_key, anyio.Semaphore(DIALS_AT_ONCE))
+
+
 async def _dial(
     book: AddressBook, identity: LocalIdentity, credentials: CredentialFiles | None, member: Member
 ) -> FramedConnection:
     """Connect to a member at one of its addresses; raises as `MemberSearch.run`."""
     endpoint = Authenticator(lambda: identity, {member.name: member.public_key}, credentials=credentials)
-    connection = await MemberSearch(
-        endpoint, member.name, partial(book.candidates, member.name, member.public_key)
-    ).run()
+    async with _turns_to_dial(member):
+        connection = await MemberSearch(
+            endpoint, member.name, partial(book.candidates, member.name, member.public_key)
+        ).run()
     book.worked[member.name] = connection.address
     return connection

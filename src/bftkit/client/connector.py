@@ -57,6 +57,10 @@ class ClientSink(Protocol):
         """Handle encoded `AnyReply`s; raises `MalformedMessage` if one cannot be decoded."""
         ...
 
+    def on_piece(self, replica: int) -> None:
+        """Handle that a part of a long reply has arrived."""
+        ...
+
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
         """Handle the response to an `AdminRequest`, or a notification."""
         ...
@@ -265,12 +269,14 @@ class RemoteConnector:
         finally:
             link.connection = None
         if not link.scope.cancel_called:
-            sink.on_down(link.replica, Reason.unavailable(connection.reason or ""))
+            code = RefusalCode.REVOKED if connection.refusal_key == REVOKED else RefusalCode.UNAVAILABLE
+            sink.on_down(link.replica, Reason(code, connection.reason or ""))
 
     def _deliver(self, link: _Link, sink: ClientSink, pieces: PieceJoiner, frames: list[Frame]) -> None:
         for frame in frames:
             if frame.type is FrameType.PIECE or pieces.received is not None:
                 frames = pieces.join(frames, longest_reply(sink.limits))
+                sink.on_piece(link.replica)
                 break
         # The client gets all replies of one read in one call, and then sends the requests that they allow in one write.
         replies = [frame.payload for frame in frames if frame.type is FrameType.REPLY]

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 import msgspec
 
 from bftkit.client.admin_messages import AdminResponse
+from bftkit.execution.requests import RefusalCode
 
 AGREEING_MS = 1_000
 """How long the other members are waited for while all responses so far are equal."""
@@ -31,6 +32,8 @@ class EqualAnswers:
         """How many members have answered."""
         self.differ: bool = False
         """Whether members have given different answers."""
+        self.is_overloaded: bool = False
+        """Whether a correct member has too many reads, and no answers differ: ordering would only add work."""
         self.gives_up_at: int | None = None
         """When to stop waiting for more responses; None while a correct member is certain to send one."""
 
@@ -46,6 +49,10 @@ class EqualAnswers:
                 group.append(response)
         largest = max(groups, key=len, default=[])
         self.count, self.differ, self.gives_up_at = sum(map(len, groups)), len(groups) > 1, None
+        overloaded = sum(
+            each.refusal is not None and each.refusal.code is RefusalCode.OVERLOADED for each in responses.values()
+        )
+        self.is_overloaded = overloaded >= self._weak and not self.differ
         if len(largest) >= self._needed:
             # The f highest heights may be lies.
             height = sorted(response.height for response in largest)[-self._weak]

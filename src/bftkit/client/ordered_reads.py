@@ -112,8 +112,8 @@ class OrderedReads(RequestSender[OrderedRead]):
         sends: list[Transmit] = []
         for read in due:
             # A replica that has missed the read's first position runs it at a later one. Each replica then repeats its
-            # own reply, and only another nonce helps.
-            if len(set(read.heights.values())) > 1:
+            # own reply, and only another nonce helps. Among fewer replies, the other height may be a lie.
+            if len(read.heights) >= self.quorum.quorum and len(set(read.heights.values())) > 1:
                 self._conclude(read, None)
                 continue
             read.refusals.clear()

@@ -75,7 +75,11 @@ class ClientRuntime:
         self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_open, self._sessions.new_nonce)
         self._queries = AdminQueries(
-            quorum, self._replicas.names, self._sessions.avoided.unavailable, self._epochs.outdated
+            quorum,
+            self._replicas.names,
+            self._sessions.avoided.unavailable,
+            self._epochs.outdated,
+            self._replicas.connected,
         )
         self._proofs = proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
         self.admin: ClientAdmin = ClientAdmin(
@@ -311,6 +315,10 @@ class ClientRuntime:
             self._check_opened()
         if self._outgoing:
             self._send_outgoing()
+
+    def on_piece(self, replica: int) -> None:
+        """Keep waiting for a replica that sends a long reply."""
+        self._queries.on_piece(replica)
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
         """Handle a response or a notification; raises `MalformedMessage` if it cannot be used."""

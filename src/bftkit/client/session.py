@@ -425,14 +425,17 @@ class ClientSession(RequestSender[CommandRun]):
         if not self.is_open:
             return []
         if self.is_evicted:
-            # The runs in flight get their answers first, under the id that they are signed with.
-            return [] if self._runs else self._open_again(now)
+            # The runs in flight get their answers first, under the id that they are signed with. So do deferred ones: a
+            # copy of them may have been executed.
+            deferred, self._deferred = sorted(self._deferred), set()
+            sends = [send for first in deferred for send in self._start(self._runs[first], now)]
+            return sends if self._runs else self._open_again(now)
         if not self.replicas.reachable:
             return []
         # Tombstones do not last. Without one, the outcome of a signed run would stay unknown.
         if self._queue and not self._runs and now >= self._confirmed_until:
             return self._open_again(now)
-        sends: list[Transmit] = self._resume(now) if self._deferred else []
+        sends = self._resume(now) if self._deferred else []
         # Replicas would defer later runs too.
         if self._deferred or not self._queue or (self._runs and self._is_moving()):
             return sends
@@ -491,7 +494,7 @@ class ClientSession(RequestSender[CommandRun]):
     def _open_requests(self) -> list[CommandRun]:
         if self.is_closed:
             return []
-        if self._deferred:
+        if self._deferred and self.is_open:
             return [run for run in self._runs.values() if run.first not in self._deferred]
         return list(self._runs.values()) if self.is_open else [self._opening]
 
@@ -570,6 +573,7 @@ class ClientSession(RequestSender[CommandRun]):
         # The others count as sent: replicas may have executed some, and hold their results for the next reply.
         rest = CommandRun(self, run.first + count, run.commands[count:], run.size - size, data=run.data, open_sends=1)
         self._runs[rest.first] = rest
+        head.signed_in = rest.signed_in = run.signed_in
         self._deferred.add(rest.first)
         self._conclude(run, Split((head, rest)))
         return head
@@ -600,6 +604,7 @@ class ClientSession(RequestSender[CommandRun]):
         if reason.code is not RefusalCode.EVICTED:
             return self._finish(run, NoAnswer(reason.text), now)
         self._moving.append(self._runs.pop(run.first))
+        self._deferred.discard(run.first)
         run.reset_transmission()
         return self.flush(now)
 

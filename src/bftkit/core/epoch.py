@@ -67,7 +67,7 @@ class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     name: str
     """The name in it. The sessions in this name are evicted when `epoch` begins."""
     certificate: bytes
-    """Its SHA-256 (DER)."""
+    """SHA-256 of its signed part."""
     epoch: int
     """The first epoch that refuses it."""
 

@@ -105,7 +105,7 @@ def _envelopes_in(batch: InclusionProof) -> Iterator[tuple[int, SignedCommands, 
         ref = parse_body(batch.header, batch.blob).ref
     except ValueError as error:
         raise NotProved(str(error)) from error
-    if ref.control or ref.reads:
+    if ref.control:
         raise NotProved("the batch holds a reconfiguration command, and no commands of clients")
     place = 0
     for request, commands in open_batch(batch.blob, ref.count):

@@ -90,6 +90,8 @@ class _CurrentBatch(msgspec.Struct):
     height: int
     accepted_runs: dict[SessionId, list[tuple[int, int]]] = {}
     """For each session the accepted runs of sequences, as (first, last): disjoint and ascending."""
+    repeated: set[tuple[SessionId, int, int]] = set()
+    """Session, first sequence and count of the envelopes that were answered without being executed."""
 
 
 class Executor:
@@ -291,6 +293,9 @@ class Executor:
             return None
         earlier_reply = self.sessions.admit(session, first, count, envelope.acknowledged)
         if earlier_reply is not None:
+            if (session.id, first, count) in batch.repeated:
+                return None
+            batch.repeated.add((session.id, first, count))
             return Answer(session.public_key, earlier_reply, session.nonce[-TAG_BYTES:])
         problem = self._commands_problem(envelope, commands)
         if problem is not None:

@@ -110,7 +110,7 @@ class Health:
         )
         heard = self._leadership.heard()
         has_quorum = self._check_quorum(heard)
-        self._check_leadership(status, heard if has_quorum else None)
+        self._check_leadership(status)
         if (target := self._group_position()) is not None:
             self._catching_up.check(target, self._replica.commits.complete_through, self._replica.commits.executed)
         is_behind = self._catching_up.is_behind or not self._catching_up.is_known
@@ -162,10 +162,10 @@ class Health:
         self._had_quorum |= has_quorum
         return has_quorum
 
-    def _check_leadership(self, status: EngineStatus, heard: list[str] | None) -> None:
+    def _check_leadership(self, status: EngineStatus) -> None:
         """Report a leader that has stepped down within its view, as check-quorum makes it do (Raft §6.2).
 
-        If this member hears a quorum, `heard`, but not the leader, suspect it: an idle engine would not miss it.
+        If this member hears a quorum, but cannot back the leader, suspect it: an idle engine would not miss it.
         """
         settings = self._replica.settings
         place = settings.epoch, status.view
@@ -176,9 +176,7 @@ class Health:
                 QuorumLostReport("too few members have answered in time, so it no longer leads")
             )
         self._led_in = place if status.leader == settings.own else None
-        absent = None if heard is None or self._led_in is not None else status.leader
-        if absent is not None and settings.membership.name(absent) in (heard or ()):
-            absent = None
+        absent = status.leader if self._leadership.lacks_choice and self._led_in is None else None
         has_lasted = self._without_leader.sample(absent, self._context.now) >= STALL_MS
         is_replaceable = settings.spec.suspects_leaders and not settings.spec.view_for_each_position
         if absent is not None and has_lasted and is_replaceable and not self._replica.host.is_pending:

@@ -147,13 +147,18 @@ class Leadership:
         elif leader is None and is_trusting and choice is not None and stances.get(choice, _UNKNOWN).leads:
             leader = choice
         self._name(None if leader is None else members.name(leader))
-        self.is_led = leader is not None or (not is_trusting and len(others) >= quorum.weak)
+        self.is_led = leader is not None or (not is_trusting and len(others) + (choice is not None) >= quorum.weak)
         own = _Stance(settings.epoch, is_fit, choice, leader == settings.own)
         own = own if is_present and settings.has_vote and (is_fit or choice is not None) else _UNKNOWN
         if own != self._own:
             self._own = own
             for peer in self._connected(settings.others):
                 self._send(peer)
+
+    @property
+    def lacks_choice(self) -> bool:
+        """Return whether this member is fit, and can back no leader: that one is silent, or says that it is unfit."""
+        return self._own.is_fit and self._own.backs is None
 
     def _takes_part(self) -> bool:
         replica = self._replica

@@ -1,8 +1,8 @@
 """Measure for how long a reconfiguration keeps callers waiting at this member.
 
 The pause begins with the last replies before the end of the epoch, so it includes the checkpoint there. It ends with
-the first replies of the next epoch. Without callers it ends as soon as that epoch has a leader; the first request then
-counts from its arrival to its reply, if that takes longer: the application may migrate its state first.
+the first replies of the next epoch. Without callers it ends as soon as that epoch has a leader; the first execution
+then counts, if that takes longer: the application may migrate its state first.
 """
 
 from bftkit.member.context import MemberContext
@@ -43,7 +43,9 @@ class Pauses:
             is_executing = replica.commits.height > replica.settings.genesis.start.height and (
                 replica.commits.executed < replica.commits.position
             )
-            if replica.tracks.pending or replica.mempool.known_requests or is_executing:
+            # Once the epoch has been idle with a leader, a wait for a decision has another cause.
+            is_deciding = epoch not in self.pauses_ms and (replica.tracks.pending or replica.mempool.known_requests)
+            if is_deciding or is_executing:
                 self._since = context.now if self._since is None else self._since
             elif self._leadership.is_led:
                 self._stop()

@@ -55,6 +55,9 @@ MAX_TOKENS = 65_536
 MAX_HELD_BYTES = 1 << 20
 """Bytes of held replies from which on further ones are dropped: their clients retransmit."""
 
+TURN_REPLY_BYTES = 32 << 20
+"""The same for the replies to one connection in one turn: short requests can repeat a long result."""
+
 LAGGING_RETRY_MS = 100
 """Delay before a client repeats a request with an unknown session: this member may lag behind the one that opened
 it."""
@@ -95,7 +98,17 @@ _encode_reply = Codec[Any](AnyReply).encode
 class _Client:
     """One connection of a client."""
 
-    __slots__ = ("connection", "holder", "is_paused", "one_suffices", "public_key", "requests", "tag", "ticket")
+    __slots__ = (
+        "connection",
+        "holder",
+        "is_paused",
+        "one_suffices",
+        "public_key",
+        "reply_bytes",
+        "requests",
+        "tag",
+        "ticket",
+    )
 
     def __init__(self, connection: Connection) -> None:
         self.connection: Connection | None = connection
@@ -105,6 +118,8 @@ class _Client:
         self.tag: bytes | None = None
         self.one_suffices = False
         self.requests: deque[bytes | memoryview] = deque()
+        self.reply_bytes = 0
+        """Length of its replies in this turn."""
         self.is_paused = False
         self.ticket: Ticket | None = None
         """For the waiting requests, once lanes were given them."""
@@ -351,6 +366,8 @@ class Requests:
         """Send each reply of executed batches to the connections that wait for it; hold it while in doubt."""
         replica, listeners, doubt = self._replica, self._listeners, self._replica.doubt()
         for batch in batches:
+            if doubt and self.held_bytes >= MAX_HELD_BYTES:
+                return
             # A client that needs one reply gets it from the member that has taken its request. While a change is open
             # it may learn of an epoch in which it needs more.
             origin = batch.trusted_origin if batch.epoch == replica.settings.epoch else None
@@ -358,9 +375,10 @@ class Requests:
             for answer in batch.answers:
                 by_tag, frame = listeners.get(answer.public_key), b""
                 for client in (*by_tag.get(answer.tag, ()), *by_tag.get(None, ())) if by_tag else ():
-                    if not (is_answered and client.one_suffices):
+                    if not (is_answered and client.one_suffices) and client.reply_bytes < TURN_REPLY_BYTES:
                         frame = frame or self._frame(answer.reply)
                         if not doubt:
+                            client.reply_bytes += len(frame)
                             self.replies.setdefault(client, []).append(frame)
                         elif self.held_bytes < MAX_HELD_BYTES:
                             self._held.append((client, frame))
@@ -385,6 +403,7 @@ class Requests:
         """Write to each client once."""
         replies, self.replies = self.replies, {}
         for client, frames in replies.items():
+            client.reply_bytes = 0
             if client.connection is not None:
                 self._context.effects.append(Respond(client.connection, frames))
 

@@ -10,7 +10,7 @@ import msgspec
 from anyio.abc import AsyncResource
 
 from bftkit.clock import Clock, SystemClock
-from bftkit.errors import MalformedMessage, WireError
+from bftkit.errors import HandshakeRefused, MalformedMessage, WireError
 from bftkit.network.addresses.record import RECORDS, AddressRecord
 from bftkit.network.outbox import OUTBOX_BYTES, OUTBOX_MESSAGES, WRITE_BYTES, Outbox
 from bftkit.network.tls_stream import CONNECTION_ERRORS, ByteStream, linger
@@ -128,6 +128,12 @@ class FramedConnection:
         self._frame_began: int | None = None
         self._write_began: int | None = None
 
+    @property
+    def refusal_key(self) -> str:
+        """Return the `key` with which the peer has ended the connection; empty without one."""
+        failure = self._handshake.failure
+        return (failure.key or "") if isinstance(failure, HandshakeRefused) else ""
+
     def push_back(self, frames: list[Frame]) -> None:
         """Put back frames that arrived with the end of the handshake; the owner gets them first."""
         self._arrived += frames
@@ -196,18 +202,18 @@ class FramedConnection:
         frames, self._kept = self._kept, []
         return frames
 
-    def close(self, reason: str, *, tell: bool = False, finish: bool = False) -> None:
+    def close(self, reason: str, *, tell: bool = False, finish: bool = False, key: str = "") -> None:
         """End the connection and discard its send queue; only the first call has an effect.
 
-        With `tell` the peer receives the reason in a REFUSE frame. With `finish` one more write of queued messages is
-        sent before it.
+        With `tell` the peer receives the reason and `key` in a REFUSE frame. With `finish` one more write of queued
+        messages is sent before it.
         """
         if self.reason is not None:
             return
         self.reason = reason
         # Before `outbox.close`, which discards the queue.
         last = self.outbox.take() if finish else b""
-        self._farewell = last + refuse_frame(reason) if tell else last
+        self._farewell = last + refuse_frame(reason, key) if tell else last
         self.outbox.close()
         # Free the buffer of a partial frame now: the garbage collector may take long to find this connection.
         self._decoder.end(WireError(reason))

@@ -102,7 +102,7 @@ class CredentialFiles(msgspec.Struct, frozen=True):
     name: str
     """The owner's name in the certificate."""
     digest: bytes
-    """SHA-256 of the certificate (DER), for the handshake's hello."""
+    """SHA-256 of the certificate's signed part, for the handshake's hello."""
     expires_at: datetime
     """When the certificate expires."""
 
@@ -240,7 +240,7 @@ def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | 
         cluster_id=cluster_id,
         role=role,
         name=name,
-        digest=sha256(certificate.public_bytes(serialization.Encoding.DER)).digest(),
+        digest=_digest(certificate),
         expires_at=certificate.not_valid_after_utc,
     )
 
@@ -259,8 +259,8 @@ def certificate_expiry(path: Path) -> datetime:
 
 
 def certificate_file_digest(path: Path) -> bytes:
-    """Return SHA-256 of the certificate (DER) that a file holds now; raises `ConfigurationError`."""
-    return _read_certificate(path).fingerprint(hashes.SHA256())
+    """Return SHA-256 of the signed part of the certificate that a file holds now; raises `ConfigurationError`."""
+    return _digest(_read_certificate(path))
 
 
 def write_signing_key(path: Path, key: SigningKey) -> None:
@@ -323,12 +323,18 @@ def peer_identity(tls: TLSObject, cluster_id: str) -> ChannelIdentity:
         raise HandshakeRefused("the other side's certificate cannot be read") from None
     if cluster != cluster_id:
         raise HandshakeRefused(f"the certificate is of cluster {cluster!r}; this is cluster {cluster_id!r}")
-    return ChannelIdentity(role, name, sha256(der).digest())
+    return ChannelIdentity(role, name, _digest(certificate))
 
 
 def certificate_digest(certificate_pem: bytes) -> bytes:
-    """Return SHA-256 of a certificate (DER), as in `ChannelIdentity`."""
-    return sha256(ssl.PEM_cert_to_DER_cert(certificate_pem.decode("ascii"))).digest()
+    """Return the digest that identifies a certificate, as in `ChannelIdentity`."""
+    return _digest(x509.load_pem_x509_certificate(certificate_pem))
+
+
+def _digest(certificate: x509.Certificate) -> bytes:
+    """Return SHA-256 of what the authority has signed."""
+    # Not of the whole certificate: its holder can turn an ECDSA signature into another valid one, without any key.
+    return sha256(certificate.tbs_certificate_bytes).digest()
 
 
 def fingerprint(der: bytes) -> str:

@@ -113,9 +113,8 @@ class Replica:
         self.stall: StallDetector = StallDetector(len(settings.membership), settings.tuning.progress_ms)
         self._places: list[ReplicaIndex | None] = []
         """For each replica of the previous epoch its index in this one, or None."""
-        requests = self._request_handlers()
         # Each part uses only parts that are built before it.
-        host = EngineHost(context, engine, guard, incarnations, self.stall, commits, requests)
+        host = EngineHost(context, engine, guard, incarnations, self.stall, commits, self._request_handlers())
         self.host: EngineHost = host
         budget = LogBudget(context, commits)
         self.log_budget: LogBudget = budget

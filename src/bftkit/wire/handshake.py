@@ -73,7 +73,7 @@ class ChannelIdentity(msgspec.Struct, frozen=True):
     name: str
     """The name of the certificate's owner."""
     certificate_digest: bytes
-    """SHA-256 of the certificate (DER)."""
+    """SHA-256 of the certificate's signed part."""
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
@@ -90,7 +90,7 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     protocol: int = PROTOCOL_VERSION
     """The highest protocol version that both sides speak: that of all further messages on this connection."""
     certificate_digest: bytes = b""
-    """SHA-256 of its certificate (DER); empty on an insecure channel."""
+    """SHA-256 of its certificate's signed part; empty on an insecure channel."""
 
 
 class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -113,7 +113,7 @@ class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
     nonce: _Digest
     """Random bytes, new for each handshake."""
     certificate_digest: _OptionalDigest
-    """SHA-256 of the sender's certificate (DER); empty on an insecure channel."""
+    """SHA-256 of the sender's certificate's signed part; empty on an insecure channel."""
     public_key: _Digest
     """The key that signs the sender's proof."""
 
@@ -156,7 +156,7 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     config: tuple[tuple[str, bytes], ...] = ()
     """The result of `shown_settings` for these settings."""
     certificate_digest: bytes = b""
-    """SHA-256 of its own certificate (DER); empty on an insecure channel."""
+    """SHA-256 of its own certificate's signed part; empty on an insecure channel."""
     protocols: tuple[int, int] = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION)
     """The oldest and the newest protocol version that it speaks."""
     newer_keys: tuple[SigningKey, ...] = ()

@@ -128,5 +128,5 @@ async def test_a_member_that_has_left_gets_no_certificate_although_the_folder_do
             capsys.readouterr()
             assert await anyio.to_thread.run_sync(run, ["certs", "renew", "--cluster", str(stale), "--json"]) == FINE
             renewed = json.loads(capsys.readouterr().out)["renewed"]
-            assert [one["name"] for one in renewed] == ["client", "n0", "n1", "n2", "n3"]
+            assert [one["name"] for one in renewed] == ["client", "n0", "n1", "n2", "n3", "operator"]
             shutil.rmtree(stale / "n4", ignore_errors=True)

@@ -21,7 +21,7 @@ MUTANTS = (
         "bodies: those of a commit are not fetched",
         "A replica that learns of a commit without having voted for it lacks the batch, and executes nothing more.",
         "bftkit.replica.batching.dissemination:Dissemination.on_decided",
-        rewriting("self._fetch(missing,", "(missing,"),
+        rewriting("self._fetch([", "(["),
         (Schedules(profile=LOSSY),),
     ),
 )

@@ -108,7 +108,7 @@ MUTANTS = (
     Mutant(
         "trust: a client reads a state in doubt",
         "A member in doubt answers no stale read of a client.",
-        "bftkit.node.frontend.admin_handler:AdminHandler._query",
+        "bftkit.node.frontend.admin_handler:AdminHandler.read",
         _without_doubt,
         (GroupTest(nodes.test_nor_a_stale_read_of_a_client),),
     ),

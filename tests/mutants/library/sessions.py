@@ -357,7 +357,7 @@ MUTANTS = (
         "Later results fill the budget, and their client can never acknowledge them.",
         "bftkit.execution.sessions:SessionTable.room",
         rewriting("room if room > 0 else 1", "room if room > 0 else 0"),
-        fails(test_sessions.test_beyond_the_budget_only_the_lowest_envelope_has_room_and_no_result_is_lost),
+        (Schedules("raft", 3, TIGHT),),
     ),
     Mutant(
         "sessions: a deferred envelope is overtaken",

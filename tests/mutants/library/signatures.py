@@ -150,7 +150,7 @@ MUTANTS = (
     Mutant(
         "executor: one valid signature is enough",
         "One invalid signature voids the whole batch, wherever it stands.",
-        "bftkit.execution.executor:Executor._execute",
+        "bftkit.execution.executor:Executor._open",
         rewriting("not all(starmap(self._verify, claims))", "not any([*starmap(self._verify, claims)] or [True])"),
         fails(test_executor.test_signatures_are_verified_up_to_the_first_invalid_one),
     ),

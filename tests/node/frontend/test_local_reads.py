@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 import anyio
 import msgspec
@@ -18,7 +19,6 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.core.epoch import Limits
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.ordered_queries import MAX_ANSWERS_BYTES
 from bftkit.execution.requests import (
     OVERLOADED,
     READS_ARE_ORDERED,
@@ -28,8 +28,9 @@ from bftkit.execution.requests import (
     decode_result,
     encode_result,
 )
-from bftkit.member.effects import RefuseRead, RunQueries
+from bftkit.member.effects import RefuseRead, RunQueries, StillReading
 from bftkit.member.reads import NO_READ_INDEX
+from bftkit.node.frontend import local_reads
 from bftkit.node.frontend import local_reads as reads
 from bftkit.node.frontend.local_reads import AT_ONCE, LocalReads, ReadOutcome, RemoteReader
 from bftkit.replica.sync import read_index as read_queue
@@ -163,11 +164,12 @@ async def test_a_read_in_progress_gets_one_outcome_when_the_node_stops():
     assert rig.outcomes == [ReadOutcome(refusal=Reason.unavailable("the node has failed"))]
 
 
-async def test_a_client_that_does_not_read_gets_no_further_answers():
+async def test_a_client_that_does_not_read_gets_no_further_answers(monkeypatch):
+    monkeypatch.setattr(local_reads, "MAX_ANSWERS_BYTES", 500)
     rig = Rig()
     for _ in range(AT_ONCE):
         remote = RemoteReader(lambda: None, lambda: bool(rig.outcomes))
-        rig.stage.read(b"%d" % MAX_ANSWERS_BYTES, rig.outcomes.append, remote=remote)
+        rig.stage.read(b"500", rig.outcomes.append, remote=remote)
     rig.read(b"1")
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.stage.run)
@@ -175,6 +177,27 @@ async def test_a_client_that_does_not_read_gets_no_further_answers():
         await anyio.wait_all_tasks_blocked()
         tasks.cancel_scope.cancel()
     assert [outcome.refusal for outcome in rig.outcomes] == [None, *[OVERLOADED] * (AT_ONCE - 1), None]
+
+
+async def test_readers_behind_a_slow_query_are_sent_elsewhere_and_do_not_run():
+    rig, notices = Rig(), []
+    for name in "ab":
+        rig.stage.read(b"1", rig.outcomes.append, remote=RemoteReader(partial(notices.append, name), lambda: False))
+    readers, query = list(rig.readers), rig.machine.query
+
+    def slow(request):
+        for _ in range(3):
+            rig.stage.on_still_reading(StillReading(readers))
+        return query(request)
+
+    rig.machine.query = slow
+    rig.stage.on_still_reading(StillReading(readers))  # a command holds the thread: clients may ask another member
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(rig.stage.run)
+        rig.release()
+        await anyio.wait_all_tasks_blocked()
+        tasks.cancel_scope.cancel()
+    assert (notices, [outcome.refusal for outcome in rig.outcomes]) == (["a", "b", "a", "a"], [OVERLOADED, None])
 
 
 # --- On a node -------------------------------------------------------------------------------------------------------
@@ -305,3 +328,14 @@ async def test_an_answer_too_large_is_refused_for_a_stale_read_too(monkeypatch):
         answer = await admin_answer(cluster.nodes[0], AdminRequest(1, StaleQuery(b"")))
         assert answer.refusal is not None
         assert "max_answer_bytes" in answer.refusal.text
+
+
+async def test_a_node_gets_ready_although_a_vote_stays_undecided():
+    async with Cluster.in_memory(4, Sum) as cluster:
+        await cluster.submit(b"1", timeout=60)
+        state = cluster.nodes[1].runtime.replica.engine.state
+        state.slot(state.committed + 9).prepared = object()
+        await cluster.stop(cluster.nodes[3].name)
+        with anyio.fail_after(120):
+            await cluster.nodes[2].ready()
+        del state.slots[max(state.slots)]

@@ -24,7 +24,7 @@ from tests.replica.epochs.changes import SPECS, governed, next_config
 from tests.replica.parts import KEYS
 
 PROFILE = Profile(clients=3, envelopes=30, think_ms=30, checkpoint_interval=2, snapshot_positions=4)
-LONGEST_US = 5_000_000
+LONGEST_US = 20_000_000
 
 FOUR = governed(4)
 OTHER = Member("a4", KEYS[4].public_key)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import Any
 from unittest.mock import patch
 
 import msgspec
@@ -58,10 +59,9 @@ def test_clients_whose_requests_a_member_puts_into_invalid_batches_are_served_by
         return make_batch(epoch, origin, [*requests, forged], count + 1, **more)
 
     monkeypatch.setattr(dissemination, "make_batch", spoil)
-    world = make_world(
-        1, load_engine(engine), 4, Profile(clients=12, envelopes=4), byzantine={2: lambda to, message: [(to, message)]}
-    )
-    serve_clients(world)
+    honest: Any = {2: lambda to, message: [(to, message)]}
+    for seed in range(3):  # not in each of them has a client chosen that member
+        serve_clients(make_world(seed, load_engine(engine), 4, Profile(clients=12, envelopes=4), byzantine=honest))
     assert spoiled
 
 

@@ -94,8 +94,9 @@ class _Revoking(EpochChange):
         return certificates_of(self._name, self._authority or self.where / AUTHORITY_FOLDER, self._files)
 
     def _next_config(self, config: "EpochConfig") -> "EpochConfig":
-        from bftkit.admin.clients import with_revoked
+        from bftkit.admin.clients import require_other_certificate, with_revoked
 
+        require_other_certificate(self.where, self._certificates())
         return with_revoked(config, self._certificates())
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:

@@ -70,7 +70,7 @@ class AdminHandler:
             reply(admin_messages.AdminResponse(number, refusal=problem))
         else:
             notice = partial(reply, admin_messages.AdminResponse(number, refusal=STILL_READING))
-            remote = asker and RemoteReader(notice, lambda: asker.is_backlogged)
+            remote = None if asker is None else RemoteReader(notice, lambda: asker.is_backlogged)
             node.reads.read(query, lambda outcome: reply(outcome.answer(number)), read, remote)
 
     async def _answer_now(

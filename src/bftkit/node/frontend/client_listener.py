@@ -18,7 +18,7 @@ from bftkit.network.credentials import CredentialFiles
 from bftkit.network.listener import Listener, OnRefused, Refusals, host_and_port
 from bftkit.node.safety.data_folder import room_for_clients
 from bftkit.wire.framing import Frame, FrameType, message_header
-from bftkit.wire.handshake import revocation_problem
+from bftkit.wire.handshake import REVOKED, revocation_problem
 from bftkit.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 from bftkit.wire.priority_channel import CLIENTS
 
@@ -48,7 +48,7 @@ class ClientConnection:
         self.holder: bytes = self.name.encode()
         """The same, as the member takes it."""
         self.certificate_digest: bytes = connection.peer.certificate_digest
-        """SHA-256 of the certificate; empty on an insecure port."""
+        """SHA-256 of the certificate's signed part; empty on an insecure port."""
         self.public_key: bytes = connection.peer.public_key
         """The key that the client has proved to hold."""
         self.address: str = connection.address
@@ -95,9 +95,9 @@ class ClientConnection:
         """End the pause, if there is one; frames come later, never within this call."""
         self._connection.resume_reading()
 
-    def close(self, reason: str) -> None:
+    def close(self, reason: str, key: str = "") -> None:
         """End the connection and send the client the reason; unsent frames are lost."""
-        self._connection.close(reason, tell=True)
+        self._connection.close(reason, tell=True, key=key)
 
 
 class ClientHandler(Protocol):
@@ -203,7 +203,7 @@ class ClientListener:
         local = self._endpoint.hello()
         for client in self.connections:
             if (problem := revocation_problem(local, client.name, client.certificate_digest)) is not None:
-                client.close(problem)
+                client.close(problem, REVOKED)
 
     async def _serve(self, handler: ClientHandler, on_refused: OnRefused, connection: FramedConnection) -> None:
         client = ClientConnection(connection)

@@ -17,7 +17,7 @@ from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Activity, NotReady, OutcomeUnknown
 from bftkit.execution.executor import READY_QUERY
-from bftkit.member.reads import TICK_MS
+from bftkit.member.reads import ORDER_AFTER_MS, TICK_MS
 from bftkit.node.frontend.client_frames import ClientFrames
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.replica.batching.dissemination import NO_VOTE
@@ -27,7 +27,7 @@ from bftkit.replica.replica import Replica
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import HEADER_BYTES
 
-PROBE_S = 1.0
+PROBE_S = 2 * ORDER_AFTER_MS / 1000
 """How long `ready` waits for one read, before it looks at the node again."""
 
 CLOSE_S = 0.25
@@ -95,7 +95,7 @@ class LocalClient:
             return await client.admin.changed_height(timeout=timeout)
 
     async def ready(self) -> None:
-        """Wait until the member says that it is ready, and a read outside the log, if any, has confirmed that."""
+        """Wait until the member says that it is ready, and a read has confirmed that."""
         pause_s = 0.001
         while self._activity() is not None or not await self._can_read():
             self._require_work()
@@ -104,7 +104,8 @@ class LocalClient:
 
     async def _can_read(self) -> bool:
         try:
-            await self._reads.answer(READY_QUERY, PROBE_S)
+            if await self._reads.answer(READY_QUERY, PROBE_S) is None:
+                await self.barrier(PROBE_S)
         except NotReady:
             return False
         return True

@@ -65,6 +65,7 @@ class _Reader(msgspec.Struct, eq=False):
     request: bytes
     done: Done
     remote: RemoteReader | None
+    has_run: bool = False
 
 
 class LocalReads:
@@ -76,6 +77,10 @@ class LocalReads:
         self._wait, self._done = wait, done
         self._open: dict[_Reader, None] = {}
         self._due: list[_Reader] = []
+        self._running: _Reader | None = None
+        """The reader whose query runs now, in the application's thread."""
+        self._noticed: _Reader | None = None
+        """The same at the last notice."""
         self._wake = anyio.Event()
         self._closed: Reason | None = None
         self.count: int = 0
@@ -138,10 +143,15 @@ class LocalReads:
         self._finish(effect.reader, ReadOutcome(refusal=effect.reason))
 
     def on_still_reading(self, effect: StillReading) -> None:
-        """Pass a notice on to the readers that have no answer yet."""
-        for reader in effect.readers:
+        """Tell clients to wait while queries run. Send those behind a slow one to another member, before theirs run."""
+        running = self._running
+        is_slow, self._noticed = running is self._noticed, running
+        for reader in effect.readers if running is not None else ():
             if reader in self._open and reader.remote is not None:
-                reader.remote.notify()
+                if is_slow and reader is not running and not reader.has_run:
+                    self._finish(reader, _REFUSED)
+                else:
+                    reader.remote.notify()
 
     def _finish(self, reader: _Reader, outcome: ReadOutcome) -> None:
         if reader in self._open:  # else `close` has answered it
@@ -156,22 +166,27 @@ class LocalReads:
             while self._due and self._closed is None:
                 readers = self._due[:AT_ONCE]
                 # A client that is refused before its query has run loses nothing: it asks again.
-                requests = [None if each.remote and each.remote.is_backlogged() else each.request for each in readers]
-                outcomes = await self._application.call(self._answer, requests)
+                for reader in readers:
+                    if reader.remote is not None and reader.remote.is_backlogged():
+                        self._finish(reader, _REFUSED)
+                outcomes = await self._application.call(self._answer, readers)
                 del self._due[: len(outcomes)]
                 self.count += len(outcomes)
                 self._done(Queried(len(outcomes)))
                 for reader, outcome in zip(readers, outcomes, strict=False):
                     self._finish(reader, outcome)
 
-    def _answer(self, requests: list[bytes | None]) -> list[ReadOutcome]:
-        """Answer the first requests, until the answers are long together."""
+    def _answer(self, readers: list[_Reader]) -> list[ReadOutcome]:
+        """Answer the first readers, until the answers are long together."""
         outcomes, room = list[ReadOutcome](), MAX_ANSWERS_BYTES
-        for request in requests:
-            outcomes.append(_REFUSED if request is None else query_state(self._application.executor, request))
+        for reader in readers:
+            self._running, reader.has_run = reader, True
+            is_open = reader in self._open
+            outcomes.append(query_state(self._application.executor, reader.request) if is_open else _REFUSED)
             room -= len(outcomes[-1].body)
             if room <= 0:
                 break
+        self._running = None
         return outcomes
 
     def close(self, reason: str) -> None:

@@ -35,6 +35,7 @@ class ClientLinks:
         self._context = context
         self._nodes = nodes
         self._instances = instances
+        self._epoch = 0
         self.clients: list[SimulatedClient] = []
         self.lines: list[Line] = []
         """Two for each client; the second one is for copies."""
@@ -72,9 +73,16 @@ class ClientLinks:
 
     def enter_epoch(self, settings: ReplicaSettings) -> None:
         """Pass the quorum of a later epoch to all clients."""
+        self._epoch = max(self._epoch, settings.epoch)
         for client in self.clients:
             client.enter_epoch(settings)
         self._listen()
+
+    def poll_epoch(self) -> None:
+        """Pass on the newest epoch, as clients ask for it: a member that has restarted into it announces nothing."""
+        running = [node.member.context.settings for node in self._nodes if node.alive]
+        if running and (newest := max(running, key=lambda each: each.epoch)).epoch > self._epoch:
+            self.enter_epoch(newest)
 
     def request(self, member: ReplicaIndex, client: int, data: bytes, *, is_copy: bool = False) -> None:
         """Send a request of the client with this number to a member, or lose it."""

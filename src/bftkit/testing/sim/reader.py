@@ -24,6 +24,7 @@ from bftkit.execution.requests import (
     decode_result,
 )
 from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
+from bftkit.member.reads import OTHER_EPOCH
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.sim.client_links import ClientLinks
@@ -161,7 +162,8 @@ class SimulatedReader:
         names, suspects = self._first.membership, context.checkers.suspects
         voters = [each for each in range(self._members) if settings.membership.voter(names.name(each)) is not None]
         # A program trusts its own member. So does a client of a crash-tolerant epoch, once it has confirmed the epoch.
-        correct = [each for each in voters if each not in suspects]
+        # Where no member lies, a suspect is one with a damaged disk.
+        correct = [each for each in voters if each not in suspects] or voters
         contact = choices.among("reader's contact", self._number, correct)
         way = "own" if settings.spec.answers_reads else "ordered"
         if settings.spec.voted_position is not None:
@@ -182,6 +184,8 @@ class SimulatedReader:
     def answered(self, member: ReplicaIndex, answer: AdminResponse) -> None:
         """Handle the response of a member. One that cannot answer now leaves the read open for the next retry."""
         number, read = answer.id, self._open.get(answer.id)
+        if answer.refusal == OTHER_EPOCH:
+            self._links.poll_epoch()
         if read is None or read.ordered is not None:
             return
         if read.answers is None:
