@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import anyio
+import msgspec
 import pytest
 
 from bftkit import Client, CommandFailed, Committed, Node, Rejected, Replicated, Table, command, query
@@ -15,6 +16,7 @@ from bftkit.admin.backup.from_members import save_backup
 from bftkit.admin.operator import Operator
 from bftkit.client import admin_queries, equal_answers, ordered_reads
 from bftkit.client.reconfigure import SwapRequest
+from bftkit.client.retry_policy import SessionPolicy
 from bftkit.member import reads
 from tests.network.loopback_net import LoopbackNet, loopback_net
 
@@ -81,6 +83,10 @@ def patient(monkeypatch):
     monkeypatch.setattr(admin_queries, "NEXT_REPLICA_S", PATIENT_S)
     monkeypatch.setattr(equal_answers, "AGREEING_MS", 1_000 * PATIENT_S)
     monkeypatch.setattr(reads, "ORDER_AFTER_MS", 1_000 * PATIENT_S)
+    # Nor like a lost request: each copy of a command, or of the opening of a session, would get a height.
+    fitting = SessionPolicy.fitting
+    never = dict.fromkeys(("retry_after_ms", "open_retry_ms", "confirm_after_ms"), 1_000 * PATIENT_S)
+    monkeypatch.setattr(SessionPolicy, "fitting", lambda *both: msgspec.structs.replace(fitting(*both), **never))
     # But every ordered read is retransmitted, several times.
     monkeypatch.setattr(ordered_reads, "RETRY_MS", 1)
 
@@ -151,11 +157,12 @@ async def executions(net: LoopbackNet, client: Client, engine: str) -> None:
 @asynccontextmanager
 async def shop(folder: Path, engine: str) -> AsyncIterator[tuple[LoopbackNet, Client]]:
     machines: dict[str, Any] = dict.fromkeys(("n0", "n1", "n2", "n3"), Shop)
-    async with (
-        loopback_net(folder, engine, machines=machines) as net,
-        Client.open(net.folder, open_timeout_s=PATIENT_S) as client,
-    ):
-        yield net, client
+    async with loopback_net(folder, engine, machines=machines) as net:
+        with anyio.fail_after(PATIENT_S):
+            for node in net.nodes.values():
+                await node.ready()
+        async with Client.open(net.folder, open_timeout_s=PATIENT_S) as client:
+            yield net, client
 
 
 async def observe(net: LoopbackNet, client: Client, engine: str) -> None:

@@ -358,17 +358,26 @@ class Stoppable(SystemClock):
         return self.stopped_at or super().now_ms()
 
 
-def is_quiet(cluster: Cluster, clock: Stoppable) -> bool:
-    """Stop the clock once all members have synced and executed the same; return whether no message is left either."""
+def is_idle(cluster: Cluster, clock: Stoppable) -> bool:
+    """Stop the clock while all members have handled, synced and executed all; return whether no timer is due either."""
     runtimes = [node.runtime for node in cluster.nodes]
-    has_records = any(one.member.disk.unsynced_bytes or one.member.disk.is_syncing for one in runtimes)
-    if has_records or len({one.replica.commits.executed for one in runtimes}) > 1:
+    members = [one.member for one in runtimes]
+    has_work = any(one.disk.unsynced_bytes or one.disk.is_syncing or one.ingress.depth for one in members)
+    if has_work or len({one.replica.commits.executed for one in runtimes}) > 1:
         clock.stopped_at = None
         return False
     clock.stopped_at = now = clock.now_ms()
-    is_due = any((one.member.deadline() or now + 1) <= now for one in runtimes)
-    sent = sum(one.driver.counters.messages_sent for one in runtimes)
-    return not is_due and sent == sum(one.member.counters.received for one in runtimes)
+    return all((one.deadline() or now + 1) > now for one in members)
+
+
+async def come_to_rest(cluster: Cluster, clock: Stoppable) -> None:
+    """Return with the clock stopped, once the members were idle and silent for many passes of the event loop."""
+    traffic, passes = None, 0
+    with anyio.fail_after(60):
+        while passes < 50:
+            await anyio.sleep(0.001)
+            before, traffic = traffic, [node.runtime.member.counters.received for node in cluster.nodes]
+            passes = passes + 1 if is_idle(cluster, clock) and traffic == before else 0
 
 
 def counts(runtime) -> Counter[str]:
@@ -405,7 +414,7 @@ async def test_requests_that_are_readable_in_one_pass_are_one_batch_one_sync_and
         async with anyio.create_task_group() as tasks:
             for channel in channels:
                 tasks.start_soon(serve, channel)
-            await wait_for(lambda: is_quiet(cluster, clock))
+            await come_to_rest(cluster, clock)
             runtime.member.turn, before = turn, counts(runtime)
             readable.set()
         await wait_for(lambda: all(only(Reply, channel.replies) for channel in channels))

@@ -1,6 +1,6 @@
 """What a state machine may ask about the command that it executes."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -29,7 +29,7 @@ def caller() -> bytes:
     return command_context().client
 
 
-current_context = _current.get
+current_context: Callable[[], CommandContext | None] = _current.get
 """Returns the context of the command that is executed now; None outside a command."""
 
 

@@ -81,11 +81,11 @@ class LocalClient:
                 return await self._reads.stale_answer(request)
         self._require_vote()
         with self._explained():
-            deadline = anyio.current_time() + timeout
+            began = anyio.current_time()
             answer = await self._reads.answer(request, timeout)
             if answer is not None:
                 return answer
-            client, timeout = await self._open(deadline - anyio.current_time())
+            client, timeout = await self._open(timeout, spent=anyio.current_time() - began)
             return await client.query(request, timeout=timeout)
 
     async def barrier(self, timeout: float) -> int:
@@ -115,7 +115,7 @@ class LocalClient:
         for job in jobs:
             self._proofs.note(job)
 
-    async def _open(self, timeout: float) -> tuple[Client, float]:
+    async def _open(self, timeout: float, spent: float = 0) -> tuple[Client, float]:
         """Return the client, and the seconds that are left of the timeout; the first call opens the client.
 
         Raises NotReady if the node refuses requests, or if the group opens no session in time. The client keeps trying
@@ -124,7 +124,7 @@ class LocalClient:
         self._require_work()
         self._require_vote()
         self._wanted.set()
-        with anyio.move_on_after(timeout) as scope:
+        with anyio.move_on_after(timeout - spent) as scope:
             await self._opened.wait()
         self._require_work()
         if self._client is None or self._connector is None or self._connector.sink is None:

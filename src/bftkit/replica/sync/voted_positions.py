@@ -29,7 +29,7 @@ class VotedPositions:
 
     def enter_epoch(self) -> None:
         """Forget all requests: the member repeats them in the new epoch."""
-        self.open = range(0)
+        self.open: range = range(0)
         """The tokens that have no answer yet. Those of one run rise."""
         self._positions: dict[ReplicaIndex, VotedPosition] = {}
         """The newest one of each member."""
