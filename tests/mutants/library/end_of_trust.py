@@ -131,7 +131,9 @@ MUTANTS = (
         "A client counts no stale read of such a member either.",
         "bftkit.client.admin_queries:AdminQueries.__init__",
         lambda original: (
-            lambda self, quorum, names, unavailable=(), outdated=(): original(self, quorum, names, unavailable)
+            lambda self, quorum, names, unavailable=None, outdated=(), *more: original(
+                self, quorum, names, unavailable, (), *more
+            )
         ),
         (GroupTest(clients.test_its_stale_reads_do_not_count_either),),
     ),

@@ -331,7 +331,7 @@ MUTANTS = (
         "A follower commits what the leader has committed, though its own log may differ there (Raft Fig. 3.1).",
         "bftkit_raft.follower:acknowledge",
         _beyond_what_matches,
-        (Schedules("raft", 3, TERMS, 81, 40), ConformanceHunt("raft", "ordered", 5, count=200)),
+        (Schedules("raft", 3, TERMS, 284, 40), ConformanceHunt("raft", "ordered", 5, count=200)),
     ),
     Mutant(
         "raft: what lacks bodies is acknowledged",
