@@ -144,7 +144,8 @@ MUTANTS = (
         "An error of the database within a command stops the node (decision 0065).",
         "bftkit.state.rows:Rows.fail",
         _keeping_the_kind,
-        (_in_cluster(test_in_database.test_a_full_disk_within_a_command_stops_the_node),),
+        # With this mutant the node hangs, and the test waits twice in vain.
+        (_in_cluster(test_in_database.test_a_full_disk_within_a_command_stops_the_node, patience_s=15),),
     ),
     Mutant(
         "state database: a program is recorded before its results are known",

@@ -61,9 +61,9 @@ class Bank(Replicated, name="bank"):
         return len(balances), sum(balances), self.deposits
 
 
-async def until(condition: Callable[[], object]) -> None:
+async def until(condition: Callable[[], object], patience_s: float = PATIENCE_S) -> None:
     """Wait until a condition holds."""
-    with anyio.move_on_after(PATIENCE_S):
+    with anyio.move_on_after(patience_s):
         while not condition():
             await anyio.sleep(0.005)
         return

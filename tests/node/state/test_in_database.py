@@ -209,7 +209,7 @@ async def test_the_version_of_a_snapshot_is_kept_while_its_sync_takes_long(tmp_p
                 turns.release(100)
 
 
-async def test_a_full_disk_within_a_command_stops_the_node(tmp_path, monkeypatch):
+async def test_a_full_disk_within_a_command_stops_the_node(tmp_path, monkeypatch, patience_s=PATIENCE_S):
     def full(*arguments: object) -> None:
         raise StorageFull("no space")
 
@@ -219,8 +219,8 @@ async def test_a_full_disk_within_a_command_stops_the_node(tmp_path, monkeypatch
             await disks.open(3)
             monkeypatch.setattr(disks["n0"].runtime.apply_loop.executor.rows.nodes.database, "keys", full)
             with pytest.raises(BftkitError) as outcome:
-                await cluster.within(PATIENCE_S).call(Bank.audit)
+                await cluster.within(patience_s).call(Bank.audit)
             assert not isinstance(outcome.value, Rejected)
-            await until(lambda: disks["n0"].runtime.failure)
+            await until(lambda: disks["n0"].runtime.failure, patience_s)
             raise disks["n0"].runtime.failure or AssertionError
     assert not isinstance(failure.value, StorageFull)

@@ -109,3 +109,15 @@ def test_a_request_with_an_invalid_signature_is_refused_and_never_ordered():
     assert [type(one) for one in refusals] == [Busy]
     assert refusals[0].reason.text == "the signature is not valid"
     assert world.checkers.commits == height
+
+
+def test_a_member_learns_of_its_connections_in_order_although_its_pause_ends_early():
+    world = started(Profile(clients=1, envelopes=1))
+    run(world, 200)
+    node = world.nodes[0]
+    node.pause(500 * MS)
+    node.channel(1, False)
+    node.end_faults()
+    node.channel(1, True)
+    run(world, 1_000)
+    assert node.replica.peers.connected[1]

@@ -4,6 +4,7 @@ Time, network, processor, disk and keys are simulated. Everything else is the pr
 replica, the log, snapshots, the jobs of the apply loop, and recovery after a crash.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -140,6 +141,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.processor: SimulatedProcessor = SimulatedProcessor(self._signatures.verify)
         self._recover()
         self._codec = self._codec_in(self.replica.settings)
+        self._notices = deque[tuple[str, bool]]()
         self._unread: dict[str, list[Any]] = {}
         """What has arrived from the peers that are not read."""
         self._wakes_at, self._turned_us, self._is_turn_planned, self._has_results = 0, 0, False, False
@@ -323,9 +325,13 @@ class SimulatedNode(SimulatedMemberContext):
 
     def channel(self, peer: int, up: bool) -> None:
         """Record that the connection to a peer has opened or closed."""
-        self.run_when_resumed(self._note_channel, self.first.membership.name(peer), up)
+        if self.alive:
+            self._notices.append((self.first.membership.name(peer), up))
+            self.run_when_resumed(self._note_channel)
 
-    def _note_channel(self, peer: str, up: bool) -> None:
+    def _note_channel(self) -> None:
+        # The oldest first: events that a pause has put off may be overtaken, but a transport keeps these in order.
+        peer, up = self._notices.popleft()
         if self.member.ingress.waiting:
             self.turn()
         self._unread.pop(peer, None)
