@@ -8,9 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit.core.batch import (
+    MAX_TIME_MS,
     REF_BYTES,
     BatchHeader,
     BatchRef,
+    SignedReading,
     array_header,
     make_batch,
     matches_digest,
@@ -69,12 +71,22 @@ def test_the_header_of_an_array_is_msgpack(length):
         canonical(BatchHeader(-1, 0, 1)),
         canonical(BatchHeader(0, 0, 1, number=-1)),
         canonical(BatchHeader(0, 0, 1, signature=b"short")),
+        canonical(BatchHeader(0, 0, 1, readings=(SignedReading(0, 1, b"short"),))),
+        canonical(BatchHeader(0, 0, 1, readings=(SignedReading(0, 0, bytes(64)),))),
+        canonical(BatchHeader(0, 0, 1, readings=(SignedReading(0, MAX_TIME_MS + 1, bytes(64)),))),
         b"\x94\xcd\x00\x00\x00\x01\xc2",
     ],
 )
 def test_a_header_that_is_not_canonical_or_absurd_is_refused(header):
     with pytest.raises(ValueError, match="batch header"):
         parse_body(header, b"\x90")
+
+
+def test_the_time_of_a_batch_is_the_least_of_its_readings():
+    readings = tuple(SignedReading(signer, time_ms, bytes(64)) for signer, time_ms in enumerate((70, 50, 60)))
+    body = make_batch(0, 1, [], 0, readings=readings)
+    assert parse_body(body.header, body.blob).ref.time_ms == body.ref.time_ms == 50
+    assert make_batch(0, 1, [], 0).ref.time_ms == 0
 
 
 def test_a_reference_of_a_peer_is_checked():
@@ -92,6 +104,8 @@ def test_a_reference_of_a_peer_is_checked():
         ({"epoch": 2**32}, "out of range"),
         ({"number": -1}, "out of range"),
         ({"number": 2**63}, "out of range"),
+        ({"time_ms": -1}, "out of range"),
+        ({"time_ms": MAX_TIME_MS + 1}, "out of range"),
     ]
     assert ref_problem(ref, 4, 100) is None
     for fields, words in wrong:
@@ -118,12 +132,14 @@ def test_the_requests_of_a_batch_are_counted_without_decoding_them(count):
 
 def test_the_longest_reference_that_a_peer_can_send_has_at_most_the_stated_length():
     longest = BatchRef(bytes(32), 65_535, 2**32 - 1, HIGHEST["max_batch_bytes"], True, 2**32 - 1, 2**63 - 1, bytes(32))
+    longest = msgspec.structs.replace(longest, time_ms=MAX_TIME_MS)
     assert ref_problem(longest, 65_536, HIGHEST["max_batch_bytes"]) is None
     assert len(canonical(longest)) <= REF_BYTES
 
 
 @pytest.mark.parametrize("field", BatchRef.__struct_fields__)
 def test_the_digest_of_a_reference_covers_each_of_its_fields(field):
-    ref, other = make_batch(0, 1, [b"x"], 1).ref, make_batch(1, 2, [b"xy"], 2, control=True, reads=True, number=2).ref
+    ref, readings = make_batch(0, 1, [b"x"], 1).ref, (SignedReading(0, 5, bytes(64)),)
+    other = make_batch(1, 2, [b"xy"], 2, control=True, reads=True, number=2, readings=readings).ref
     assert matches_digest(ref)
     assert not matches_digest(msgspec.structs.replace(ref, **{field: getattr(other, field)}))

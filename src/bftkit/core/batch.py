@@ -13,7 +13,7 @@ import msgspec
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
 
-REF_BYTES = 102
+REF_BYTES = 111
 """Upper limit for the encoded size of a reference that `ref_problem` accepts."""
 
 BATCH_US = 150
@@ -34,6 +34,9 @@ FULL_US = 10_000
 
 MAX_ENVELOPE_COMMANDS = 4_096
 """Most commands that a client may sign together. So many fit into a full batch."""
+
+MAX_TIME_MS = 253_402_300_799_999
+"""Latest time that a batch may have: the end of the year 9999, which is also that of `datetime`."""
 
 _MAX_NUMBER = 2**63
 _MAX_COUNT = 2**32
@@ -63,6 +66,16 @@ class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """SHA-256 over header and blob."""
     reads: bool = False
     """Whether the batch holds reads and nothing else. It changes no state, and gets no height."""
+    time_ms: int = 0
+    """The least of the clock readings in its header, in Unix milliseconds; 0 if it has none."""
+
+
+class SignedReading(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """What the wall clock of a member showed, in Unix milliseconds, with that member's signature."""
+
+    signer: ReplicaIndex
+    time_ms: int
+    signature: bytes
 
 
 class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -77,6 +90,8 @@ class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     signature: bytes = b""
     """The origin's signature of `batch_statement`; empty in an epoch that tolerates no Byzantine member."""
     reads: bool = False
+    readings: tuple[SignedReading, ...] = ()
+    """Readings of f + 1 members, in the order of the members; none in a batch that does not advance the time."""
 
 
 # Replica and engine only handle references. The node keeps the bodies, in memory or in its log.
@@ -116,7 +131,7 @@ _header_decoder = msgspec.msgpack.Decoder(BatchHeader)
 def batch_statement(domain: bytes, header: BatchHeader, blob_digest: bytes) -> bytes:
     """Return the bytes that an origin signs; `domain` is `Genesis.domain()` of the epoch, `blob_digest` a SHA-256."""
     # No `Statement`: two of those for one slot prove a fault, but after a crash a correct origin may reuse a number.
-    fields = header.origin, header.count, header.control, header.number, blob_digest, header.reads
+    fields = header.origin, header.count, header.control, header.number, blob_digest, header.reads, header.readings
     return b"bftkit/batch\x00" + domain + canonical(fields)
 
 
@@ -129,13 +144,14 @@ def make_batch(
     control: bool = False,
     reads: bool = False,
     number: int = 1,
+    readings: tuple[SignedReading, ...] = (),
     signer: tuple[bytes, Callable[[bytes], bytes]] | None = None,
 ) -> BatchBody:
     """Build a batch body from encoded client requests that hold `count` commands in all.
 
     `signer` is the epoch's domain, and the function that signs with the origin's key.
     """
-    fields = BatchHeader(epoch, origin, count, control, number, reads=reads)
+    fields = BatchHeader(epoch, origin, count, control, number, reads=reads, readings=readings)
     # The requests arrive encoded. An array header before them gives the same bytes as encoding the list, without
     # decoding what each client has signed.
     blob = array_header(len(envelopes)) + b"".join(envelopes)
@@ -161,6 +177,9 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     is_negative = min(parsed.origin, parsed.count, parsed.epoch, parsed.number) < 0
     if is_negative or len(parsed.signature) not in (0, SIGNATURE_BYTES):
         raise ValueError("batch header is out of range")
+    for reading in parsed.readings:
+        if not 0 < reading.time_ms <= MAX_TIME_MS or len(reading.signature) != SIGNATURE_BYTES:
+            raise ValueError("batch header has a malformed clock reading")
     return _body(parsed, header, blob)
 
 
@@ -170,7 +189,8 @@ def _body(fields: BatchHeader, header: bytes, blob: bytes | memoryview) -> Batch
     content = sha256(header)
     content.update(blob)
     place = fields.epoch, fields.number
-    rest = fields.origin, fields.count, len(blob), fields.control, *place, content.digest(), fields.reads
+    time_ms = min([reading.time_ms for reading in fields.readings]) if fields.readings else 0
+    rest = fields.origin, fields.count, len(blob), fields.control, *place, content.digest(), fields.reads, time_ms
     return BatchBody(BatchRef(sha256(canonical(rest)).digest(), *rest), header, blob)
 
 
@@ -234,6 +254,8 @@ def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
         return "a batch is empty or too large"
     if not (0 <= ref.epoch < _MAX_COUNT and 0 <= ref.number < _MAX_NUMBER):
         return "the epoch or the number of a batch is out of range"
+    if not 0 <= ref.time_ms <= MAX_TIME_MS:
+        return "the time of a batch is out of range"
     return "a control batch says that it holds reads" if ref.control and ref.reads else None
 
 

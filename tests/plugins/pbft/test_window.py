@@ -69,6 +69,7 @@ def test_a_view_can_be_left_with_a_full_window_however_long_its_messages_are(mem
             2**32 - 1,
             2**63 - 1,
             bytes(32),
+            time_ms=2**47,
         )
         for number in range(context.options.batches_per_proposal)
     )

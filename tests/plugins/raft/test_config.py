@@ -69,7 +69,7 @@ def test_unknown_options_are_refused():
 @pytest.mark.parametrize("batches", [1, 16, 64])
 def test_a_full_message_fits_its_frame_with_any_options(batches):
     options = RaftOptions(entries_per_message=1_024, batches_per_entry=batches, peer_bytes=1 << 30)
-    ref = BatchRef(bytes(32), 1 << 15, 1 << 30, 1 << 30, True, 1 << 30, 1 << 62, bytes(32))
+    ref = BatchRef(bytes(32), 1 << 15, 1 << 30, 1 << 30, True, 1 << 30, 1 << 62, bytes(32), time_ms=1 << 47)
     entries = (LogEntry(1 << 40, (ref,) * batches),) * options.entries_at_once
     assert (
         len(canonical(AppendEntries(1 << 40, 1 << 40, 1 << 40, entries, 1 << 40, 1 << 40))) < CAPS[FrameType.PROPOSAL]
