@@ -33,6 +33,7 @@ if TYPE_CHECKING:
         StateDamaged,
         StorageError,
     )
+    from bftkit.execution.blocks import BlockHeader, block, now
     from bftkit.execution.command_proof import NotProved
     from bftkit.execution.context import application_version, caller
     from bftkit.execution.state_machine import StateMachine
@@ -57,10 +58,12 @@ if TYPE_CHECKING:
     from bftkit.state.database import Database
     from bftkit.storage.interface import AppendFile, Lock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
+    from bftkit.typed.hooks import end_of_block
     from bftkit.typed.procedures import command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
     from bftkit.typed.row_proof import RowProof
     from bftkit.typed.table import Scan, Table
+    from bftkit.typed.timers import schedule, unschedule
     from bftkit.wire.auth import SigningKey
     from bftkit.wire.framing import Frame, FrameType
 else:
@@ -71,6 +74,7 @@ __all__ = [
     "ActivityCode",
     "AppendFile",
     "BftkitError",
+    "BlockHeader",
     "Client",
     "ClientError",
     "ClientSettings",
@@ -125,14 +129,19 @@ __all__ = [
     "Transport",
     "TypedCalls",
     "application_version",
+    "block",
     "caller",
     "command",
     "encode_call",
+    "end_of_block",
     "hookimpl",
     "installed_engines",
     "load_engine",
     "load_engines",
+    "now",
     "query",
     "sample_command",
     "sample_query",
+    "schedule",
+    "unschedule",
 ]

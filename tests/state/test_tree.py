@@ -85,7 +85,7 @@ def blobs_for_changing(content, keys):
     """Return the blobs that are read and written, with cold caches, for each changed row."""
     database, rows, versions = stored(content)
     change(rows, {key: content[key][::-1] for key in keys})
-    versions.commit(1, b"", ())
+    versions.commit(1, ())
     return (database.reads + database.writes) / len(keys)
 
 
@@ -101,7 +101,7 @@ def test_a_root_without_changes_writes_no_node():
     rows.flush()
     assert database.reads == 0
     change(rows, content | {b"absent": None})
-    versions.commit(1, b"", ())
+    versions.commit(1, ())
     assert database.writes <= 1
 
 

@@ -39,7 +39,7 @@ def reachable(database, versions):
 
 def collect_garbage(versions, needed):
     for _ in range(1_000):
-        versions.commit(versions.head.height, b"", needed)
+        versions.commit(versions.head.height, needed)
         if not versions.has_garbage:
             return
     pytest.fail("the garbage does not end")
@@ -66,7 +66,7 @@ class History(RuleBasedStateMachine):
         self.write(sizes)
         self.height += 1
         self.kept = dict(item for place, item in enumerate(self.kept.items()) if place not in released)
-        self.versions.commit(self.height, b"", list(self.kept), self.height if is_kept else None)
+        self.versions.commit(self.height, list(self.kept), self.height if is_kept else None)
         self.committed = self.present
         self.kept |= {self.height: self.present} if is_kept else {}
 
@@ -78,7 +78,7 @@ class History(RuleBasedStateMachine):
     def commit_to_a_full_disk(self):
         self.database.is_full = True
         with pytest.raises(StorageFull):
-            self.versions.commit(self.height + 1, b"", (), self.height + 1)
+            self.versions.commit(self.height + 1, (), self.height + 1)
         self.database.is_full = False
 
     @rule()
@@ -126,9 +126,9 @@ def test_a_commit_after_a_full_disk_has_all_keys():
     change(rows, {b"old": None, b"new": b"2"})
     database.is_full = True
     with pytest.raises(StorageFull):
-        versions.commit(1, b"", ())
+        versions.commit(1, ())
     database.is_full = False
-    versions.commit(1, b"", ())
+    versions.commit(1, ())
     database.close()
     StateVersions.open(rows, database)
     assert content_of(rows) == {b"new": b"2"}
@@ -137,7 +137,7 @@ def test_a_commit_after_a_full_disk_has_all_keys():
 def test_a_return_to_a_version_without_new_nodes_leaks_nothing():
     database, rows, versions = stored(sample(100))
     change(rows, dict.fromkeys(sample(100)))
-    versions.commit(1, b"", [0], 1)
+    versions.commit(1, [0], 1)
     collect_garbage(versions, [1])
     versions.return_to(versions.at(1))
     collect_garbage(versions, ())
@@ -149,7 +149,7 @@ def test_a_released_version_frees_its_nodes_while_older_and_newer_ones_are_kept(
     sizes = []
     for height in range(1, 30):
         change(rows, {key: bytes([height]) * 200 for key in sample(200)})
-        versions.commit(height, b"", [0, height - 1], height)
+        versions.commit(height, [0, height - 1], height)
         sizes.append(sum(map(len, database.blobs.values())))
     assert sizes[-1] < 1.1 * sizes[3]
 
@@ -159,9 +159,9 @@ def test_a_commit_deletes_a_bounded_part_of_a_large_version():
     database, rows, versions = stored(content)
     for part in range(20):
         change(rows, dict.fromkeys(list(content)[part::20]))
-        versions.commit(part + 1, b"", [0])
+        versions.commit(part + 1, [0])
     before = len(database.blobs)
-    versions.commit(21, b"", ())
+    versions.commit(21, ())
     assert before / 2 < len(database.blobs) < before
     collect_garbage(versions, ())
     assert list(database.blobs) == [0]
@@ -171,12 +171,12 @@ def test_expected_versions_last_until_their_height_is_committed_again():
     database, rows, versions = stored({})
     for height in (1, 2):
         change(rows, {b"a": b"%d" % height})
-        versions.commit(height, b"results", [0, 1], height)
+        versions.commit(height, [0, 1], height)
     later = versions.kept[1:]
     versions.return_to(versions.at(0), later)
     versions = StateVersions.open(Rows(), database)
     assert versions.expected == later
-    versions.commit(1, b"", [0])
+    versions.commit(1, [0])
     assert versions.expected == later[1:]
 
 

@@ -37,7 +37,7 @@ class Hosted:
 
     def commit(self) -> None:
         self.machine.rows.flush()
-        self.versions.commit(1, b"", ())
+        self.versions.commit(1, ())
 
     def restart(self, reopen: Callable[[], Database] | None = None) -> None:
         """Continue from the last commit, with a new object and cold caches."""

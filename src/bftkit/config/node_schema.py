@@ -14,7 +14,7 @@ MOST_WORKERS: Final = 16
 """Worker processes of one node; its event loop can keep about four of them busy."""
 MAX_CLIENTS: Final = 2_000
 """Default of `runtime.max_clients`: 1,000 workers, and as many that replace them."""
-_PLACE = re.compile(r"[0-9]{1,18}/[0-9]{1,9}")
+_PLACE = re.compile(r"[0-9]{1,18}/-?[0-9]{1,9}")
 
 
 def _workers_rule(value: int | str) -> str | None:
@@ -33,7 +33,7 @@ def log_limit_rule(value: int | str) -> str | None:
 def _skip_rule(value: str) -> str | None:
     if all(_PLACE.fullmatch(place.strip()) for place in value.split(",") if place.strip()):
         return None
-    return 'a command is named as "HEIGHT/INDEX", such as "120/3"'
+    return 'a command is named as "HEIGHT/INDEX", such as "120/3", and a hook or a timer as "120/-1"'
 
 
 def _file_rule(value: str) -> str | None:

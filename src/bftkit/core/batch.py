@@ -120,6 +120,12 @@ class CommittedBatch(msgspec.Struct, frozen=True, gc=False):
     """Version of the application that is in force."""
     limits: Limits = Limits()
     """The limits that are in force."""
+    time_ms: int = 0
+    """The agreed time, in milliseconds since 1970."""
+    parent: bytes = b""
+    """Hash of the block before."""
+    origin: str = ""
+    """Name of the member that made the batch."""
 
 
 _SHORTEST_COMMAND_BYTES = 2

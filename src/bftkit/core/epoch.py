@@ -107,6 +107,10 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the members and learners with their indices. Raise ValueError if they cannot form a group."""
         return Membership(self.members, self.fault_model, self.learners)
 
+    def names(self) -> tuple[str, ...]:
+        """Return the names of members and learners by index."""
+        return tuple(replica.name for replica in self.membership().replicas)
+
     def digest(self) -> bytes:
         """Return the digest of the configuration, which is part of every signed statement of the epoch."""
         # Operators may list the replicas in any order. Indices follow the names, so the same group must have the same

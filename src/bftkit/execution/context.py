@@ -12,7 +12,8 @@ from bftkit.core.epoch import Limits
 class CommandContext(msgspec.Struct, frozen=True, gc=False):
     """The client that submitted a command, and the version of the application and the limits in force."""
 
-    client: bytes
+    client: bytes | None
+    """None in a hook."""
     application_version: int
     limits: Limits = Limits()
 
@@ -24,9 +25,12 @@ def caller() -> bytes:
     """Return the public key of the client that signed the command which is executed now: 32 bytes, raw Ed25519.
 
     Call it in a command to decide what its client may do. Every replica gets the same key. Raises RuntimeError outside
-    a command, in queries too.
+    a command, in queries and hooks too.
     """
-    return command_context().client
+    client = command_context().client
+    if client is None:
+        raise RuntimeError("a hook has no caller, and neither has a command that a hook has scheduled")
+    return client
 
 
 current_context: Callable[[], CommandContext | None] = _current.get

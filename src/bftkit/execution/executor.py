@@ -18,6 +18,7 @@ from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
+from bftkit.execution.blocks import BlockHeader, LastBlock, after_block, block_hash
 from bftkit.execution.external_state import DurableState
 from bftkit.execution.library_rows import LibraryRows, library_changes
 from bftkit.execution.ordered_queries import OrderedQueries
@@ -71,7 +72,7 @@ class Observer(Protocol):
     """Is informed of what an executor does; for checks in the simulator."""
 
     def executed(self, batch: CommittedBatch, results: list[Result]) -> None:
-        """Handle the commands of one height and their results."""
+        """Handle the commands of one height, which may have none, and their results."""
         ...
 
 
@@ -120,6 +121,7 @@ class Executor:
         self.application = application
         """The user's state machine. No other part of the node calls it during `execute`."""
         self._first_limits = (first or genesis).config.limits
+        self._first_names = (first or genesis).config.names()
         self._limits = genesis.config.limits
         """Those of the batch that was executed last, which `sessions` has too."""
         self.runner: CommandRunner = CommandRunner(application, skip, report)
@@ -137,6 +139,8 @@ class Executor:
         log."""
         self.height: int = 0
         """Height of the last executed batch."""
+        self.last_block: LastBlock = LastBlock(hash=(first or genesis).digest())
+        """Time and hash of the block at that height."""
         self.applied: int = 0
         """Commands that the application has executed since the start. A batch may claim more."""
         self.is_unverified = False
@@ -148,8 +152,6 @@ class Executor:
         """The executor's own data in the application's database, if the application is a `DurableStateMachine`."""
         self.rows: Rows | None = getattr(application, "__bftkit_rows__", None)
         """The rows of a typed application, which the executor's own data joins."""
-        self.results: bytes = b""
-        """With `rows`: a digest of all results that this replica has computed, to compare two of its executions."""
         if self.rows is not None:
             self.sessions.watch()
 
@@ -166,6 +168,16 @@ class Executor:
         """Return the limits for the next batch and for queries. They follow from the log, as the version does."""
         return self.changes.state.limits or self._first_limits
 
+    @property
+    def time_ms(self) -> int:
+        """Return the agreed time: the latest one of all executed batches, in milliseconds since 1970."""
+        return self.last_block.header.time_ms
+
+    @property
+    def next_due_ms(self) -> int | None:
+        """Return the time of the application's first timer, or None. If it has passed, one more block is needed."""
+        return self.runner.next_due_ms()
+
     def require_version(self, changes: ChangeState) -> None:
         """Raise ConfigurationError if a state, given by its pending reconfigurations, needs a later version."""
         needed, supported = changes.application_version, supported_version(self.application)
@@ -178,7 +190,8 @@ class Executor:
         # Abandoned epochs have no height of their own, so `execute` cannot notice their end. The fallback changes the
         # engine alone.
         if epoch > self.changes.state.epoch:
-            state = ChangeState(epoch, application_version=self.application_version, limits=self.limits)
+            names = self.changes.state.names or self._first_names
+            state = ChangeState(epoch, application_version=self.application_version, limits=self.limits, names=names)
             self.changes = ChangeStateMachine(state)
 
     def execute(
@@ -186,8 +199,8 @@ class Executor:
     ) -> list[Answer]:
         """Execute one batch at its height; return the replies to clients.
 
-        With one invalid signature of a client in it, the whole batch has no effect: a correct member does not make such
-        a batch. `is_verified` says that the member that made the batch is trusted to have verified the signatures.
+        With one invalid signature of a client in it, its block has no commands: a correct member does not make such a
+        batch. `is_verified` says that the member that made the batch is trusted to have verified the signatures.
 
         `height` must follow the last executed one. Raise ApplicationError if it does not, or if an exception of the
         state machine must stop this node.
@@ -198,7 +211,7 @@ class Executor:
             raise ApplicationError(f"height {height} does not follow {self.height}")
         # The batch comes before the reconfiguration state: if the epoch ends with this height, the batch still belongs
         # to it.
-        answers = [] if ref.control else self._execute(ref, blob, height, is_verified=is_verified)
+        answers = self._execute(ref, blob, height, is_verified=is_verified)
         pending = self.changes.state.open
         if self.changes.take(height, decode_control(blob) if ref.control else None) and pending is not None:
             self.sessions.evict_all(pending.change.config.newly_revoked(), height)
@@ -215,8 +228,9 @@ class Executor:
         if requests is None:
             return None
         reads = (request for request, _ in requests if isinstance(request, ReadRequest))
-        replies = self._reads.answer(reads, self.height, self.sessions.last_height, self.limits)
-        return [Answer(public_key, reply, reply.nonce[-TAG_BYTES:]) for public_key, reply in replies]
+        with after_block(self.last_block.header):
+            replies = self._reads.answer(reads, self.height, self.sessions.last_height, self.limits)
+            return [Answer(public_key, reply, reply.nonce[-TAG_BYTES:]) for public_key, reply in replies]
 
     def _open(
         self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool
@@ -233,10 +247,9 @@ class Executor:
         if (limits := self.limits) is not self._limits:
             self._limits = limits
             self.sessions.use_limits(limits)
-        requests = self._open(ref, blob, is_verified=is_verified)
+        requests = [] if ref.control else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
-            self.invalid_height = height
-            return []
+            self.invalid_height, requests = height, []
         # One place for each request, so that the replies have the order of the requests although they are known at
         # different times.
         answers: list[Answer | None] = [None] * len(requests)
@@ -252,8 +265,7 @@ class Executor:
                     answers[index] = outcome
             elif isinstance(request, OpenSession | CloseSession):
                 openings.append((index, request))
-        if accepted:
-            self._apply(height, accepted, answers)
+        self._apply(ref, height, accepted, answers)
         # After the commands: a tombstone must cover them, and no envelope may run in a session that this batch opens,
         # because its signature could not be verified.
         for index, opening in openings:
@@ -314,9 +326,13 @@ class Executor:
             return Reason.invalid("the envelope does not hold as many commands as it says")
         return length_problem(envelope, commands, self._limits)
 
-    def _apply(self, height: int, accepted: list[tuple[int, _Accepted]], answers: list[Answer | None]) -> None:
-        """Execute the accepted envelopes as far as the budgets of their sessions allow, and fill in their answers."""
-        sessions, version = self.sessions, self.application_version
+    def _apply(
+        self, ref: BatchRef, height: int, accepted: list[tuple[int, _Accepted]], answers: list[Answer | None]
+    ) -> None:
+        """Execute a block: its hooks, and its envelopes within their sessions' budgets; fill in the answers."""
+        sessions, state, last = self.sessions, self.changes.state, self.last_block
+        version, origin = state.application_version, (state.names or self._first_names)[ref.origin]
+        header = BlockHeader(height, max(last.header.time_ms, ref.time_ms), last.hash, origin)
         results: list[Result] = []
         executed: list[bytes] = []
         clients: list[tuple[bytes, int]] = []
@@ -328,23 +344,25 @@ class Executor:
                 own = tuple(results[start:])
                 reply = sessions.finish(session, envelope.first, envelope.count, envelope.acknowledged, height, own)
                 answers[index] = Answer(session.public_key, reply, session.nonce[-TAG_BYTES:])
-                if self._observer is not None and own:
+                if own:
                     executed.extend(entry.commands[: len(own)])
                     clients.append((session.public_key, len(own)))
 
-        self.runner.run_within(height, version, self._limits, runs(), results)
+        self.runner.run_within(header, version, self._limits, runs(), results)
         self.applied += len(results)
-        if self.rows is not None:
-            self.results = sha256(self.results + canonical(results)).digest()
-        if self._observer is not None and results:
-            batch = CommittedBatch(self.changes.state.epoch, height, executed, tuple(clients), version, self._limits)
+        batch = CommittedBatch(
+            state.epoch, height, executed, tuple(clients), version, self._limits, header.time_ms, last.hash, origin
+        )
+        self.last_block = LastBlock(header, block_hash(batch, results, self.runner.hook_failures))
+        if self._observer is not None:
             self._observer.executed(batch, results)
 
     def roots(self) -> tuple[bytes, bytes]:
-        """Return the state root at the current height, and the common root of sessions and pending reconfigurations."""
+        """Return the state root at the current height, and the root of the library's own state."""
         if self.rows is not None:
             return self.flush().roots
-        return state_root_of(self.application, self.height), sessions_root_of(self.sessions, self.changes.state)
+        own = sessions_root_of(self.sessions, self.changes.state, self.last_block)
+        return state_root_of(self.application, self.height), own
 
     def _typed_rows(self) -> Rows:
         if self.rows is None:
@@ -353,7 +371,8 @@ class Executor:
 
     def flush(self) -> Trees:
         """Hash what has changed in a typed state, the executor's own part included; return its trees."""
-        return self._typed_rows().flush(library_changes(self.height, self.changes.state, self.sessions.take_changed()))
+        own = library_changes(self.height, self.changes.state, self.sessions.take_changed(), self.last_block)
+        return self._typed_rows().flush(own)
 
     def read_library(self, trees: Trees) -> None:
         """Take height, sessions and pending reconfigurations from a version of a typed state; raises as `restore`."""
@@ -361,6 +380,7 @@ class Executor:
         self.require_version(library.changes)
         self.sessions.load_each(library.sessions.values())
         self.sessions.watch()  # the tree has them already
+        self.last_block = library.last_block
         self.height, self.changes = library.height, ChangeStateMachine(library.changes)
 
     def snapshot(self) -> Iterable[bytes]:
@@ -371,7 +391,7 @@ class Executor:
         if self.rows is not None:
             self.flush()
             return self.rows.stream()
-        header = SnapshotHeader(self.height, self.sessions.dump(), self.changes.state)
+        header = SnapshotHeader(self.height, self.sessions.dump(), self.changes.state, self.last_block)
         return SnapshotStream(header, _parts_of(self.application, self.height))
 
     def restore(self, stream: Iterable[bytes | memoryview]) -> None:
@@ -401,13 +421,15 @@ class Executor:
                 # The state machine reads the parts from the disk while it restores them: not an error of its own.
                 raise
             raise ApplicationError(f"the state machine cannot restore a snapshot: {error!r}") from error
+        self.last_block = header.last_block
         # Last, as in `execute`: a thread that reads this height also finds its sessions.
         self.height = header.height
         self.changes = ChangeStateMachine(header.changes)
 
     def query(self, request: bytes) -> Result:
         """Return the application's answer about its current state, or what its query raised."""
-        return b"" if request == READY_QUERY else self.runner.query(request, self.height)
+        with after_block(self.last_block.header):
+            return b"" if request == READY_QUERY else self.runner.query(request, self.height)
 
 
 def _noting(parts: Iterable[bytes], errors: list[BaseException]) -> Iterator[bytes]:
@@ -419,9 +441,9 @@ def _noting(parts: Iterable[bytes], errors: list[BaseException]) -> Iterator[byt
         raise
 
 
-def sessions_root_of(sessions: SessionTable, changes: ChangeState) -> bytes:
-    """Return the digest of the client sessions and the pending reconfigurations."""
-    return sha256(b"bftkit/around\x00" + sessions.root() + canonical(changes)).digest()
+def sessions_root_of(sessions: SessionTable, changes: ChangeState, last_block: LastBlock) -> bytes:
+    """Return the digest of the client sessions, the pending reconfigurations and the last block."""
+    return sha256(b"bftkit/around\x00" + sessions.root() + canonical((changes, last_block))).digest()
 
 
 def state_root_of(application: StateMachine, height: int) -> bytes:

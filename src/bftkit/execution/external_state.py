@@ -12,6 +12,7 @@ import msgspec
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import canonical
 from bftkit.errors import ApplicationError, ConfigurationError
+from bftkit.execution.blocks import LastBlock
 from bftkit.execution.state_machine import DurableStateMachine
 from bftkit.execution.user_code import call
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine
@@ -29,6 +30,7 @@ class _Place(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     genesis: bytes
     height: int
     changes: ChangeState
+    last_block: LastBlock
 
 
 class CheckpointRoots(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -119,6 +121,7 @@ class DurableState:
                 )
             executor = self._executor
             executor.height, executor.changes = commit.height, ChangeStateMachine(commit.changes)
+            executor.last_block = commit.last_block
             executor.sessions.load_each(self._sessions)
             # Loading has marked every session as changed. The database holds them already, so the record of changes
             # starts again.
@@ -141,7 +144,7 @@ class DurableState:
             notes[f"{_SESSION}{height}/{index}"] = data
         # Place and sessions are committed in one transaction with the state. If they were of another moment, a command
         # could be executed twice after a crash (decision 0031).
-        notes[_PLACE] = canonical(_Place(self._genesis, executor.height, executor.changes.state))
+        notes[_PLACE] = canonical(_Place(self._genesis, executor.height, executor.changes.state, executor.last_block))
         self._notes, self._committed = {}, executor.height
         call(f"the state machine cannot commit height {executor.height}", self._machine.commit, executor.height, notes)
 

@@ -1,4 +1,4 @@
-"""The executor's own part of a typed state: height, pending reconfigurations and client sessions, as rows of a tree.
+"""The executor's own part of a typed state: last block, pending reconfigurations and sessions, as rows of a tree.
 
 They are committed together with the application's rows, so no command is executed twice after a crash. And the sessions
 root covers them in the same way, so that a peer cannot make up any byte of a snapshot.
@@ -12,6 +12,7 @@ import msgspec
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import canonical
 from bftkit.errors import StateDamaged
+from bftkit.execution.blocks import LastBlock
 from bftkit.execution.requests import SessionId
 from bftkit.reconfig.commands import ChangeState
 from bftkit.state import tree
@@ -20,14 +21,15 @@ from bftkit.state.nodes import NodeStore, Ref
 from bftkit.state.rows import Rows
 from bftkit.state.stream import Loader, StreamReader
 
-_PLACE = b"place"
+_PLACE, _BLOCK = b"place", b"block"
 
 
 def library_changes(
-    height: int, changes: ChangeState, sessions: Mapping[SessionId, bytes | None]
+    height: int, changes: ChangeState, sessions: Mapping[SessionId, bytes | None], last_block: LastBlock | None
 ) -> dict[bytes, bytes | None]:
-    """Return the rows to write for a height, given the sessions that have changed."""
-    return {_PLACE: canonical((height, changes)), **{canonical(id): data for id, data in sessions.items()}}
+    """Return the rows to write for a height, given the sessions that have changed, and the block if it has."""
+    rows = {_PLACE: canonical((height, changes)), **{canonical(id): data for id, data in sessions.items()}}
+    return rows if last_block is None else rows | {_BLOCK: canonical(last_block)}
 
 
 class LibraryRows(NamedTuple):
@@ -37,6 +39,7 @@ class LibraryRows(NamedTuple):
     changes: ChangeState
     sessions: dict[bytes, bytes]
     """Encoded sessions, by the key of their row."""
+    last_block: LastBlock
 
     @classmethod
     def read(cls, nodes: NodeStore, root: Ref) -> "LibraryRows":
@@ -44,9 +47,10 @@ class LibraryRows(NamedTuple):
         rows = {key: tree.read(nodes, root, key) or b"" for key in tree.keys_in(nodes, root)}
         try:
             height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[int, ChangeState])
+            last_block = msgspec.msgpack.decode(rows.pop(_BLOCK, b""), type=LastBlock)
         except msgspec.DecodeError as error:
             raise StateDamaged(f"the state has no height: {error}") from error
-        return cls(height, changes, rows)
+        return cls(height, changes, rows, last_block)
 
     @classmethod
     def from_stream(cls, stream: Iterable[bytes], checkpoint: Checkpoint) -> "LibraryRows":
@@ -57,4 +61,5 @@ class LibraryRows(NamedTuple):
 
     def sessions_root(self) -> bytes:
         """Return their root."""
-        return Rows().flush({**self.sessions, **library_changes(self.height, self.changes, {})}).roots[1]
+        place = library_changes(self.height, self.changes, {}, self.last_block)
+        return Rows().flush({**self.sessions, **place}).roots[1]

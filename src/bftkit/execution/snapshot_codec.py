@@ -14,11 +14,10 @@ import msgspec
 
 from bftkit.core.ids import canonical
 from bftkit.errors import ApplicationError, StorageError
+from bftkit.execution.blocks import LastBlock
 from bftkit.reconfig.commands import ChangeState
 
 _LENGTH_BYTES = 8
-_WHOLE = b"\x94"
-"""First byte of a snapshot from an earlier version, which is one list of four. No header is long enough to begin so."""
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -27,15 +26,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     height: int
     sessions: bytes
     changes: ChangeState
-
-
-class _WholeState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A snapshot in the format of an earlier version."""
-
-    height: int
-    sessions: bytes
-    changes: ChangeState
-    application: bytes
+    last_block: LastBlock
 
 
 class SnapshotStream:
@@ -77,9 +68,6 @@ def open_image(stream: Iterable[bytes | memoryview]) -> tuple[SnapshotHeader, It
     """
     reader = _Reader(stream)
     try:
-        if reader.begins_with(_WHOLE):
-            whole = msgspec.msgpack.decode(b"".join(reader.rest()), type=_WholeState)
-            return SnapshotHeader(whole.height, whole.sessions, whole.changes), iter((whole.application,))
         header = reader.part()
         if header is None:
             raise StorageError("the state is empty")
@@ -94,13 +82,6 @@ class _Reader:
     def __init__(self, stream: Iterable[bytes | memoryview]) -> None:
         self._stream = iter(stream)
         self._buffer = bytearray()
-
-    def begins_with(self, start: bytes) -> bool:
-        return self._fill(len(start)) and self._buffer.startswith(start)
-
-    def rest(self) -> Iterator[bytes | memoryview]:
-        yield bytes(self._buffer)
-        yield from self._stream
 
     def part(self) -> bytes | None:
         """Return the next part; None at the end."""

@@ -30,6 +30,11 @@ class StateMachine(Protocol):
     - `check(command: bytes) -> None` raises `bftkit.Rejected` to refuse a command before it is ordered. The replica
       that receives the command from its client calls it, on another thread, while `apply` may be running. So it must
       look at the command alone, and read no state that changes. What depends on the state is decided in `apply`.
+    - `next_due() -> datetime | None` returns the time of the first timer in the state, and `on_time()` runs before the
+      commands of each block whose `bftkit.now()` has reached it. The group makes such a block also if it is idle.
+      `on_time` should do a bounded amount of work: further blocks follow while `next_due` is not in the future.
+    - `end_of_block()` runs after the commands of each block. It and `on_time` have no caller. The node logs what they
+      raise and goes on, except for the exceptions that stop it in `apply` too; their changes stay.
     - `digests()` returns pairs of bytes, in any order: the name of each part of the state, and a digest of its content.
       After a divergence, the node uses them to name the parts that differ.
 

@@ -17,7 +17,9 @@ from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import excess
 from bftkit.errors import ApplicationError, Rejected
+from bftkit.execution.blocks import BlockHeader, current_block
 from bftkit.execution.context import CommandContext, executing, set_context
+from bftkit.execution.hooks import BlockHooks, BytesHooks, Hook
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.sessions import RESULT_OVERHEAD_BYTES
 from bftkit.state.rows import StateFailure
@@ -68,7 +70,8 @@ class FailedCall(msgspec.Struct, frozen=True):
     height: int
     """Height of the command, or of the state that a query has read."""
     index: int | None
-    """Place among the commands that were executed at this height, from 0; None for a query."""
+    """Place among the commands that were executed at this height, from 0; hooks and scheduled commands count from -1
+    downwards. None for a query."""
     error: BaseException
 
 
@@ -90,7 +93,7 @@ class CommandRunner:
     ) -> None:
         """`skip` holds height and index of commands that are not executed, and fail instead.
 
-        `report` is called for exceptions other than `Rejected`.
+        `report` is called for exceptions other than `Rejected`, and for all exceptions of hooks.
         """
         self._machine = machine
         self._apply: Callable[[bytes], Any] = machine.apply
@@ -99,15 +102,29 @@ class CommandRunner:
         self._report = report
         self._progress: tuple[int, list[Result]] | None = None
         """Height and results so far of the batch that is being executed."""
+        self._hooks: BlockHooks = getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
+        self.hooks_run: int = 0
+        """How many hooks and scheduled commands the last block has called."""
+        self.hook_failures: list[CommandFailure] = []
+        """What those of them have raised that failed."""
+        self._hook: int | None = None
+        """Index of the hook that is being executed."""
+
+    def next_due_ms(self) -> int | None:
+        """Return when the state machine wants its next block, or None; raises only errors of the database."""
+        try:
+            return self._hooks.next_due_ms()
+        except StateFailure as failure:
+            raise failure.error from None
 
     @property
     def running(self) -> tuple[int, int] | None:
         """Return height and index of the command that is being executed; any thread may call this."""
-        progress = self._progress
-        return None if progress is None else (progress[0], len(progress[1]))
+        progress, hook = self._progress, self._hook
+        return None if progress is None else (progress[0], len(progress[1]) if hook is None else hook)
 
     def run(self, batch: CommittedBatch) -> list[Result]:
-        """Execute the commands of a batch; return their results.
+        """Execute a block, with its hooks; return the results of its commands.
 
         Raise ApplicationError if this node must stop.
         """
@@ -116,24 +133,33 @@ class CommandRunner:
         for client, count in batch.clients or ((b"", len(batch.commands)),):
             runs.append((client, batch.commands[start : start + count], sys.maxsize))
             start += count
-        self.run_within(batch.height, batch.application_version, batch.limits, runs, results)
+        self.run_within(BlockHeader.of(batch), batch.application_version, batch.limits, runs, results)
         return results
 
     def run_within(
-        self, height: int, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]
+        self, header: BlockHeader, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]
     ) -> None:
         """Execute each run until it has used up its room, and append the results to an empty list; raises as `run`.
 
         `runs` is read one by one, so a generator finds the results of a run in the list before it yields the next.
         """
-        self._progress = height, results
+        self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
+        token = current_block.set((header, self._hooks.timers))
         try:
-            at_fixed_depth(partial(self._run, height, version, limits, runs), results)
+            at_fixed_depth(partial(self._run, header, version, limits, runs), results)
+        except StateFailure as failure:
+            raise failure.error from None
         finally:
             self._progress = None
+            current_block.reset(token)
 
-    def _run(self, height: int, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]) -> None:
+    def _run(
+        self, header: BlockHeader, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]
+    ) -> None:
+        height, hooks = header.height, self._hooks
         with executing(b"", version):
+            for hook in hooks.due(header.time_ms):
+                self._run_hook(hook, height, version, limits)
             for client, commands, room in runs:
                 # No `executing` for each client: that would cost as much as ten quick commands.
                 set_context(CommandContext(client, version, limits))
@@ -142,6 +168,24 @@ class CommandRunner:
                         self._run_each(commands, room, height, limits, results)
                     else:
                         self._run_portions(self._apply_batch, commands, room, height, limits, results)
+            for hook in hooks.at_end:
+                self._run_hook(hook, height, version, limits)
+
+    def _run_hook(self, hook: Hook, height: int, version: int, limits: Limits) -> None:
+        self.hooks_run += 1
+        index = -self.hooks_run
+        if (height, index) in self.skip:
+            self.hook_failures.append(SKIPPED)
+            return
+        set_context(CommandContext(hook.client, version, limits))
+        self._hook = index
+        try:
+            with localcontext(_DECIMALS):
+                hook.call()
+        except BaseException as error:
+            self.hook_failures.append(self._failure(error, height, index))
+        finally:
+            self._hook = None
 
     def _run_each(
         self, commands: Sequence[bytes], room: int, height: int, limits: Limits, results: list[Result]
@@ -214,7 +258,8 @@ class CommandRunner:
                 f"the state machine has raised {shown(error)} at command {place}. If every member stops there, set "
                 f'skip = "{place}" in the section [node] of every member\'s file, and start them again'
             ) from error
-        if isinstance(error, Exception) and not isinstance(error, Rejected):
+        # No client hears of a hook's refusal, so the log must.
+        if index < 0 or not isinstance(error, Rejected):
             self._report(FailedCall(height, index, error))
         return failure_of(error)
 

@@ -210,12 +210,14 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     # None, so that the root of a restored state does not depend on the limits in the genesis file of its new cluster.
     limits: Limits | None = None
     """The limits in force; None in the first epoch, whose genesis has them."""
+    names: tuple[str, ...] = ()
+    """Names of the replicas by index; empty in the first epoch, like `limits`."""
 
     @classmethod
     def at_start(cls, config: EpochConfig) -> Self:
         """Return the state at the start of an epoch."""
-        limits = config.limits if config.epoch else None
-        return cls(config.epoch, application_version=config.application_version, limits=limits)
+        limits, names = (config.limits, config.names()) if config.epoch else (None, ())
+        return cls(config.epoch, application_version=config.application_version, limits=limits, names=names)
 
 
 class ChangeStateMachine:

@@ -35,6 +35,8 @@ class Rows:
         """The first error of the database. The state must not be used after it."""
         self.key_changes: int = 0
         """Rises whenever `keys` may return something else than before."""
+        self.generation: int = 0
+        """Rises whenever another state takes the place of the present one."""
         self.clear()
 
     def fail(self, error: BftkitError) -> BftkitError:
@@ -52,6 +54,7 @@ class Rows:
         """Continue with another state, whose keys are in its database; all waiting changes are dropped."""
         with self.lock:
             self.key_changes += 1
+            self.generation += 1
             self.nodes: NodeStore = nodes
             self.trees: Trees = trees
             """The state at the last `flush`."""

@@ -39,17 +39,10 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     """The checkpoint that it is kept for; -1 for the newest state."""
     height: int
     trees: Trees
-    results: bytes
-    """Digest of the results of all commands that this replica has executed up to here."""
     last_number: int = 0
     """No node of it has a higher blob number."""
     replaced: int = 0
     """First blob of its list of replaced nodes; 0 for none."""
-
-    @property
-    def outcome(self) -> tuple[tuple[bytes, bytes], bytes]:
-        """Return what must be equal if the log is executed again."""
-        return self.trees.roots, self.results
 
 
 class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
@@ -106,7 +99,7 @@ class StateVersions:
     @classmethod
     def create(cls, nodes: NodeStore, trees: Trees, position: int, height: int) -> None:
         """Make a state that was loaded into a database its first version, durably."""
-        head = Version(-1, height, trees, b"", nodes.last_number)
+        head = Version(-1, height, trees, nodes.last_number)
         catalogue = _Catalogue(head, (replace(head, position=position),))
         nodes.database.commit({**nodes.new, _CATALOGUE: _sealed(_CATALOGUE, catalogue)}, nodes.replaced)
         nodes.database.sync()
@@ -135,7 +128,7 @@ class StateVersions:
         """Return the version of a checkpoint, or None if it is not kept."""
         return next((version for version in self.kept if version.position == position), None)
 
-    def commit(self, height: int, results: bytes, needed: Container[int], position: int | None = None) -> None:
+    def commit(self, height: int, needed: Container[int], position: int | None = None) -> None:
         """Commit the state at the last `Rows.flush`; with a position, keep it as the version of that checkpoint.
 
         Versions whose positions are not `needed` are released. After StorageFull nothing has changed.
@@ -146,7 +139,7 @@ class StateVersions:
             change.retire(nodes.replaced, old.head.last_number)
             change.release(needed)
             change.collect(max(FEWEST_DELETED, len(nodes.replaced)))
-            head = Version(-1, height, rows.trees, results, nodes.last_number)
+            head = Version(-1, height, rows.trees, nodes.last_number)
             if position is not None and all(version.position != position for version in change.kept):
                 # Versions are told apart by their last numbers, also if one has only lost nodes of the one before.
                 head = replace(head, last_number=head.last_number + 1)

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from hashlib import sha256
 from random import Random
 from typing import Any
@@ -10,15 +10,18 @@ from typing import Any
 import msgspec
 
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
-from bftkit.execution.context import current_context
+from bftkit.execution.context import command_context, current_context
+from bftkit.execution.hooks import Hook
 from bftkit.execution.state_machine import StateMachine, application_class, application_name
 from bftkit.execution.user_code import is_local
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
+from bftkit.typed.hooks import end_of_block_hooks
 from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
 from bftkit.typed.program import Program, describe_program
 from bftkit.typed.replicated import Replicated, StateField
 from bftkit.typed.samples import random_call
+from bftkit.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.typed.transaction import STATE, ObjectState, ReportLargeField
 from bftkit.typed.values import is_nested_too_deep
 
@@ -72,10 +75,12 @@ class Interface:
         self.procedures: dict[str, Procedure] = {procedure.name: procedure for procedure in procedures}
         """Commands and queries by name."""
         commands = [procedure for procedure in procedures if not procedure.is_query]
-        if not commands:
-            raise ConfigurationError(f"{owner.__name__} has no @command, so its state could never change")
+        self._public = [procedure for procedure in commands if not procedure.is_internal]
+        if not self._public:
+            raise ConfigurationError(f"{owner.__name__} has no @command for clients, so its state could never change")
         self.commands: _Calls = _Calls(self.name, commands, "command")
         self.queries: _Calls = _Calls(self.name, [each for each in procedures if each.is_query], "query")
+        self.hooks: list[Callable[[Any], None]] = list(end_of_block_hooks(owner))
         self.version: int = max(procedure.since for procedure in commands)
         self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
         """The function of the class that makes commands for tests, if it has one."""
@@ -101,7 +106,7 @@ class Interface:
         """Return an encoded call of a random command."""
         if self.own_commands is not None:
             return self.own_commands(random)
-        return random_call(random.choice(self.commands.procedures), random)
+        return random_call(random.choice(self._public), random)
 
     def make_query(self, random: Random) -> bytes:
         """Return an encoded call of a random query; empty if the class has none."""
@@ -142,6 +147,10 @@ class TypedMachine:
         self.rows: Rows = self._state.rows
         """The state. The executor adds its own rows, and the node moves all of them into its database."""
         self.__bftkit_rows__: Rows = self.rows
+        self.timers: Timers = Timers(self._state, self.interface.commands.decode)
+        self.at_end: list[Hook] = [Hook(partial(self._run_hook, hook)) for hook in self.interface.hooks]
+        self.__bftkit_hooks__: TypedMachine = self
+        self.next_due_ms: Callable[[], int | None] = self.timers.next_due_ms
         self._fill(initial.items())
 
     @property
@@ -160,7 +169,7 @@ class TypedMachine:
         context, version = current_context(), None
         if context is not None:
             version, self._state.limits = context.application_version, context.limits
-        if procedure is None or (version is not None and procedure.since > version):
+        if procedure is None or procedure.is_internal or (version is not None and procedure.since > version):
             # A program that does not know the command yet must give the same answer as one that does.
             raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
         return self._run(procedure, arguments)
@@ -171,6 +180,24 @@ class TypedMachine:
         if procedure is None:
             raise Rejected(self.interface.queries.problem)
         return self._run(procedure, arguments)
+
+    def due(self, time_ms: int) -> Iterable[Hook]:
+        """Return the scheduled commands that a block with this time runs, see `BlockHooks`."""
+        due_ms = self.next_due_ms()
+        if due_ms is None or due_ms > time_ms:
+            return ()
+        return (Hook(partial(self._run_scheduled, each.call), each.client) for each in self.timers.take_due(time_ms))
+
+    def _run_scheduled(self, call: bytes) -> None:
+        procedure, arguments = self.interface.commands.decode(call)
+        if procedure is None:
+            raise Rejected(self.interface.commands.problem)
+        self._state.limits = command_context().limits
+        self._run(procedure, arguments)
+
+    def _run_hook(self, hook: Callable[[Any], None]) -> None:
+        self._state.limits = command_context().limits
+        self._state.run(hook, self.application, may_write=True)
 
     def _run(self, procedure: Procedure, arguments: msgspec.Struct) -> bytes:
         state: ObjectState = self.application.__dict__[STATE]
@@ -184,7 +211,8 @@ class TypedMachine:
 
     def fields_in_use(self) -> list[str]:
         """Return the fields that hold data in the present state, also those that this program does not have."""
-        return [decode_key(key)[0] for key, _ in _all_rows(self.rows, FIELD_ROWS + LAST_KEY)]
+        names = (decode_key(key)[0] for key, _ in _all_rows(self.rows, FIELD_ROWS + LAST_KEY))
+        return [name for name in names if not name.startswith(LIBRARY_FIELDS)]
 
     # -- for tests and tools: the node uses `rows` ------------------------------------------------
 

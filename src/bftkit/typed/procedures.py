@@ -35,20 +35,21 @@ class _Mark(msgspec.Struct, frozen=True):
 
     kind: Literal["command", "query"]
     since: int
+    is_internal: bool = False
 
 
 @overload
 def command(method: F, /) -> F: ...
 @overload
-def command(*, since: int) -> Callable[[F], F]: ...
-def command(method: Callable[..., Any] | None = None, /, *, since: int = 1) -> Any:
+def command(*, since: int = 1, internal: bool = False) -> Callable[[F], F]: ...
+def command(method: Callable[..., Any] | None = None, /, *, since: int = 1, internal: bool = False) -> Any:
     """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
 
     It must be deterministic: no clock, no randomness, no I/O. If it raises, it has changed nothing, and its caller
     gets `Rejected` or `CommandFailed`. With `since=2` it exists from version 2 of the application on, see `bftkit
-    cluster upgrade`.
+    cluster upgrade`. With `internal=True` no client can call it: it is for `schedule`.
     """
-    mark = _Mark("command", since)
+    mark = _Mark("command", since, internal)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
@@ -112,6 +113,7 @@ class Procedure:
         self.name: str = method.__name__
         self.is_query: bool = mark.kind == "query"
         self.since: int = mark.since
+        self.is_internal: bool = mark.is_internal
         self._title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
             raise ConfigurationError(f"{self._title} must be an ordinary method: no `async def`, no `yield`")

@@ -5,7 +5,6 @@ from inspect import signature
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
-from unittest.mock import ANY
 
 import anyio
 import pytest
@@ -86,8 +85,8 @@ def _staying_ahead(original: Any) -> Any:
 
 
 def _forgetting_the_stable_state(original: Any) -> Any:
-    def commit(self: Any, height: int, results: bytes, needed: Any, position: int | None = None) -> None:
-        original(self, height, results, (in_database.FIRST,), position)
+    def commit(self: Any, height: int, needed: Any, position: int | None = None) -> None:
+        original(self, height, (in_database.FIRST,), position)
 
     return commit
 
@@ -240,8 +239,8 @@ MUTANTS = (
     Mutant(
         "state database: results are not compared",
         "A changed program that gives other results for the log does not start (decision 0066).",
-        "bftkit.state.versions:Version.outcome",
-        lambda original: property(lambda self: (self.trees.roots, ANY)),
+        "bftkit.execution.blocks:block_hash",
+        lambda original: lambda batch, results, failures: original(batch, [], failures),
         (
             _in_cluster(
                 test_program_file.test_a_body_with_other_results_stops_the_start,

@@ -22,6 +22,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, StorageError
+from bftkit.execution.blocks import LastBlock
 from bftkit.execution.executor import sessions_root_of
 from bftkit.execution.library_rows import LibraryRows
 from bftkit.execution.sessions import SessionTable
@@ -87,22 +88,22 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return "its size is impossible"
         return certification_problem(self.genesis, self.certificate, verify) if self.is_certified else None
 
-    def library_state(self, chunks: Iterable[bytes]) -> tuple[ChangeState, SessionTable]:
-        """Return pending reconfigurations and sessions from the first chunks; StorageError unless certified."""
+    def library_state(self, chunks: Iterable[bytes]) -> tuple[ChangeState, SessionTable, LastBlock]:
+        """Return the library's own state from the first chunks; raise StorageError unless it is certified."""
         sessions = SessionTable(self.first.config.limits)
         if self.is_typed:
             library = LibraryRows.from_stream(chunks, self.checkpoint)
             sessions.load_each(library.sessions.values())
-            return library.changes, sessions
+            return library.changes, sessions, library.last_block
         header, _ = open_image(chunks)
         try:
             sessions.load(header.sessions)
         except msgspec.DecodeError as error:
             raise StorageError(f"its client sessions cannot be decoded: {error}") from error
-        found = header.height, sessions_root_of(sessions, header.changes)
+        found = header.height, sessions_root_of(sessions, header.changes, header.last_block)
         if found != (self.checkpoint.height, self.checkpoint.sessions_root):
             raise StorageError("its height or its client sessions differ from the certified ones")
-        return header.changes, sessions
+        return header.changes, sessions, header.last_block
 
     def encode(self) -> bytes:
         """Return the beginning of the file, up to the state."""
@@ -137,7 +138,7 @@ class BackupFile:
         try:
             self.changes: ChangeState
             self.sessions: SessionTable
-            self.changes, self.sessions = self.manifest.library_state(self.chunks())
+            self.changes, self.sessions, self._last_block = self.manifest.library_state(self.chunks())
             if self.manifest.is_typed:
                 verify_stream(self.chunks(), self.manifest.checkpoint)
         except StorageError as error:
@@ -146,7 +147,7 @@ class BackupFile:
     def sessions_root_with(self, changes: ChangeState) -> bytes:
         """Return the sessions root that the state has with other pending reconfigurations."""
         if not self.manifest.is_typed:
-            return sessions_root_of(self.sessions, changes)
+            return sessions_root_of(self.sessions, changes, self._last_block)
         return (
             LibraryRows.from_stream(self.chunks(), self.manifest.checkpoint)._replace(changes=changes).sessions_root()
         )

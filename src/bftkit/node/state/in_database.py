@@ -155,7 +155,7 @@ class StateInDatabase:
         self, certificate: CheckpointCertificate, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:
         """Load a backup into a database, and make that the first snapshot."""
-        place = library_changes(certificate.checkpoint.height, self._executor.changes.state, {})
+        place = library_changes(certificate.checkpoint.height, self._executor.changes.state, {}, None)
         try:
             return self._replace(stream(), SnapshotManifest(certificate), place)
         except StateDamaged:
@@ -189,7 +189,6 @@ class StateInDatabase:
             elif versions.head.height > commits.height:
                 versions.return_to(logged[-1], versions.expected)
             executor.read_library(versions.head.trees)
-            executor.results = versions.head.results
             self._remove(DATABASES[1 - DATABASES.index(self._name)])
         if not self.must_replay_first:
             self._program.record()
@@ -234,7 +233,7 @@ class StateInDatabase:
             self._program.record()
         self._hit("application.before_commit")
         with self._rows.lock:
-            versions.commit(executor.height, executor.results, self._needed(versions), position)
+            versions.commit(executor.height, self._needed(versions), position)
         self._executed_at = None
         self._hit("application.after_commit")
 
@@ -252,7 +251,7 @@ class StateInDatabase:
         if self._executed_at is None:
             self._executed_at = self._clock.now_ms()
         for expected in self._versions.expected if self._versions is not None else ():
-            if expected.height == executor.height and expected.outcome != (executor.roots(), executor.results):
+            if expected.height == executor.height and expected.trees.roots != executor.roots():
                 raise self._rows.fail(self._program.other_results(executor.height))
         # A command that changes very many rows pays for them itself, and not the next one.
         if len(self._rows.changed) >= LARGE_BATCH_ROWS:
@@ -369,7 +368,7 @@ class StateInDatabase:
             self._name, self._stable, self._executed_at = name, checkpoint.position, None
             self._open(checkpoint)
         self._note_snapshots()
-        self._executor.results, self._durable = b"", checkpoint.position
+        self._durable = checkpoint.position
         self._remove(old)
         self._program.check_fields()
         return trees.head(self.snapshots.chunk_bytes)

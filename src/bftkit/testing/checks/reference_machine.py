@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from bftkit.core.batch import CommittedBatch
+from bftkit.execution.blocks import BlockHeader, after_block
 from bftkit.execution.executor import state_root_of
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.state_machine import StateMachine
@@ -32,7 +33,8 @@ class ReferenceMachine:
         self.raised: Counter[str] = Counter()
         """How many commands raised each type of exception."""
         self._heights = [0]
-        """0, and each height with commands, ascending."""
+        """0, and each height with commands or hooks, ascending."""
+        self._headers: dict[int, BlockHeader] = {}
         self._roots: list[bytes] = []
         """The state root after each height in `_heights`."""
 
@@ -51,13 +53,15 @@ class ReferenceMachine:
         self._note_root()
         results = self._runner.run(batch)
         self.raised.update(result.exception for result in results if isinstance(result, CommandFailure))
-        self._heights.append(batch.height)
+        self._headers[batch.height] = BlockHeader.of(batch)
+        if results or self._runner.hooks_run:
+            self._heights.append(batch.height)
         return results
 
     def root_at(self, height: int) -> bytes:
         """Return the state root after a height that a member has reached."""
         self._note_root()
-        # Heights without commands do not change the state, so the nearest earlier one has the same root.
+        # Heights without commands and hooks do not change the state, so the nearest earlier one has the same root.
         return self._roots[bisect_right(self._heights, height) - 1]
 
     def accepts(self, request: bytes, answer: bytes, height: int) -> bool:
@@ -69,7 +73,8 @@ class ReferenceMachine:
             return answer.startswith(expected) if hasattr(self._machine, "query") else answer == expected
         restored = self._make_machine()
         restored.restore(self._states[place])
-        return answer == expected + own_answer(restored, request[TAG_BYTES:], must_answer=self._must_answer)
+        with after_block(self._headers.get(height, BlockHeader())):
+            return answer == expected + own_answer(restored, request[TAG_BYTES:], must_answer=self._must_answer)
 
     def _note_root(self) -> None:
         """Store the root of the current state, if that has not been done."""

@@ -365,7 +365,8 @@ class Checkers:
             self._commands[batch.height] = commands
             self._results[batch.height] = outcome
             self.commands += len(commands)
-            self._raise_if(member, self._watch.executes(batch.height, batch.epoch))
+            if commands:
+                self._raise_if(member, self._watch.executes(batch.height, batch.epoch))
             for command in commands:
                 self._execute_once(command, batch.height)
             if len(set(commands)) != len(commands):

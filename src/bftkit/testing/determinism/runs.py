@@ -10,6 +10,7 @@ import random
 import sys
 import time
 from contextlib import suppress
+from hashlib import sha256
 from importlib import import_module
 from types import ModuleType
 from typing import IO, Any, Literal
@@ -17,6 +18,7 @@ from typing import IO, Any, Literal
 import msgspec
 
 from bftkit.core.batch import CommittedBatch
+from bftkit.execution.blocks import BlockHeader, after_block
 from bftkit.execution.executor import state_root_of
 from bftkit.execution.requests import Result
 from bftkit.execution.state_machine import StateMachine, supported_version
@@ -24,6 +26,7 @@ from bftkit.execution.user_code import CommandRunner
 from bftkit.typed.machine import TypedMachine, state_machine_of
 
 _LENGTH_BYTES = 4
+_FIRST_BLOCK_MS = 1_700_000_000_000
 
 Interruption = Literal["snapshot", "restore"]
 """Take a snapshot without using it, or restore it into a new object of the same class."""
@@ -84,11 +87,12 @@ def execute_run(run: ApplicationRun) -> Trace:
         trace.start = BatchResult(root=state_root_of(machine, run.height))
         for place, commands in enumerate(run.batches):
             height = run.height + place + 1
-            batch = CommittedBatch(0, height, list(commands), application_version=supported_version(machine))
+            batch = _block(height, commands, supported_version(machine))
             results = tuple(CommandRunner(machine).run(batch))
             machine = _interrupted(machine, run, run.interruptions.get(place), trace)
             if run.queries:
-                _query(machine, random.Random(height))
+                with after_block(BlockHeader.of(batch)):
+                    _query(machine, random.Random(height))
             trace.steps.append(BatchResult(results, state_root_of(machine, height)))
         trace.state = machine.snapshot()
         digests = getattr(machine, "digests", None)
@@ -102,6 +106,14 @@ def execute_run(run: ApplicationRun) -> Trace:
         else:
             trace.steps.append(failure)
     return trace
+
+
+def _block(height: int, commands: list[bytes], version: int) -> CommittedBatch:
+    """Return the block of a height, which is equal in all runs. Its time moves ever faster, so that timers fire."""
+    time_ms, parent = _FIRST_BLOCK_MS + 100 * height**3, sha256(b"%d" % height).digest()
+    return CommittedBatch(
+        0, height, list(commands), application_version=version, time_ms=time_ms, parent=parent, origin=f"n{height % 4}"
+    )
 
 
 def _make(application: str, trace: Trace) -> StateMachine:

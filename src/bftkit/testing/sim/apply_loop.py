@@ -118,5 +118,5 @@ class MemberObserver:
     def executed(self, batch: CommittedBatch, results: list[Result]) -> None:
         """Check the results of a batch."""
         self._context.checkers.applied(self._member, batch, results)
-        for watcher in self._context.watchers.executions:
+        for watcher in self._context.watchers.executions if results else ():
             watcher(self._member, batch, results)

@@ -1,0 +1,97 @@
+"""Blocks: each height is one, with an agreed time, and a hash that covers all blocks up to it (decision 0074)."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from typing import Any, Self
+
+import msgspec
+
+from bftkit.core.batch import CommittedBatch
+from bftkit.core.ids import canonical
+from bftkit.execution.requests import CommandFailure, Result
+
+UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+_LAST_MS = (datetime.max.replace(tzinfo=UTC) - UNIX_EPOCH) // _MILLISECOND
+
+
+class BlockHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """What is known of a block before its commands are executed. It is equal on all replicas."""
+
+    height: int = 0
+    """Number of the block, from 1 and through all epochs; 0 stands for the state before the first block."""
+    time_ms: int = 0
+    """The agreed time in milliseconds since 1970."""
+    parent: bytes = b""
+    """Hash of the block before, 32 bytes; the first block has the digest of the genesis."""
+    origin: str = ""
+    """Name of the member that made the block's batch."""
+
+    @property
+    def time(self) -> datetime:
+        """Return the agreed time, in UTC."""
+        return UNIX_EPOCH + min(self.time_ms, _LAST_MS) * _MILLISECOND
+
+    @classmethod
+    def of(cls, batch: CommittedBatch) -> Self:
+        """Return the header of the block that has these commands."""
+        return cls(batch.height, batch.time_ms, batch.parent, batch.origin)
+
+
+class LastBlock(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The newest block. It is part of the replicated state, so checkpoints certify its hash."""
+
+    header: BlockHeader = BlockHeader()
+    hash: bytes = b""
+
+
+def block_hash(batch: CommittedBatch, results: Sequence[Result], hook_failures: Sequence[CommandFailure]) -> bytes:
+    """Return the hash of an executed block: it covers its header, its clients' commands, and their results."""
+    # A hook that succeeds leaves no trace here, so a new program may add one that waits for its version.
+    body = sha256(canonical((batch.clients, batch.commands, results, hook_failures))).digest()
+    header = batch.height, batch.time_ms, batch.parent, batch.origin
+    return sha256(b"bftkit/block\x00" + canonical((*header, body))).digest()
+
+
+def milliseconds_of(moment: datetime) -> int:
+    """Return the first millisecond since 1970 that is not before a moment; raise TypeError without a time zone."""
+    if not isinstance(moment, datetime) or moment.utcoffset() is None:
+        raise TypeError("a time must be a datetime with a time zone, such as now() + timedelta(seconds=5)")
+    return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), _LAST_MS)
+
+
+current_block: ContextVar[tuple[BlockHeader, Any] | None] = ContextVar("bftkit_block", default=None)
+"""The block that is executed or read, and the timers of the application if it is typed."""
+
+
+@contextmanager
+def after_block(header: BlockHeader) -> Iterator[None]:
+    """Let the queries that run inside see a block as the last one."""
+    token = current_block.set((header, None))
+    try:
+        yield
+    finally:
+        current_block.reset(token)
+
+
+def block() -> BlockHeader:
+    """Return height, time, parent and origin of the block that is executed; in a query, those of the last block.
+
+    Raises RuntimeError in code that no node has called.
+    """
+    current = current_block.get()
+    if current is None:
+        raise RuntimeError("there is no block: only code that a node calls has one, so test it in Cluster.in_memory")
+    return current[0]
+
+
+def now() -> datetime:
+    """Return the agreed time of the block, in UTC; in a query, that of the last block.
+
+    It is equal on all replicas and in every replay, and never goes back. It is never ahead of the good clocks of the
+    members, but may be behind them: see `docs/explanation/agreed-time.md`. Raises RuntimeError as `block` does.
+    """
+    return block().time

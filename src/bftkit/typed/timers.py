@@ -1,0 +1,126 @@
+"""Scheduled commands of a typed application. They are rows of its state, so they commit and travel with it."""
+
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from typing import Any, Concatenate, ParamSpec
+
+import msgspec
+
+from bftkit.execution.blocks import current_block, milliseconds_of
+from bftkit.execution.context import command_context
+from bftkit.typed.keys import KeyCodec, field_key
+from bftkit.typed.procedures import Procedure, procedure_of
+from bftkit.typed.table import Table
+from bftkit.typed.transaction import ObjectState
+from bftkit.typed.values import ValueCodec
+
+P = ParamSpec("P")
+
+TIMERS_PER_BLOCK = 100
+"""Most scheduled commands that one block runs. Further blocks follow while more are due."""
+
+LIBRARY_FIELDS = "bftkit."
+"""Beginning of the names of the library's fields among those of an application; no attribute can have it."""
+
+
+class Timer(msgspec.Struct, frozen=True, array_like=True):
+    """One scheduled command."""
+
+    due_ms: int
+    client: bytes | None
+    """The caller of the command that has scheduled it; None if a hook did."""
+    call: bytes
+
+
+_TIMERS, _QUEUE, _COUNT = (LIBRARY_FIELDS + name for name in ("timers", "timers_by_time", "timers_made"))
+_NUMBER = ValueCodec(int, _COUNT)
+_BY_NUMBER = _TIMERS, KeyCodec(_TIMERS, int, _TIMERS), ValueCodec(Timer, _TIMERS)
+_BY_TIME = _QUEUE, KeyCodec(_QUEUE, tuple[int, int], _QUEUE), _NUMBER
+_ZERO = _NUMBER.encode(0)
+
+
+class Timers:
+    """The scheduled commands in one state, in the order of their times, and then of their numbers."""
+
+    def __init__(self, state: ObjectState, find: Callable[[bytes], tuple[Procedure | None, Any]]) -> None:
+        """`find` returns the application's command for an encoded call, and its arguments."""
+        self._state = state
+        self._find = find
+        self._by_number: Table[int, Timer] = Table(state, *_BY_NUMBER)
+        self._by_time: Table[tuple[int, int], int] = Table(state, *_BY_TIME)
+        self._next_due_ms: int | None = None
+        self._looked_at: int | None = None
+        """`Rows.generation` for which `_next_due_ms` holds; None after a change of the timers."""
+
+    def next_due_ms(self) -> int | None:
+        """Return the time of the first timer, or None. Call it between transactions."""
+        generation = self._state.rows.generation
+        if self._looked_at != generation:
+            first = self._state.run(self._first, may_write=False)
+            self._next_due_ms, self._looked_at = None if first is None else first[0], generation
+        return self._next_due_ms
+
+    def _first(self) -> tuple[int, int] | None:
+        return next(self._by_time.keys(limit=1), None) if self._by_time else None
+
+    def take_due(self, time_ms: int) -> Iterator[Timer]:
+        """Yield the timers of a block. Each is removed in a transaction of its own, so one that fails is gone too."""
+        for _ in range(TIMERS_PER_BLOCK):
+            due_ms = self.next_due_ms()
+            if due_ms is None or due_ms > time_ms:
+                return
+            yield self._state.run(self._take_first, may_write=True)
+
+    def _take_first(self) -> Timer:
+        _, number = next(self._by_time.keys(limit=1))
+        timer = self._by_number[number]
+        self.remove(number)
+        return timer
+
+    def add(self, due_ms: int, procedure: Procedure, call: bytes) -> int:
+        """Store a timer in the running transaction, and return its number; raises as `schedule`."""
+        context, known = command_context(), self._find(call)[0]
+        if procedure.is_query or known is None or known.since > context.application_version:
+            raise TypeError(f"{procedure.name} is no command of the application in the version that is in force")
+        number: int = self._state.load(field_key(_COUNT), _NUMBER, _ZERO) + 1
+        self._looked_at = None
+        # The largest row first: a command may catch the error of a limit, and must not keep half a timer then.
+        self._by_number[number] = Timer(due_ms, context.client, call)
+        self._by_time[due_ms, number] = 0
+        self._state.store(field_key(_COUNT), _NUMBER, number, _ZERO)
+        return number
+
+    def remove(self, number: int) -> bool:
+        """Delete a timer in the running transaction; return whether it was waiting."""
+        timer = self._by_number.get(number)
+        if timer is not None:
+            self._looked_at = None
+            del self._by_number[number], self._by_time[timer.due_ms, number]
+        return timer is not None
+
+
+def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> int:
+    """Run a command of the application once, when `now()` has reached `when`; return a number for `unschedule`.
+
+    Call it in a command or a hook: ``schedule(now() + timedelta(days=1), Shop.remind, order)``. The command also runs
+    in an idle cluster and after a restart, before the clients' commands of its block, and with the same `caller()` as
+    the code that scheduled it. If it raises, it has changed nothing and is not tried again; the nodes log the error.
+
+    Raises:
+        TypeError: `when` has no time zone, `method` is no command of the application, or the arguments do not fit.
+        RuntimeError: no command or hook of a typed class is being executed.
+    """
+    procedure = procedure_of(method)
+    return _current_timers().add(milliseconds_of(when), procedure, procedure.encode(args, kwargs))
+
+
+def unschedule(number: int) -> bool:
+    """Cancel a scheduled command; return False if it has run or was cancelled. Raises RuntimeError as `schedule`."""
+    return _current_timers().remove(number)
+
+
+def _current_timers() -> Timers:
+    current = current_block.get()
+    if current is None or not isinstance(current[1], Timers):
+        raise RuntimeError("only the commands and hooks of a typed class that a node runs can schedule commands")
+    return current[1]
