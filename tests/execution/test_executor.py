@@ -145,10 +145,10 @@ def test_a_batch_with_one_invalid_signature_has_no_effect(forge, place):
     session = runner.session()
     requests = [envelope(session, 1, [b"a"]), open_session(nonce=b"z" * 16)]
     requests.insert(place, forge(session))
-    before = runner.executor.roots()
+    before = runner.executor.sessions.root()
     assert runner.run(*requests) == []
     assert runner.application.commands == []
-    assert runner.executor.roots() == before
+    assert runner.executor.sessions.root() == before
     assert runner.executor.invalid_height == 2
     # The client may send the same commands again, through another member.
     (answer,) = runner.run(envelope(session, 1, [b"a"]))

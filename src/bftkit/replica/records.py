@@ -81,9 +81,18 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 def split_body(payload: bytes) -> tuple[bytes, memoryview]:
     """Split a stored batch body into header and blob. Raise ValueError if the payload is too short."""
-    end = 1  # the header is a msgpack array of seven scalars, behind one byte for its length
-    for _ in range(7):
-        end = _skip_scalar(payload, end)
+    end, left = 0, 1  # the header is one msgpack array, of scalars and further arrays
+    while left:
+        head = payload[end : end + 3]
+        if head and 0x90 <= head[0] <= 0x9F:  # fixarray
+            end, left = end + 1, left + (head[0] & 0x0F)
+        elif head.startswith(b"\xdc"):  # array 16
+            end, left = end + 3, left + int.from_bytes(head[1:])
+        elif end:
+            end = _skip_scalar(payload, end)
+        else:
+            raise ValueError("a stored body does not start with a header")
+        left -= 1
     return payload[:end], memoryview(payload)[end:]
 
 

@@ -1,0 +1,132 @@
+"""Scheduled commands run once, in order, and not before their time."""
+
+from datetime import datetime, timedelta
+
+import pytest
+
+from bftkit import Replicated, command, now, query, schedule
+from bftkit.errors import ApplicationError
+from bftkit.execution.blocks import UNIX_EPOCH
+from bftkit.execution.requests import CommandFailure
+from bftkit.testing import simulate
+from bftkit.typed.timers import TIMERS_PER_BLOCK
+from tests.replica.parts import CLIENT
+from tests.typed.agenda import Agenda, Chain
+
+
+def test_a_timer_runs_once_when_its_time_has_come_and_keeps_its_caller():
+    chain = Chain()
+    chain.call(Agenda.remind, "tea", 500, at=1_000)
+    assert chain.executor.next_due_ms == 1_500
+    chain.block(at=1_499)
+    assert chain.call(Agenda.texts) == []
+    chain.block(at=1_500)
+    chain.block(at=9_000)
+    assert list(chain.application.rung.values()) == [("tea", UNIX_EPOCH + timedelta(seconds=1.5), CLIENT.public_key)]
+    assert chain.executor.next_due_ms is None
+
+
+def test_timers_run_by_time_then_as_scheduled_and_before_the_commands_of_their_block():
+    chain = Chain()
+    for text, ms in [("c", 20), ("a", 10), ("d", 20), ("b", 10)]:
+        chain.call(Agenda.remind, text, ms)
+    assert chain.call(Agenda.count, at=20) == 4
+    assert chain.call(Agenda.texts) == ["a", "b", "c", "d"]
+
+
+def test_a_cancelled_timer_never_runs():
+    chain = Chain()
+    first, second = (chain.call(Agenda.remind, text, ms) for text, ms in [("first", 10), ("second", 20)])
+    assert [chain.call(Agenda.forget, first), chain.call(Agenda.forget, first)] == [True, False]
+    assert chain.executor.next_due_ms == 20
+    assert chain.call(Agenda.forget, second, at=20) is False
+    assert chain.call(Agenda.texts) == ["second"]
+    assert chain.call(Agenda.remind, "third", 10) not in (first, second)
+
+
+def test_a_command_that_raises_has_scheduled_nothing():
+    chain = Chain()
+    assert chain.call(Agenda.remind, "tea", 10, True) == CommandFailure("", "refused")
+    assert chain.executor.next_due_ms is None
+
+
+def test_a_timer_that_raises_changes_nothing_is_logged_and_is_not_tried_again():
+    chain = Chain()
+    for text in ("refuse", "tea"):
+        chain.call(Agenda.remind, text, 10)
+    chain.block(at=10)
+    chain.block(at=20)
+    assert chain.call(Agenda.texts) == ["tea"]
+    assert [(failed.height, failed.index) for failed in chain.failed] == [(4, -1)]
+
+
+def test_a_timer_that_stops_every_member_can_be_skipped():
+    stopped, skipping = Chain(), Chain(skip=frozenset({(4, -2)}))
+    for chain in (stopped, skipping):
+        chain.call(Agenda.remind, "tea", 10)
+        chain.call(Agenda.remind, "memory", 10)
+    with pytest.raises(ApplicationError, match='skip = "4/-2"'):
+        stopped.block(at=10)
+    skipping.block(at=10)
+    assert (skipping.call(Agenda.texts), skipping.executor.next_due_ms) == (["tea"], None)
+
+
+def test_a_block_runs_a_bounded_number_of_timers_and_asks_for_another():
+    chain = Chain()
+    chain.call(Agenda.remind_often, TIMERS_PER_BLOCK + 5)
+    chain.block(at=1_000)
+    assert (len(chain.application.rung), chain.executor.next_due_ms) == (TIMERS_PER_BLOCK, 1_000)
+    chain.block()
+    assert chain.call(Agenda.texts) == [str(number) for number in range(TIMERS_PER_BLOCK + 5)]
+
+
+def test_timers_travel_with_a_snapshot():
+    chain, restored = Chain(), Chain()
+    chain.call(Agenda.remind, "tea", 500, at=1_000)
+    assert restored.executor.next_due_ms is None
+    restored.executor.restore(chain.executor.snapshot())
+    for each in (chain, restored):
+        each.block(at=2_000)
+    assert restored.call(Agenda.texts) == ["tea"]
+    assert restored.executor.roots() == chain.executor.roots()
+
+
+def test_no_client_can_call_an_internal_command():
+    chain = Chain()
+    assert "no such command" in chain.call(Agenda.ring, "tea").reason
+    assert chain.call(Agenda.texts) == []
+
+
+class Careless(Replicated):
+    @command
+    def try_it(self, case: str) -> None:
+        cases = {
+            "no time zone": lambda: schedule(datetime.fromisoformat("2030-01-01"), Careless.try_it, ""),
+            "a query": lambda: schedule(now(), Careless.peek),
+            "of another class": lambda: schedule(now(), Agenda.ring, ""),
+            "of a later version": lambda: schedule(now(), Careless.later),
+        }
+        cases[case]()
+
+    @command(since=2)
+    def later(self) -> None: ...
+
+    @query
+    def peek(self) -> int:
+        return schedule(now(), Careless.try_it, "")
+
+
+@pytest.mark.parametrize("case", ["no time zone", "a query", "of another class", "of a later version"])
+def test_what_cannot_be_scheduled_fails_the_command(case):
+    chain = Chain(Careless())
+    assert (chain.call(Careless.try_it, case), chain.executor.next_due_ms) == (CommandFailure("TypeError"), None)
+
+
+def test_a_query_cannot_schedule():
+    assert Chain(Careless()).call(Careless.peek) == CommandFailure("RuntimeError")
+
+
+@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+def test_members_agree_on_timers_and_hooks_under_faults(engine):
+    for seed in range(2):
+        assert simulate(Agenda, seed=seed, engine=engine).violations == ()
