@@ -58,7 +58,7 @@ def block_hash(batch: CommittedBatch, results: Sequence[Result], hook_failures: 
 
 def milliseconds_of(moment: datetime) -> int:
     """Return the first millisecond since 1970 that is not before a moment; raise TypeError without a time zone."""
-    if not isinstance(moment, datetime) or moment.utcoffset() is None:
+    if getattr(moment, "tzinfo", None) is None:
         raise TypeError("a time must be a datetime with a time zone, such as now() + timedelta(seconds=5)")
     return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), _LAST_MS)
 
