@@ -93,7 +93,7 @@ def test_timers_travel_with_a_snapshot():
 
 def test_no_client_can_call_an_internal_command():
     chain = Chain()
-    assert "no such command" in chain.call(Agenda.ring, "tea").reason
+    assert "no such command" in str(chain.call(Agenda.ring, "tea"))
     assert chain.call(Agenda.texts) == []
 
 
