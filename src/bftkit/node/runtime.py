@@ -224,7 +224,8 @@ class NodeRuntime:
             AwaitTime: lambda output: self.changes.time_of_day.wait_for(output.time_ms),
             EnterEpoch: self._on_epoch,
         }
-        self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local)
+        fields = () if (typed := typed_machine_in(self._application)) is None else typed.interface.fields
+        self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local, fields)
         self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view, self.metrics)
         if settings.epoch:

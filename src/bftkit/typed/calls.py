@@ -70,7 +70,7 @@ class RowProofs(ABC):
 
         Raises:
             TypeError: `table` is no table of a class, or the key has another type; nothing was sent.
-            Rejected: the application of the cluster is not typed.
+            Rejected: the application is not typed, or has the table in a part: write `App.bank.accounts` then.
             NotReady: there was no proof within `timeout` seconds.
         """
         field = table_field(table)

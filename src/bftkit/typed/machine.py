@@ -1,6 +1,5 @@
 """The state machine of a typed application: what the node, the simulator and the tools call in its place."""
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, cached_property
 from hashlib import sha256
@@ -17,7 +16,7 @@ from bftkit.state.rows import LAST_KEY, Rows, StateFailure
 from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
 from bftkit.typed.program import Program, describe_program
-from bftkit.typed.replicated import Replicated, StateField
+from bftkit.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.typed.samples import random_call
 from bftkit.typed.transaction import STATE, ObjectState, ReportLargeField
 from bftkit.typed.values import is_nested_too_deep
@@ -58,17 +57,20 @@ class _Calls:
 
 
 class Interface:
-    """The fields of a typed class, and what clients can call."""
+    """The fields of a typed class and of its parts, and what clients can call."""
 
     def __init__(self, owner: type) -> None:
         """Raise ConfigurationError, with one clear sentence, if the class cannot be replicated."""
-        self._owner = owner
         self.name: str = application_name(owner)
-        attributes = (inspect.getattr_static(owner, name, None) for name in dir(owner))
-        self.fields: dict[str, StateField] = {each.name: each for each in attributes if isinstance(each, StateField)}
+        self.parts: list[Part] = list(Part(owner).walk())
+        """The class itself, and then its parts."""
+        fields = (field for part in self.parts for field in part.fields.values())
+        self.fields: dict[str, StateField] = {field.name: field for field in fields if field.part is None}
         for field in self.fields.values():
             _ = field.values, field.default  # they raise what is wrong with it
-        procedures = list(procedures_of(owner))
+        self.part_of: dict[Procedure, Part] = _place_procedures(self.parts)
+        """The part on whose object each command and query runs."""
+        procedures = list(self.part_of)
         self.procedures: dict[str, Procedure] = {procedure.name: procedure for procedure in procedures}
         """Commands and queries by name."""
         commands = [procedure for procedure in procedures if not procedure.is_query]
@@ -84,7 +86,7 @@ class Interface:
     @cached_property
     def program(self) -> Program:
         """Return the description that a node compares with the program that has written its disk."""
-        return describe_program(self._owner, self.fields.values(), self.commands.procedures)
+        return describe_program([part.owner for part in self.parts], self.fields.values(), self.commands.procedures)
 
     def table(self, name: str) -> StateField:
         """Return a table by name; raise Rejected, with the tables that there are, if there is none."""
@@ -101,13 +103,37 @@ class Interface:
         """Return an encoded call of a random command."""
         if self.own_commands is not None:
             return self.own_commands(random)
-        return random_call(random.choice(self.commands.procedures), random)
+        return self._sample(random.choice(self.commands.procedures), "command", random)
 
     def make_query(self, random: Random) -> bytes:
         """Return an encoded call of a random query; empty if the class has none."""
         if self.own_queries is not None:
             return self.own_queries(random)
-        return random_call(random.choice(self.queries.procedures), random) if self.queries.procedures else b""
+        return self._sample(random.choice(self.queries.procedures), "query", random) if self.queries.procedures else b""
+
+    def _sample(self, procedure: Procedure, kind: str, random: Random) -> bytes:
+        """Return a random call of a procedure, unless a part around it makes its own calls."""
+        for owner in self.part_of[procedure].classes[1:]:
+            if (sampler := sampler_of(owner, kind)) is not None:
+                return sampler(random)
+        return random_call(procedure, random)
+
+
+def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
+    """Return the part of each procedure; raise ConfigurationError if two have one name, which is all a call holds."""
+    placed: dict[Procedure, Part] = {}
+    by_name: dict[str, Part] = {}
+    for part in parts:
+        for procedure in procedures_of(part.owner):
+            first = by_name.setdefault(procedure.name, part)
+            if first is not part:
+                application, name = parts[0].owner.__name__, procedure.name
+                raise ConfigurationError(
+                    f"{application}.{first.prefix}{name} and {application}.{part.prefix}{name} have one name, so a "
+                    "call could mean either: rename one, and use each class as a part only once"
+                )
+            placed[procedure] = part
+    return placed
 
 
 @cache
@@ -124,6 +150,10 @@ class TypedMachine:
 
     def __init__(self, application: Replicated) -> None:
         """Begin with the rows that the object had before its first machine; raises as `interface_of`."""
+        if PART in application.__dict__:
+            raise ConfigurationError(
+                f"this {type(application).__name__} is a part: give the node the whole application"
+            )
         self.application = application
         self.interface: Interface = interface_of(application_class(application))
         self.__bftkit_name__: str = self.interface.name
@@ -139,6 +169,7 @@ class TypedMachine:
         self._state: ObjectState = ObjectState()
         application.__dict__[STATE] = self._state
         self._state.initial = initial
+        self._objects = {procedure: part.of(application) for procedure, part in self.interface.part_of.items()}
         self.rows: Rows = self._state.rows
         """The state. The executor adds its own rows, and the node moves all of them into its database."""
         self.__bftkit_rows__: Rows = self.rows
@@ -176,7 +207,8 @@ class TypedMachine:
         state: ObjectState = self.application.__dict__[STATE]
         if state is not self._state:
             raise StateFailure(ApplicationError("another node has got the same object: each needs one of its own"))
-        return state.run(procedure.execute, self.application, arguments, state.limits, may_write=not procedure.is_query)
+        target = self._objects[procedure]
+        return state.run(procedure.execute, target, arguments, state.limits, may_write=not procedure.is_query)
 
     def describe_commands(self, version: int) -> list[Any]:
         """Return what members compare when they connect: the commands that exist in a version, with their arguments."""

@@ -45,12 +45,12 @@ class Program(msgspec.Struct, frozen=True):
         return max(command.since for command in self.commands.values())
 
 
-def describe_program(owner: type, fields: Iterable[StateField], commands: Iterable[Procedure]) -> Program:
-    """Return the description of a class with these fields and commands."""
+def describe_program(classes: Iterable[type], fields: Iterable[StateField], commands: Iterable[Procedure]) -> Program:
+    """Return the description of an application with these classes, fields and commands."""
     program = Program(
         {field.name: _describe_field(field) for field in fields},
         {command.name: _describe_command(command) for command in commands},
-        _code_digest(owner),
+        _code_digest(classes),
     )
     # As it will come back from the disk: with lists for tuples.
     return msgspec.msgpack.decode(msgspec.msgpack.encode(program), type=Program)
@@ -163,9 +163,9 @@ def _change(old: Described, new: Described) -> str:
     return f"was `{old.text}`, and is `{new.text}`"
 
 
-def _code_digest(owner: type) -> bytes:
+def _code_digest(classes: Iterable[type]) -> bytes:
     digest = sha256()
-    for base in owner.__mro__:
+    for base in (base for owner in classes for base in owner.__mro__):
         if base in (Replicated, object):
             continue
         # The file has the constants and the helpers beside the class; a class from a notebook has no file.

@@ -7,7 +7,7 @@ queries and fields. `bftkit.typed.machine` turns an object of such a class into 
 import inspect
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cached_property
 from threading import get_ident
 from types import NoneType
@@ -23,6 +23,9 @@ from bftkit.typed.values import ValueCodec, type_hints
 
 _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
 """Types of values that are meant to be fields."""
+
+PART = "__bftkit_part__"
+"""Attribute of an object that is a field of another one: its `Part`."""
 
 _CLASS_VARIABLE = re.compile(r"(ForwardRef\(')?(\w+\.)?ClassVar\b")
 
@@ -54,6 +57,9 @@ class Replicated:
     A `Table` holds what grows. Any other field is one row with a default, which costs its size when a command touches
     it. Values are stored, not shared, and must fit their annotations. A command that raises has changed nothing, and a
     query cannot change anything. The same holds where a test calls the methods of an object directly.
+
+    A field whose type is another such class, ``locks: Locks``, is a *part*. Its rows lie under that field, and its
+    commands and queries are the application's too, so their names must differ from all others.
 
     ``class Bank(Replicated, name="bank")`` declares the name by which the cluster and its backups know the application.
     Subclasses inherit it. Without it, that is the name of the class.
@@ -93,7 +99,10 @@ class Replicated:
             setattr(self, name, value)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if not hasattr(getattr(type(self), name, None), "__set__"):
+        field = getattr(type(self), name, None)
+        if not hasattr(field, "__set__"):
+            if isinstance(field, _PartOfClass):
+                raise TypeError(f"{type(self).__name__}.{name} is a part: set its fields one by one")
             raise AttributeError(f"{type(self).__name__} has no field {name}: only annotated fields are replicated")
         super().__setattr__(name, value)
 
@@ -113,13 +122,20 @@ class StateField:
     Its type is looked at on first use. All attributes but `name` then raise ConfigurationError if it is not usable.
     """
 
-    def __init__(self, owner: type, name: str, default: Any) -> None:
-        self.name = name
+    def __init__(self, owner: type, attribute: str, default: Any, within: "Part | None" = None) -> None:
+        self.name: str = attribute if within is None else within.prefix + attribute
+        """The name of its rows: "accounts", or "bank.accounts" in a part."""
+        self._attribute = attribute
         self._owner = owner
-        self._title = f"{owner.__name__}.{name}"
+        self._title = f"{owner.__name__}.{attribute}"
         self._default = default
-        self.row: bytes = field_key(name)
+        self._within = within
+        self.row: bytes = field_key(self.name)
         """Key of its own row."""
+
+    def placed(self, within: "Part") -> "StateField":
+        """Return this field with the rows that it has in a part."""
+        return StateField(self._owner, self._attribute, self._default, within)
 
     @cached_property
     def annotation(self) -> Any:
@@ -127,7 +143,23 @@ class StateField:
         # Without methods and fields, so that a command named `list` does not hide that type.
         members = (member for base in reversed(self._owner.__mro__) for member in vars(base).items())
         names = {name: value for name, value in members if not hasattr(type(value), "__get__")}
-        return type_hints(self._owner, self._owner.__name__, names)[self.name]
+        return type_hints(self._owner, self._owner.__name__, names)[self._attribute]
+
+    @cached_property
+    def part(self) -> "Part | None":
+        """Return the part that this field is; None if it holds rows itself."""
+        kind = self.annotation
+        if not (isinstance(kind, type) and Replicated in kind.__mro__):
+            return None
+        outer = (self._owner,) if self._within is None else self._within.classes
+        if kind in outer:
+            raise ConfigurationError(f"{self._title} makes {kind.__name__} a part of itself")
+        advice = "set its fields in the `__init__` of the application"
+        if self._default is not MISSING:
+            raise ConfigurationError(f"{self._title} is a part, which takes no default: {advice}")
+        if inspect.getattr_static(kind, "__init__") is not Replicated.__init__:
+            raise ConfigurationError(f"{self._title} is a part, so {kind.__name__}.__init__ would never run: {advice}")
+        return Part(kind, f"{self.name}.", outer)
 
     @cached_property
     def keys(self) -> KeyCodec | None:
@@ -172,20 +204,26 @@ class StateField:
 
     def __get__(self, application: Replicated | None, owner: type | None = None) -> Any:
         if application is None:
-            return self
-        state: ObjectState = application.__dict__[STATE]
-        if self.keys is not None:
-            return Table(state, self.name, self.keys, self.values)
+            return self if self.part is None else _PartOfClass(self.part)
+        own = application.__dict__
+        state: ObjectState = own[STATE]
+        field: StateField = own[PART].fields[self._attribute] if PART in own else self
+        if field.keys is not None:
+            return Table(state, field.name, field.keys, field.values)
+        if field.part is not None:
+            return field.part.of(application)
         if state.thread != get_ident():
             return state.run_outside(self.__get__, application)
-        return state.load(self.row, self.values, self.default)
+        return state.load(field.row, field.values, field.default)
 
     def __set__(self, application: Replicated, value: Any) -> None:
-        state: ObjectState = application.__dict__[STATE]
+        own = application.__dict__
+        state: ObjectState = own[STATE]
+        field: StateField = own[PART].fields[self._attribute] if PART in own else self
         if state.thread != get_ident():
             state.run_outside(self.__set__, application, value)
-        elif self.keys is None:
-            state.store(self.row, self.values, value, self.default)
+        elif field.keys is None:
+            state.store(field.row, field.values, value, field.default)
         elif isinstance(value, Mapping):
             rows, table = list(value.items()), self.__get__(application)
             table.clear()
@@ -195,3 +233,50 @@ class StateField:
 
     def __repr__(self) -> str:
         return f"<field {self._title}>"
+
+
+class Part:
+    """A typed class at its place in an application: as one of its fields, or as the application itself."""
+
+    def __init__(self, owner: type, prefix: str = "", outer: tuple[type, ...] = ()) -> None:
+        self.owner = owner
+        self.prefix = prefix
+        """Begins the names of its fields: "locks.", or nothing for the application itself."""
+        self.classes: tuple[type, ...] = (*outer, owner)
+        """The classes from the application down to this one."""
+        attributes = ((name, inspect.getattr_static(owner, name, None)) for name in dir(owner))
+        self.fields: dict[str, StateField] = {
+            name: each.placed(self) if prefix else each for name, each in attributes if isinstance(each, StateField)
+        }
+        """Its fields by attribute, also those that are parts."""
+
+    def walk(self) -> Iterator["Part"]:
+        """Yield this part and then all within it, by the names of their fields; raises as `StateField`."""
+        yield self
+        for field in self.fields.values():
+            if field.part is not None:
+                yield from field.part.walk()
+
+    def of(self, application: Replicated) -> Replicated:
+        """Return the object of this part, which shares the rows and the transaction of an application."""
+        if not self.prefix:
+            return application
+        part: Replicated = object.__new__(self.owner)
+        part.__dict__.update({STATE: application.__dict__[STATE], PART: self})
+        return part
+
+
+class _PartOfClass:
+    """What `App.locks` is. It has no names of its own, so that `App.locks.leases` can be any field of the part."""
+
+    def __init__(self, part: Part) -> None:
+        self.__part = part
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        field = self.__part.fields.get(name)
+        return getattr(self.__part.owner, name) if field is None else field.__get__(None)
+
+    def __repr__(self) -> str:
+        return f"<part {self.__part.prefix[:-1]}>"

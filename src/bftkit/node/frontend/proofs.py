@@ -1,5 +1,6 @@
 """Proofs for light clients, which hold neither log nor state: of one batch and its height, or of one row."""
 
+from collections.abc import Iterable
 from contextlib import suppress
 
 import anyio
@@ -34,7 +35,17 @@ POLL_S = 0.02
 class Prover:
     """Proves what one node has in its log and in its state."""
 
-    def __init__(self, replica: Replica, payloads: BodyCache, apply_loop: ApplyLoop, local: LocalClient) -> None:
+    def __init__(
+        self, replica: Replica, payloads: BodyCache, apply_loop: ApplyLoop, local: LocalClient, fields: Iterable[str]
+    ) -> None:
+        """Prepare; `fields` are the names of the application's fields, with those of its parts."""
+        names = list(fields)
+        self._in_parts = {
+            name.split(".", depth)[-1].encode(): name for name in names for depth in range(1, name.count(".") + 1)
+        }
+        """Fields of parts, by the shorter names that their own classes give them."""
+        for name in names:
+            self._in_parts.pop(name.encode(), None)
         self._replica = replica
         self._payloads = payloads
         self._apply_loop = apply_loop
@@ -70,12 +81,15 @@ class Prover:
     async def prove_row(self, request: ProveRow) -> RowAnswer:
         """Return the proof of a row at the stable checkpoint.
 
-        Raises NotReady if that is older than the request allows, and Rejected if the application is not typed or the
-        proof is too large to be sent.
+        Raises NotReady if that is older than the request allows, and Rejected if the application is not typed, the
+        table is named without its part, or the proof is too large to be sent.
         """
         state, stable, height = self._apply_loop.state, self._replica.checkpoints.stable, request.height
         if not isinstance(state, StateInDatabase):
             raise Rejected("the application of this cluster is no typed class, so it has no rows")
+        # The proof would be valid, and show for every key that it has no row.
+        if name := self._in_parts.get(request.row.partition(b"\x00")[0]):
+            raise Rejected(f"this table lies in a part of the application: name it from there, as in `App.{name}`")
         if stable.checkpoint.height < height or not stable.position:
             if height <= self._replica.commits.height:
                 self._wanted_height = max(self._wanted_height, height)
