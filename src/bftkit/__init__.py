@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from bftkit.observability.node_status import NodeStatus
     from bftkit.plugins import hookimpl, installed_engines, load_engine, load_engines
     from bftkit.state.database import Database
-    from bftkit.storage.interface import AppendFile, Lock, Storage
+    from bftkit.storage.interface import AppendFile, FileLock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
     from bftkit.typed.procedures import command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
@@ -85,13 +85,13 @@ __all__ = [
     "EngineChanged",
     "EngineSpec",
     "EventStream",
+    "FileLock",
     "Frame",
     "FrameType",
     "Frozen",
     "HasResult",
     "LeaderChanged",
     "LinkStatistics",
-    "Lock",
     "Member",
     "Missed",
     "Node",

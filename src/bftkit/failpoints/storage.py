@@ -12,7 +12,7 @@ from bftkit.failpoints.failpoints import Hit
 from bftkit.failpoints.registry import registered
 from bftkit.state.database import Database
 from bftkit.storage.atomic_write import TEMPORARY_SUFFIX, parent
-from bftkit.storage.interface import AppendFile, Buffer, Lock, Storage
+from bftkit.storage.interface import AppendFile, Buffer, FileLock, Storage
 from bftkit.storage.snapshots.store import SUFFIX as SNAPSHOT_SUFFIX
 from bftkit.storage.wal.recovery import MARK_NAME
 from bftkit.storage.wal.segment import SUFFIX as SEGMENT_SUFFIX
@@ -154,7 +154,7 @@ class FailpointStorage:
         self.storage.sync_directory(path)
         self._points.after("sync_directory", path)
 
-    def lock(self, path: str) -> Lock:
+    def lock(self, path: str) -> FileLock:
         """Lock the file at `path`."""
         return self.storage.lock(path)
 

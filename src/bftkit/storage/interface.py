@@ -45,7 +45,7 @@ class AppendFile(Protocol):
         """Release the file without a `sync`. Closing it twice is allowed."""
 
 
-class Lock(Protocol):
+class FileLock(Protocol):
     """An exclusive lock, held until it is released or its process ends."""
 
     def release(self) -> None:
@@ -92,7 +92,7 @@ class Storage(Protocol):
     def sync_directory(self, path: str) -> None:
         """Make durable which files this directory holds, after files in it were created, renamed or removed."""
 
-    def lock(self, path: str) -> Lock:
+    def lock(self, path: str) -> FileLock:
         """Lock the file at `path`, created if missing; `StorageLocked` at once if another process holds it."""
 
     def open_database(self, path: str) -> Database:

@@ -26,7 +26,7 @@ import msgspec
 
 from bftkit.errors import CorruptLog, StorageError, StorageFull
 from bftkit.storage.atomic_write import join, make_durable_directory
-from bftkit.storage.interface import AppendFile, Buffer, Lock, Storage
+from bftkit.storage.interface import AppendFile, Buffer, FileLock, Storage
 from bftkit.storage.wal.durable_mark import DurableMark
 from bftkit.storage.wal.record import HEADER_BYTES, MAX_PAYLOAD_BYTES, Record, RecordCodec, sha256_of
 from bftkit.storage.wal.recovery import (
@@ -76,7 +76,7 @@ class Log:
         directory: str,
         identity: bytes,
         slot: DurableMark,
-        lock: Lock,
+        lock: FileLock,
         recovered: RecoveredLog,
         kinds: Kinds,
         limits: tuple[int, int],
@@ -90,9 +90,9 @@ class Log:
         self._buffer_bytes = limits[1]
         self.segment_bytes: int = limits[0]
         """Length from which on the next flush begins another segment; may be changed at any time."""
-        self._io = threading.Lock()
+        self._io = threading.FileLock()
         """Held while files change, so for as long as a sync takes."""
-        self._memory = threading.Lock()
+        self._memory = threading.FileLock()
         """Protects the fields that `append` and `read` share with a flush; never held during a write or a sync."""
         # Records that wait for a flush. `_flushing` has those of the present flush, or of one that found the disk full.
         self._queued: list[_Queued] = []
