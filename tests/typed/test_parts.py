@@ -4,7 +4,20 @@ from random import Random
 
 import pytest
 
-from bftkit import Cluster, Rejected, Replicated, RowProof, Table, command, encode_call, query, sample_command
+from bftkit import (
+    Cluster,
+    Rejected,
+    Replicated,
+    RowProof,
+    Table,
+    command,
+    encode_call,
+    end_of_block,
+    now,
+    query,
+    sample_command,
+    schedule,
+)
 from bftkit.cli.options import to_command, to_query, to_text
 from bftkit.errors import ConfigurationError
 from bftkit.execution.requests import CommandFailure
@@ -118,7 +131,12 @@ class WithPrepared(Replicated):
     notes: Prepared
 
 
+class Reserved(Replicated):
+    bftkit: Notes
+
+
 REFUSED = {
+    Reserved: "a part named bftkit",
     Twice: r"Twice\.one\.note and Twice\.other\.note have one name",
     Hiding: r"Hiding\.read and Hiding\.desk\.notes\.read have one name",
     Loop: r"Knot\.loop makes Loop a part of itself",
@@ -148,6 +166,31 @@ def test_the_program_has_the_fields_commands_and_code_of_its_parts():
     field, gone = differences(new, old, 1, ["notes.pages", "notes.count"])
     assert field.startswith("the field notes.pages is gone")
     assert gone.startswith("the command tear is gone")
+
+
+def test_the_hooks_and_scheduled_commands_of_a_part_run_on_its_rows():
+    class Diary(Notes):
+        @command
+        def plan(self) -> None:
+            schedule(now(), Notes.note, "a", "planned")
+
+        @end_of_block
+        def turn(self) -> None:
+            self.count += 100
+
+    class App(Replicated):
+        diary: Diary
+        count: int = 0
+
+        @end_of_block
+        def turn(self) -> None:
+            self.count = self.diary.count
+
+    hosted = Hosted(App)
+    hosted.call(Diary.plan)
+    assert hosted.call(Notes.note, "b", "") == 102
+    assert hosted.call(Notes.read, "a") == "planned"
+    assert (hosted.application.count, hosted.application.diary.count) == (102, 202)
 
 
 def test_a_part_makes_its_own_samples():
