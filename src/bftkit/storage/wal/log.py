@@ -90,9 +90,9 @@ class Log:
         self._buffer_bytes = limits[1]
         self.segment_bytes: int = limits[0]
         """Length from which on the next flush begins another segment; may be changed at any time."""
-        self._io = threading.FileLock()
+        self._io = threading.Lock()
         """Held while files change, so for as long as a sync takes."""
-        self._memory = threading.FileLock()
+        self._memory = threading.Lock()
         """Protects the fields that `append` and `read` share with a flush; never held during a write or a sync."""
         # Records that wait for a flush. `_flushing` has those of the present flush, or of one that found the disk full.
         self._queued: list[_Queued] = []
