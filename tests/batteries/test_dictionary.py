@@ -1,13 +1,16 @@
 """The key-value store: against a dictionary of Python, and from the command line."""
 
 import pytest
+from bftkit.execution.blocks import milliseconds_of
+from bftkit.typed.timers import TIMERS_PER_BLOCK
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bftkit import Rejected
-from bftkit.batteries.dictionary import Dict
+from bftkit import Rejected, encode_call
+from bftkit.batteries.dictionary import LONGEST_SCAN, Dict
 from bftkit.cli.options import to_command, to_query, to_text
 from bftkit.typed.machine import TypedMachine
+from tests.batteries.timed import Timed, at
 
 KEYS = st.sampled_from("abc")
 VALUES = st.sampled_from(["", "1", "-7", "red"])
@@ -41,3 +44,59 @@ def test_it_speaks_the_words_of_the_command_line():
     assert to_text(store, store.apply(to_command(store, ["swap", "colour", "blue", "red"]))) == '"blue"'
     with pytest.raises(Rejected, match="get is a query: use `bftkit call`"):
         to_command(store, ["get", "colour"])
+
+
+@given(st.dictionaries(st.text("a/\0", max_size=3), VALUES), st.text("a/\0", max_size=2), st.integers(1, 3))
+def test_the_pages_of_a_scan_are_the_keys_with_its_prefix(entries, prefix, limit):
+    store, found = Dict(entries=entries), []
+    while page := store.scan(prefix, limit, found[-1][0] if found else None):
+        assert len(page) <= limit
+        found += page.items()
+    assert found == sorted(item for item in entries.items() if item[0].startswith(prefix))
+
+
+def test_a_key_leaves_an_idle_state_at_the_end_of_its_time():
+    store = Timed(Dict)
+    assert store.call(Dict.put_for, "a", "short", 5) == at(5)
+    assert store.call(Dict.put_for, "a", "long", 10) == at(10)
+    assert store.runner.next_due_ms() == milliseconds_of(at(10))
+    store.seconds = 9.999
+    store.block()
+    assert (store.call(Dict.get, "a"), store.call(Dict.scan)) == ("long", {"a": "long"})
+    store.idle_until(10)
+    assert (store.call(Dict.get, "a"), store.call(Dict.size), store.runner.next_due_ms()) == (None, 0, None)
+
+
+def test_a_new_value_outlasts_the_time_of_the_old_one():
+    store = Timed(Dict)
+    for key in "ab":
+        store.call(Dict.put_for, key, "old", 5)
+    store.call(Dict.put, "a", "new")
+    assert store.call(Dict.swap, "b", "old", "new") == "old"
+    store.idle_until(5)
+    assert store.call(Dict.scan) == {"a": "new", "b": "new"}
+
+
+def test_a_key_is_missing_at_its_end_although_its_timer_is_late():
+    store = Timed(Dict)
+    store.block(*(encode_call(Dict.put_for, f"crowd/{number}", "", 1) for number in range(2 * TIMERS_PER_BLOCK)))
+    store.call(Dict.put_for, "a", "old", 5)
+    store.seconds = 5
+    store.block()
+    assert "a" in store.application.entries
+    assert (store.call(Dict.get, "a"), store.call(Dict.scan)) == (None, {})
+    assert store.call(Dict.swap, "a", None, "new") is None
+    store.idle_until(5)
+    assert store.call(Dict.scan) == {"a": "new"}
+
+
+@pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf"), 1e300])
+def test_a_time_to_live_that_makes_no_sense_is_refused(ttl):
+    with pytest.raises(Rejected, match="a time to live is above 0"):
+        Timed(Dict).call(Dict.put_for, "a", "", ttl)
+
+
+@pytest.mark.parametrize("limit", [-1, LONGEST_SCAN + 1])
+def test_a_scan_is_bounded(limit):
+    with pytest.raises(Rejected, match="the limit of a scan"):
+        Dict().scan("", limit)

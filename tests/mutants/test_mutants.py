@@ -208,9 +208,9 @@ def test_most_are_looked_for_in_simulated_groups():
     """What only a direct check finds, no simulated run shows. The simulator runs neither the node nor its network.
 
     A schedule does not judge fairness, which is what tracks, accounts and the watch of the leader are for.
-    Most rules of tables and their proofs concern one call, and break alike on all members of a group.
+    Most rules of tables, proofs and batteries concern one call, and break alike on all members of a group.
     """
-    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.")
+    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.", "bftkit.batteries.")
     fairness = ("tracks:", "accounts:", "watch:")
     simulated = [
         one for one in KNOWN.values() if not (one.target.startswith(elsewhere) or one.name.startswith(fairness))

@@ -55,7 +55,9 @@ class ValueCodec:
         """Whether a value can be changed in place."""
         self._may_nest = any(isinstance(part, types.AnyType) for part in parts)
         self._equality_is_whole = not any(map(_may_ignore_attributes, parts))
-        self._simple = annotation if annotation in _SIMPLE else None
+        takes_text = get_origin(annotation) in (Union, UnionType) and str in get_args(annotation)
+        self._simple = annotation if annotation in _SIMPLE else str if takes_text else None
+        """A type whose values need no check."""
         self.decode: Callable[[bytes], Any] = _decoder(annotation)
         """Return a new copy of an encoded value; raises msgspec.DecodeError if it does not fit."""
         self.compact: Any = compact_type(annotation)

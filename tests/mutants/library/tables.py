@@ -23,10 +23,10 @@ from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.typed.machine import interface_of
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, POWER_CUTS
-from tests.mutants.runner import ArrangedSchedules, DirectCheck, Hunt, Mutant, doing_nothing
+from tests.mutants.runner import ArrangedSchedules, DirectCheck, Hunt, Mutant, doing_nothing, rewriting
 from tests.state import test_nodes, test_proof, test_stream, test_tree, test_versions
 from tests.state.states import rows_with, sample
-from tests.typed import test_program, test_table, test_transaction, test_values
+from tests.typed import test_parts, test_program, test_table, test_transaction, test_values
 from tests.typed.registry import Registry
 
 
@@ -355,6 +355,13 @@ MUTANTS = (
         "typed.program:_extends",
         lambda original: lambda old, new: True,
         _by(_an_edit_is_named, "renamed attribute"),
+    ),
+    _mutant(
+        "two procedures may have one name",
+        "A call of a part's command runs another method.",
+        "typed.machine:_place_procedures",
+        rewriting("first is not part", "False"),
+        _by(test_parts.test_classes_that_do_not_combine_are_refused, test_parts.Hiding),
     ),
 )
 """All of them."""

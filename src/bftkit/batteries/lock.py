@@ -1,0 +1,152 @@
+"""`Lock`: run a block of code on one machine at a time, under a lease of `Locks`."""
+
+import logging
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from types import TracebackType
+
+import anyio
+
+from bftkit import BftkitError, Clock, NotReady, OutcomeUnknown, Overloaded, SystemClock, TypedCalls
+from bftkit.batteries.locks import Lease, Locks
+from bftkit.batteries.ttl import LONGEST_TTL_S
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
+"""Between two looks at a lock that another holder has."""
+RELEASE_S = 2.0
+"""How long the end of a block waits for its release. Without one, the lease ends by itself."""
+
+_PASSING = (NotReady, OutcomeUnknown, Overloaded)
+_log = logging.getLogger("bftkit")
+
+
+class LockLost(BftkitError):
+    """The lease of a `Lock` has ended before its block of code, which was cancelled."""
+
+
+class Lock:
+    """Holds a lock around a block of code. The application must be `Locks`, or have it as a part.
+
+    ::
+
+        async with Lock(client, "leader", ttl=10) as lease:
+            await write_the_report(fence=lease.token)
+
+    Entering waits without a limit until the cluster answers and the lock is free; cancel it to give up. The lease lasts
+    `ttl` seconds, and is renewed while the block runs. If that fails, the block is cancelled `margin` seconds before
+    the end of the lease, and `LockLost` is raised.
+
+    No two blocks overlap if this machine's clock is less than `margin` behind the members' clocks, and the block ends
+    when it is cancelled. A process that is suspended cannot know that: pass `lease.token` to what the block changes.
+    """
+
+    def __init__(
+        self, client: TypedCalls, name: str, *, ttl: float = 10.0, margin: float = 0.5, clock: Clock | None = None
+    ) -> None:
+        """Take a `Client`, `Node` or `Cluster`; raise ValueError unless `ttl` is at least twice the margin."""
+        if not (0 < ttl <= LONGEST_TTL_S and 0 <= 2 * margin <= ttl):
+            raise ValueError(f"a lock needs a positive ttl of at least twice its margin, not {ttl} and {margin}")
+        self._client = client
+        self._name = name
+        self._ttl = ttl
+        self._margin = margin
+        self._clock = clock or SystemClock()
+        self._entered: AbstractAsyncContextManager[Lease] | None = None
+
+    async def __aenter__(self) -> Lease:
+        """Wait for the lock; return the lease as it was granted. Raises Rejected if the application has no `Locks`."""
+        if self._entered is not None:
+            raise RuntimeError("this Lock is in use: make one for each `async with`")
+        self._entered = self._hold()
+        try:
+            return await self._entered.__aenter__()
+        except BaseException:
+            self._entered = None
+            raise
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        """Release the lock; raise LockLost if the block has outlasted the lease."""
+        entered, self._entered = self._entered, None
+        return None if entered is None else await entered.__aexit__(kind, error, traceback)
+
+    @asynccontextmanager
+    async def _hold(self) -> AsyncIterator[Lease]:
+        lease, deadline = await self._acquire()
+        block, failure = anyio.CancelScope(deadline=deadline), None
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._renew, lease.token, block)
+                with block:
+                    yield lease
+                is_lost = block.cancel_called or anyio.current_time() >= block.deadline
+                tasks.cancel_scope.cancel()
+        except BaseExceptionGroup as group:
+            if len(group.exceptions) > 1:
+                raise
+            failure = group.exceptions[0]  # the caller has started no task group, and expects it as it was raised
+        finally:
+            await self._release(lease.token)
+        if failure is not None:
+            raise failure
+        if is_lost:
+            raise LockLost(f"the lease {lease.token} of the lock {self._name!r} could not be renewed in time")
+
+    async def _acquire(self) -> tuple[Lease, float]:
+        """Return a lease that is long enough to be renewed, and its deadline."""
+        # A new holder gets a new token, so a release that is still under way cannot end its lease.
+        holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
+        level = logging.WARNING
+        while True:
+            try:
+                lease = await self._client.call(Locks.lease, self._name)
+                if lease is None or lease.holder == holder:
+                    sent = anyio.current_time()
+                    lease = await self._client.call(Locks.acquire, self._name, holder, self._ttl)
+                    if lease is not None:
+                        deadline = self._deadline(lease, sent)
+                        if deadline - anyio.current_time() > self._ttl / 8:
+                            return lease, deadline
+                        _log.warning(
+                            "the lease of %r ends too soon, at %s: compare the clocks", self._name, lease.until
+                        )
+                        await self._release(lease.token)
+                        holder = secrets.token_hex(16)
+            except _PASSING as error:
+                _log.log(level, "the lock %r is not acquired yet: %s", self._name, error)
+                level = logging.DEBUG
+            await anyio.sleep(pause)
+            pause = min(2 * pause, LONGEST_PAUSE_S)
+
+    async def _renew(self, token: int, block: anyio.CancelScope) -> None:
+        """Move the deadline of a block whenever a third of its time has passed; cancel it if the lease has ended."""
+        while True:
+            await anyio.sleep(max(FIRST_PAUSE_S, (block.deadline - anyio.current_time()) / 3))
+            if block.cancel_called:
+                return
+            sent = anyio.current_time()
+            try:
+                lease = await self._client.call(Locks.renew, self._name, token, self._ttl)
+            except _PASSING as error:
+                _log.debug("the lock %r is not renewed yet: %s", self._name, error)
+                continue
+            if lease is None:
+                block.cancel()
+            else:
+                block.deadline = self._deadline(lease, sent)
+
+    def _deadline(self, lease: Lease, sent: float) -> float:
+        """Return until when a lease may be used, in the time of the event loop; `sent` is when it was requested."""
+        # The agreed time is never early, but may be old: a lease can have ended before it arrives.
+        by_date = anyio.current_time() + (lease.until - self._clock.wall_time()).total_seconds()
+        # A clock that is far behind must not stretch it either.
+        return min(by_date, sent + self._ttl) - self._margin
+
+    async def _release(self, token: int) -> None:
+        with anyio.move_on_after(RELEASE_S, shield=True):
+            try:
+                await self._client.call(Locks.release, self._name, token)
+            except _PASSING as error:
+                _log.debug("the lock %r is not released, and ends with its lease: %s", self._name, error)

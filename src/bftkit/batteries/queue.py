@@ -1,0 +1,72 @@
+"""Queues of jobs, each of which is delivered again and again until a worker acknowledges it."""
+
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+
+from bftkit import Replicated, Table, command, now, query
+from bftkit.batteries.ttl import end_of
+
+
+class Job(msgspec.Struct, frozen=True):
+    """A piece of work that is not acknowledged yet."""
+
+    number: int
+    """Unique among all queues. A worker may get a job that another one has done, and can tell so by this."""
+    queue: str
+    payload: str
+    due: datetime
+    """From when on it is delivered: when it was pushed, or when the time of its last worker ends."""
+    deliveries: int = 0
+
+
+class Queue(Replicated):
+    """Queues by name. Each delivers the job that has been due the longest."""
+
+    jobs: Table[int, Job]
+    order: Table[tuple[str, int, int], int]
+    """The number of each job, by queue, time and number."""
+    last_number: int = 0
+
+    @command
+    def push(self, queue: str, payload: str) -> int:
+        """Add a job to a queue; return its number."""
+        self.last_number += 1
+        return self._store(Job(self.last_number, queue, payload, now())).number
+
+    @command
+    def take(self, queue: str, ttl: float) -> Job | None:
+        """Return the next job, or None if none is due. Without an `ack`, it is due again after `ttl` seconds."""
+        until, job = end_of(ttl), self.peek(queue)
+        if job is None or now() < job.due:
+            return None
+        del self.order[_place_of(job)]
+        return self._store(Job(job.number, queue, job.payload, until, job.deliveries + 1))
+
+    @command
+    def ack(self, number: int) -> bool:
+        """Remove a job that is done, also after its worker's time has ended; return False if it is gone already."""
+        job = self.jobs.pop(number, None)
+        if job is not None:
+            del self.order[_place_of(job)]
+        return job is not None
+
+    @query
+    def peek(self, queue: str) -> Job | None:
+        """Return the job that a queue delivers next, which may not be due yet; None if all are acknowledged."""
+        number = next(self.order.values(prefix=(queue,), limit=1), None)
+        return None if number is None else self.jobs[number]
+
+    @query
+    def unfinished(self) -> int:
+        """Return the number of jobs in all queues, with those that workers have taken."""
+        return len(self.jobs)
+
+    def _store(self, job: Job) -> Job:
+        self.jobs[job.number] = job
+        self.order[_place_of(job)] = job.number
+        return job
+
+
+def _place_of(job: Job) -> tuple[str, int, int]:
+    return job.queue, (job.due - datetime.min.replace(tzinfo=UTC)) // timedelta(microseconds=1), job.number

@@ -1,0 +1,229 @@
+"""`Lock`: in virtual time against a cluster that fails as told, and on each event loop against a real one."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from datetime import datetime
+from functools import wraps
+from itertools import pairwise
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import anyio
+import pytest
+from trio.testing import MockClock
+
+from bftkit import Cluster, NotReady, Rejected, TypedCalls
+from bftkit.batteries.counter import Counter
+from bftkit.batteries.lock import Lock, LockLost
+from bftkit.batteries.locks import Locks
+from bftkit.execution.requests import CommandFailure
+from tests.batteries.timed import Timed, at
+
+
+def in_virtual_time(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    @wraps(test)
+    def run(*arguments: Any, **options: Any) -> None:
+        async def bounded() -> None:
+            with anyio.move_on_after(1_000) as scope:
+                await test(*arguments, **options)
+            assert not scope.cancelled_caught, "it does not end"
+
+        anyio.run(bounded, backend="trio", backend_options={"clock": MockClock(autojump_threshold=0)})
+
+    return run
+
+
+class Machine(TypedCalls):
+    """A client of `Timed`, and its clock. True time is that of the event loop."""
+
+    def __init__(self, locks: Timed, *, behind: float = 0) -> None:
+        self.locks = locks
+        self.behind = behind
+        self.time_age = 0.0
+        """How old the agreed time is in the blocks of its commands."""
+        self.is_cut_off = False
+        self.lost: list[bytes] = []
+        self.commands = 0
+
+    def lock(self, **options: Any) -> Lock:
+        return Lock(self, "leader", clock=self, **options)
+
+    def now_ms(self) -> int:
+        return round(1_000 * anyio.current_time())
+
+    def wall_time(self) -> datetime:
+        return at(anyio.current_time() - self.behind)
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> Any:
+        await anyio.sleep(0.01)
+        if self.is_cut_off:
+            self.lost.append(command)
+            raise NotReady("cut off")
+        self.commands += 1
+        self.locks.seconds = anyio.current_time() - self.time_age
+        (result,) = self.locks.block(command)
+        assert not isinstance(result, CommandFailure)
+        return SimpleNamespace(result=result)
+
+    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+        await anyio.sleep(0.01)
+        self.locks.idle_until(anyio.current_time() - self.time_age)
+        return self.locks.read(request)
+
+
+async def hold_until_cut_off(machine: Machine) -> tuple[datetime, datetime]:
+    """Return when a block was cancelled in true time, and when its lease ends."""
+    with pytest.raises(LockLost, match="could not be renewed"):  # the block is what is tested
+        async with machine.lock() as lease:
+            machine.is_cut_off = True
+            try:
+                await anyio.sleep_forever()
+            finally:
+                cancelled = at(anyio.current_time())
+    return cancelled, lease.until
+
+
+@in_virtual_time
+async def test_a_block_keeps_its_lock_for_many_leases_and_a_waiting_one_only_reads():
+    holder, entered = Machine(Timed(Locks)), []
+    other = Machine(holder.locks)
+
+    async def wait() -> None:
+        async with other.lock() as lease:
+            entered.append((lease.token, anyio.current_time(), other.commands))
+
+    async with anyio.create_task_group() as tasks, holder.lock():
+        tasks.start_soon(wait)
+        await anyio.sleep(30)
+        holder.is_cut_off = True
+        await anyio.sleep(4)
+        holder.is_cut_off = False
+        await anyio.sleep(26)
+    ((token, time, commands),) = entered
+    assert (token, commands) == (2, 1)
+    assert 60 < time < 61
+
+
+@in_virtual_time
+async def test_a_block_is_cancelled_before_its_lease_ends_although_its_clock_is_behind():
+    machine = Machine(Timed(Locks), behind=0.4)
+    await anyio.sleep(3)
+    machine.time_age = 3
+    cancelled, until = await hold_until_cut_off(machine)
+    assert 0 < (until - cancelled).total_seconds() < 0.2
+
+
+@in_virtual_time
+async def test_a_clock_that_is_an_hour_behind_does_not_stretch_a_lease():
+    cancelled, until = await hold_until_cut_off(Machine(Timed(Locks), behind=3_600))
+    assert cancelled < until
+
+
+@in_virtual_time
+async def test_a_lease_that_has_ended_before_it_arrives_is_not_used():
+    machine = Machine(Timed(Locks))
+    await anyio.sleep(600)
+    machine.time_age = 600
+
+    async def let_time_flow() -> None:
+        await anyio.sleep(5)
+        machine.time_age = 0
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(let_time_flow)
+        async with machine.lock() as lease:
+            entered = at(anyio.current_time())
+            tasks.cancel_scope.cancel()
+    assert at(605) < entered < lease.until
+
+
+@in_virtual_time
+async def test_a_release_that_arrives_late_does_not_end_the_next_lease():
+    machine = Machine(Timed(Locks))
+    lock = machine.lock()
+    async with lock:
+        machine.is_cut_off = True
+    machine.is_cut_off = False
+    async with lock as lease:
+        machine.locks.block(*machine.lost)
+        assert machine.locks.call(Locks.lease, "leader") == lease
+
+
+@in_virtual_time
+async def test_a_block_whose_lease_was_taken_away_is_cancelled_at_the_next_renewal():
+    machine = Machine(Timed(Locks))
+    with pytest.raises(LockLost):  # the block is what is tested
+        async with machine.lock() as lease:
+            machine.locks.call(Locks.release, "leader", lease.token)
+            await anyio.sleep_forever()
+    assert anyio.current_time() < 4
+
+
+@pytest.mark.parametrize("seed", range(3))
+@in_virtual_time
+async def test_no_two_blocks_overlap_with_old_times_wrong_clocks_and_lost_commands(seed):
+    random, locks, blocks = Random(seed), Timed(Locks), []
+    machines = [Machine(locks, behind=random.uniform(-2, 0.45)) for _ in range(3)]
+
+    async def work(machine: Machine) -> None:
+        while True:
+            with suppress(LockLost):
+                async with machine.lock(ttl=4) as lease:
+                    start = anyio.current_time()
+                    try:
+                        await anyio.sleep(random.uniform(0, 10))
+                    finally:
+                        blocks.append((start, anyio.current_time(), lease.token))
+
+    async with anyio.create_task_group() as tasks:
+        for machine in machines:
+            tasks.start_soon(work, machine)
+        while len(blocks) < 20:
+            machine = random.choice(machines)
+            machine.is_cut_off, machine.time_age = random.random() < 0.3, random.choice((0, 0, 2, 3_600))
+            await anyio.sleep(1)
+        tasks.cancel_scope.cancel()
+    assert all(one[1] <= other[0] and one[2] < other[2] for one, other in pairwise(sorted(blocks)))
+
+
+@pytest.mark.parametrize(("ttl", "margin"), [(0, 0), (0.9, 0.5), (10, -1), (float("nan"), 0), (float("inf"), 0)])
+def test_a_lease_needs_room_for_its_margin(ttl, margin):
+    with pytest.raises(ValueError, match="at least twice its margin"):
+        Machine(Timed(Locks)).lock(ttl=ttl, margin=margin)
+
+
+@pytest.mark.anyio
+async def test_an_error_and_a_cancellation_pass_through_and_release_the_lock():
+    async with Cluster.in_memory(1, Locks, engine="raft") as cluster:
+        lock = Lock(cluster, "leader", ttl=3_600)
+        with pytest.raises(KeyError):  # the block is what is tested
+            async with lock:
+                with pytest.raises(RuntimeError, match="in use"):
+                    await lock.__aenter__()
+                raise KeyError
+        with anyio.CancelScope() as scope:
+            async with lock as lease:
+                scope.cancel()
+                await anyio.sleep_forever()
+        assert scope.cancelled_caught
+        async with lock as last:
+            assert last.token == lease.token + 1 == 3
+
+
+@pytest.mark.anyio
+async def test_a_block_is_cancelled_when_its_node_stops():
+    async with Cluster.in_memory(1, Locks, engine="raft") as cluster:
+        with pytest.raises(LockLost):  # the block is what is tested
+            async with Lock(cluster.nodes[0], "leader", ttl=1, margin=0.1):
+                with anyio.CancelScope(shield=True):
+                    await cluster.nodes[0].stop()
+                await anyio.sleep_forever()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_an_application_without_locks_refuses():
+    async with Cluster.in_memory(1, Counter, engine="raft") as cluster:
+        with pytest.raises(Rejected, match="Counter has no such query"):
+            await Lock(cluster, "leader").__aenter__()

@@ -1,0 +1,58 @@
+"""A typed class in blocks whose time a test chooses."""
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from bftkit.execution.blocks import BlockHeader, after_block, milliseconds_of
+
+from bftkit import Rejected, Replicated, encode_call
+from bftkit.core.batch import CommittedBatch
+from bftkit.execution.requests import CommandFailure, Result
+from bftkit.execution.user_code import CommandRunner, FailedCall
+from bftkit.typed.machine import TypedMachine
+from bftkit.typed.procedures import procedure_of
+
+START = datetime(2030, 1, 1, tzinfo=UTC)
+
+
+def at(seconds: float) -> datetime:
+    return START + timedelta(seconds=seconds)
+
+
+class Timed:
+    def __init__(self, owner: type[Replicated]) -> None:
+        # A class of its own: interfaces are cached, and a mutant replaces methods.
+        self.application: Any = type(owner.__name__, (owner,), {})()
+        self.machine = TypedMachine(self.application)
+        self.runner = CommandRunner(self.machine, report=self._fail)
+        self.seconds = 0.0
+        """The time of the next block, from `START`."""
+        self._last = BlockHeader(time_ms=milliseconds_of(START))
+
+    def _fail(self, call: FailedCall) -> None:
+        raise AssertionError(f"a call has raised {call.error!r}")
+
+    def block(self, *commands: bytes) -> list[Result]:
+        time_ms = max(self._last.time_ms, milliseconds_of(at(self.seconds)))
+        batch = CommittedBatch(0, self._last.height + 1, list(commands), time_ms=time_ms)
+        self._last = BlockHeader.of(batch)
+        return self.runner.run(batch)
+
+    def read(self, request: bytes) -> bytes:
+        with after_block(self._last):
+            return self.machine.query(request)
+
+    def call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        """Return the result of a query, or of a command in a block of its own."""
+        procedure, data = procedure_of(method), encode_call(method, *arguments)
+        result = self.read(data) if procedure.is_query else self.block(data)[0]
+        if isinstance(result, CommandFailure):
+            raise Rejected(str(result))
+        return procedure.decode_result(result)
+
+    def idle_until(self, seconds: float) -> None:
+        """Make the blocks that an idle cluster makes for its timers."""
+        self.seconds = seconds
+        while (due_ms := self.runner.next_due_ms()) is not None and due_ms <= milliseconds_of(at(seconds)):
+            self.block()
