@@ -1,15 +1,15 @@
 """The key-value store: against a dictionary of Python, and from the command line."""
 
 import pytest
-from bftkit.execution.blocks import milliseconds_of
-from bftkit.typed.timers import TIMERS_PER_BLOCK
 from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit import Rejected, encode_call
 from bftkit.batteries.dictionary import LONGEST_SCAN, Dict
 from bftkit.cli.options import to_command, to_query, to_text
+from bftkit.execution.blocks import milliseconds_of
 from bftkit.typed.machine import TypedMachine
+from bftkit.typed.timers import TIMERS_PER_BLOCK
 from tests.batteries.timed import Timed, at
 
 KEYS = st.sampled_from("abc")

@@ -1,11 +1,11 @@
 """Leases: one holder at a time, until the end that it was told, and with rising tokens."""
 
-from bftkit.typed.timers import TIMERS_PER_BLOCK
 from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit import encode_call
 from bftkit.batteries.locks import Lease, Locks
+from bftkit.typed.timers import TIMERS_PER_BLOCK
 from tests.batteries.timed import Timed, at
 
 

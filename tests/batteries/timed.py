@@ -4,10 +4,9 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from bftkit.execution.blocks import BlockHeader, after_block, milliseconds_of
-
 from bftkit import Rejected, Replicated, encode_call
 from bftkit.core.batch import CommittedBatch
+from bftkit.execution.blocks import BlockHeader, after_block, milliseconds_of
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.user_code import CommandRunner, FailedCall
 from bftkit.typed.machine import TypedMachine

@@ -8,8 +8,10 @@ from typing import Any
 import msgspec
 
 from bftkit.batteries.dictionary import Dict
+from bftkit.batteries.store import Store
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, Rejected
+from bftkit.execution.state_machine import application_class
 from bftkit.typed.machine import TypedMachine
 from bftkit.typed.procedures import encode_call
 from bftkit.wire.sanitize import printable
@@ -50,6 +52,11 @@ def _require_room(keys: int, payload_bytes: int) -> None:
             f"{keys:,} keys of {payload_bytes:,} bytes are more than {MOST_BYTES >> 20} MiB: "
             f"use --keys {MOST_BYTES // payload_bytes} or fewer"
         )
+
+
+def takes_puts(machine: object) -> bool:
+    """Return whether a state machine is the key-value store, whose `put` does no harm to other keys."""
+    return application_class(machine) in (Dict, Store)
 
 
 def puts(application: str, keys: int, payload_bytes: int) -> UserLoad:

@@ -14,7 +14,7 @@ from bftkit.execution.state_machine import StateMachine, application_name
 from bftkit.typed.machine import state_machine_of
 from bftkit.typed.replicated import Replicated
 
-DEFAULT_APPLICATION = "bftkit.batteries.dictionary:Dict"
+DEFAULT_APPLICATION = "bftkit.batteries.store:Store"
 """What a node runs where the genesis file names no application."""
 
 

@@ -197,7 +197,7 @@ async def test_only_an_unused_cluster_of_the_same_application_takes_a_backup(tmp
         restore_backup(origin.file, origin.unused)
     with pytest.raises(ConfigurationError, match="holds no cluster"):
         restore_backup(origin.file, tmp_path / "nothing")
-    with pytest.raises(ConfigurationError, match=r"a state of KeyValue, and .* runs Dict"):
+    with pytest.raises(ConfigurationError, match=r"a state of KeyValue, and .* runs Store"):
         restored_net(origin.file, tmp_path / "other", application="")
     net = restored_net(origin.file, tmp_path / "new", "raft", 3)
     complete = contents(net.folder)

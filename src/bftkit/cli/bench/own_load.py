@@ -74,10 +74,8 @@ class LoadChoice:
 
     def for_new_cluster(self) -> "list[UserLoad]":
         """Return the loads to measure; none stands for the built-in one."""
-        from bftkit.batteries.dictionary import Dict
-        from bftkit.bench.own_load import fillers, generated, puts
+        from bftkit.bench.own_load import fillers, generated, puts, takes_puts
         from bftkit.core.epoch import Limits
-        from bftkit.execution.state_machine import application_class
         from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
 
         if self.application is None and not self.has_commands:
@@ -87,19 +85,16 @@ class LoadChoice:
         machine = load_application(name)
         if self.has_commands:
             return [self._named(name, machine, Limits().max_command_bytes)]
-        if hasattr(machine, "make_command") and application_class(machine) is not Dict:
+        if hasattr(machine, "make_command") and not takes_puts(machine):
             refuse_options(("--payload", "--keys"), "does not apply to generated commands: name some with --command")
             return [generated(name, machine)]
-        return [
-            (puts if application_class(machine) is Dict else fillers)(name, self.keys, each) for each in self.payloads
-        ]
+        return [(puts if takes_puts(machine) else fillers)(name, self.keys, each) for each in self.payloads]
 
     def for_running_cluster(self, folder: Path, running: str) -> "list[UserLoad]":
         """Return the loads for a cluster that runs an application of this name. No command is invented for it."""
-        from bftkit.batteries.dictionary import Dict
-        from bftkit.bench.own_load import puts
+        from bftkit.bench.own_load import puts, takes_puts
         from bftkit.client.config import cluster_of
-        from bftkit.execution.state_machine import application_class, application_name
+        from bftkit.execution.state_machine import application_name
         from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
         from bftkit.wire.sanitize import printable
 
@@ -112,7 +107,7 @@ class LoadChoice:
             )
         if self.has_commands:
             return [self._named(name, machine, genesis.limits.max_command_bytes)]
-        if application_class(machine) is not Dict:
+        if not takes_puts(machine):
             raise ConfigurationError(
                 f"the cluster runs {name}, and only you know which commands do no harm to its state: name them with "
                 "--command 'WORDS', as for `bftkit submit`, or with --commands FILE"

@@ -1,0 +1,12 @@
+"""Keys, locks and queues together: the application of a new cluster without one of its own."""
+
+from bftkit.batteries.dictionary import Dict
+from bftkit.batteries.locks import Locks
+from bftkit.batteries.queue import Queue
+
+
+class Store(Dict):
+    """A `Dict` with `Locks` and `Queue` as its parts. Call it with the methods of those three classes."""
+
+    locks: Locks
+    queue: Queue
