@@ -26,7 +26,7 @@ import msgspec
 
 from bftkit.errors import CorruptLog, StorageError, StorageFull
 from bftkit.storage.atomic_write import join, make_durable_directory
-from bftkit.storage.interface import AppendFile, Buffer, Lock, Storage
+from bftkit.storage.interface import AppendFile, Buffer, FileLock, Storage
 from bftkit.storage.wal.durable_mark import DurableMark
 from bftkit.storage.wal.record import HEADER_BYTES, MAX_PAYLOAD_BYTES, Record, RecordCodec, sha256_of
 from bftkit.storage.wal.recovery import (
@@ -76,7 +76,7 @@ class Log:
         directory: str,
         identity: bytes,
         slot: DurableMark,
-        lock: Lock,
+        lock: FileLock,
         recovered: RecoveredLog,
         kinds: Kinds,
         limits: tuple[int, int],
