@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from bftkit.state.database import Database
     from bftkit.storage.interface import AppendFile, Lock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
-    from bftkit.typed.procedures import command, encode_call, query, sample_command, sample_query
+    from bftkit.typed.procedures import Command, command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
     from bftkit.typed.row_proof import RowProof
     from bftkit.typed.table import Scan, Table
@@ -76,6 +76,7 @@ __all__ = [
     "ClientSettings",
     "Clock",
     "Cluster",
+    "Command",
     "CommandFailed",
     "Committed",
     "ConfigurationError",

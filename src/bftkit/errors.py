@@ -190,8 +190,8 @@ class Rejected(ClientError):
     A state machine raises it, in a command or a query, to give its client a reason in words: up to 1,000 characters,
     which must be equal on every replica. A command of a typed class that raises has changed nothing.
 
-    Replicas raise it too, for commands that they do not execute at all. There is one exception: if `StateMachine.check`
-    refused the command, a Byzantine member may still have it ordered. Its effect is then up to `apply`.
+    Replicas raise it too, for commands that they do not execute at all. There is one exception: if a check refused
+    the command, a Byzantine member may still have it ordered. Its effect is then up to the command itself.
     """
 
     def __init__(self, reason: str) -> None:

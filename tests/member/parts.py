@@ -32,6 +32,7 @@ from bftkit.replica.inputs import Executed
 from bftkit.replica.messages import PeerStatus
 from bftkit.replica.recovery import recover
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.typed.machine import state_machine_of
 from bftkit.wire.auth import SignatureVerifier, SigningKey, verify
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import HEADER_BYTES, Frame
@@ -65,6 +66,10 @@ class Line:
 def settings_with(engine: str, own: int = 0, members: int = 4, genesis: Genesis | None = None) -> ReplicaSettings:
     spec = load_engine(engine)
     return ReplicaSettings(own, spec, genesis or genesis_of(members, spec=spec), spec.options_type())
+
+
+def executor_of(application: Any, genesis: Genesis) -> Executor:
+    return Executor(state_machine_of(application), genesis, verify)
 
 
 def frame_of(message: Any, codec: PeerCodec) -> Frame:
@@ -241,12 +246,16 @@ class Group:
         size: int,
         verify: Callable[..., None] | None = None,
         genesis: Genesis | None = None,
+        application: Callable[[], Any] = Journal,
         **options: Any,
     ) -> None:
         """`verify` gets a member and a job of its lanes; without it, the workers never answer."""
         limits = msgspec.structs.replace(LIMITS, checkpoint_interval=512, max_sessions=64, max_batch_bytes=65_536)
         genesis = genesis or genesis_of(size, limits, load_engine(engine))
-        self.members = [Driven(settings_with(engine, own, genesis=genesis), **options) for own in range(size)]
+        self.members = [
+            Driven(settings_with(engine, own, genesis=genesis), executor=executor_of(application(), genesis), **options)
+            for own in range(size)
+        ]
         self._verify = verify
         self.cut: set[tuple[str, str]] = set()
         """Senders and receivers between which everything is lost."""

@@ -52,6 +52,9 @@ from bftkit.wire.auth import SigningKey
 RESUMED_AT_ONCE = 32
 """Deferred runs that are sent again together. Replicas may defer all but the first once more."""
 
+REFUSED_IN_DOUBT = "a check refuses the command now, but a replica that has not answered may have accepted it before"
+"""Why a run has no known outcome."""
+
 NO_SESSION: SessionId = (0, 0)
 """In place of the id of a session that has none yet."""
 
@@ -163,6 +166,12 @@ class CommandRun(RequestInFlight, eq=False):
         """
         known = self.signed_in or self.session.id
         return known if known[0] else (0, int.from_bytes(self.session.nonce[:8])), self.first + offset
+
+
+def _may_have_passed(run: CommandRun) -> bool:
+    """Return whether a check refuses a run of which another copy may have passed it, in an earlier state."""
+    is_checked = any(busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values())
+    return is_checked and (run.open_sends > 0 or bool(run.sent_to))
 
 
 class Transmit(msgspec.Struct, frozen=True, gc=False):
@@ -642,7 +651,11 @@ class ClientSession(RequestSender[CommandRun]):
             if len(self._unknown_session_at) >= self.quorum.quorum:
                 return self._lose(now)
         if self.is_open and not busy.retry_after_ms and has_refusal_quorum(run.refusals, self.quorum):
-            return self._reject(run, busy.reason.text, now)
+            if not _may_have_passed(run):
+                return self._reject(run, busy.reason.text, now)
+            # Retransmissions go on: once a copy is executed, replicas answer it without a check.
+            is_late = now - run.sent_at >= self._policy.longest_retry_ms
+            return self._finish(run, NoAnswer(REFUSED_IN_DOUBT), now) if is_late else []
         if run.sent_to:
             return []
         contact = self._next_contact(run)

@@ -23,8 +23,8 @@ _current: ContextVar[CommandContext | None] = ContextVar("bftkit_command", defau
 def caller() -> bytes:
     """Return the public key of the client that signed the command which is executed now: 32 bytes, raw Ed25519.
 
-    Call it in a command to decide what its client may do. Every replica gets the same key. Raises RuntimeError outside
-    a command, in queries too.
+    Call it in a command or in its check to decide what its client may do. Every replica gets the same key. Raises
+    RuntimeError elsewhere, in queries too.
     """
     return command_context().client
 

@@ -114,6 +114,8 @@ class RefusalCode(IntEnum):
     """The request is longer than the limits of the replica's epoch allow."""
     REVOKED = 16
     """Made by the client: the replica refuses its certificate, which the operators have revoked."""
+    CHECKED = 17
+    """A check of a typed class refuses a command in the present state. It may have passed in an earlier one."""
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -148,6 +150,7 @@ _FINAL = (
     RefusalCode.INVALID,
     RefusalCode.TOO_LONG,
     RefusalCode.UNCHECKABLE,
+    RefusalCode.CHECKED,
     RefusalCode.EXECUTED,
     RefusalCode.READS_ARE_ORDERED,
 )

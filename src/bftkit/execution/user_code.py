@@ -70,6 +70,8 @@ class FailedCall(msgspec.Struct, frozen=True):
     index: int | None
     """Place among the commands that were executed at this height, from 0; None for a query."""
     error: BaseException
+    is_check: bool = False
+    """Whether a check has raised it, and not a query."""
 
 
 ClientRun = tuple[bytes, Sequence[bytes], int]
@@ -218,12 +220,15 @@ class CommandRunner:
             self._report(FailedCall(height, index, error))
         return failure_of(error)
 
-    def query(self, request: bytes, height: int) -> Result:
-        """Return the answer to a query about the present state, after `height`; raises only errors of the database."""
-        return at_fixed_depth(partial(self._query, height), request)
+    def query(self, request: bytes, height: int, check: Callable[[bytes], bytes] | None = None) -> Result:
+        """Return the answer to a query about the present state, after `height`; raises only errors of the database.
 
-    def _query(self, height: int, request: bytes) -> Result:
-        query = getattr(self._machine, "query", None)
+        `check` is called in place of the state machine's `query`.
+        """
+        return at_fixed_depth(partial(self._query, height, check), request)
+
+    def _query(self, height: int, check: Callable[[bytes], bytes] | None, request: bytes) -> Result:
+        query = check or getattr(self._machine, "query", None)
         if query is None:
             return CommandFailure("", NO_QUERIES)
         # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
@@ -236,7 +241,7 @@ class CommandRunner:
             raise failure.error from None
         except BaseException as error:
             if not isinstance(error, Rejected):
-                self._report(FailedCall(height, None, error))
+                self._report(FailedCall(height, None, error, is_check=check is not None))
             return failure_of(error)
         return answer
 

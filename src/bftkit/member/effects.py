@@ -183,6 +183,18 @@ class Queried(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
+class RunChecks(msgspec.Struct, frozen=True):
+    """Call `check_requests` where queries run. `Checked` follows, and no other `RunChecks` before it."""
+
+    requests: list[bytes]
+
+
+class Checked(msgspec.Struct, frozen=True):
+    """For each request of `RunChecks`: why it is refused, or None."""
+
+    refusals: list[Reason | None]
+
+
 class BatchAnswers(msgspec.Struct, frozen=True):
     """The replies to the requests of one batch."""
 
@@ -213,5 +225,5 @@ class HandedOver(msgspec.Struct, frozen=True, gc=False):
     """The member may stop: it has handed over, or has tried for long enough."""
 
 
-Result = Synced | ChunkRead | ChunkStored | Verified | Queried | Applied | Sampled
+Result = Synced | ChunkRead | ChunkStored | Verified | Queried | Checked | Applied | Sampled
 """Everything that `Member.done` takes, besides inputs of the replica."""

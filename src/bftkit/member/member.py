@@ -24,6 +24,7 @@ from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, Se
 from bftkit.execution.executor import Executor
 from bftkit.member import effects
 from bftkit.member.accounts import Accounts
+from bftkit.member.checks import Checks
 from bftkit.member.context import Counters, Environment, MemberContext
 from bftkit.member.disk import FULL_DISK_RETRY_MS, MOST_CHUNKS, Disk
 from bftkit.member.egress import Egress
@@ -90,8 +91,11 @@ class MemberMachine:
             context, replica, executor, world.verifier, self.accounts, self.lanes, self._take
         )
         self.egress: Egress = Egress(context, world, replica.bodies, self.accounts)
-        self.requests: Requests = Requests(context, replica, executor, world.verifier, self.disk, self.lanes)
         self.reads: Readers = Readers(context, replica, world.first_read_token)
+        self._checks = Checks(context, self.reads)
+        self.requests: Requests = Requests(
+            context, replica, executor, world.verifier, self.disk, self.lanes, self._checks
+        )
         self.handover: Handover = Handover(context, replica, self.disk)
         self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests)
         self.health: Health = Health(
@@ -127,6 +131,7 @@ class MemberMachine:
             effects.ChunkStored: self._on_chunk_stored,
             effects.Verified: self._on_verified,
             effects.Queried: self.reads.on_queried,
+            effects.Checked: self._checks.on_checked,
             effects.Sampled: self.health.check,
             partial: lambda call: call(),
         }

@@ -9,6 +9,7 @@
 """
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -51,10 +52,12 @@ class Read(msgspec.Struct, frozen=True):
     """The epoch by whose rules and members the client judges the answer; None for the node's own program."""
     is_stale: bool = False
     """Whether any state will do."""
+    then: Callable[[Reason | None], None] | None = None
+    """For a reader within the member, in place of the effects: is called with the refusal, or with None when due."""
 
 
 class Readers:
-    """The readers of one member. Each appears in exactly one `RunQueries` or `RefuseRead`."""
+    """The readers of one member. Each of the driver's appears in exactly one `RunQueries` or `RefuseRead`."""
 
     def __init__(self, context: MemberContext, replica: Replica, first_token: int) -> None:
         self._context = context
@@ -73,10 +76,16 @@ class Readers:
         context = self._context
         problem = self._queue_up(read) if self._queue.has_room_for(read.client) else OVERLOADED
         if problem is not None:
-            context.effects.append(RefuseRead(read.reader, problem))
+            self._refuse(read, problem)
             return
         self.has_readers = True
         context.call_later(TICK_MS, self._tick)
+
+    def _refuse(self, read: Read, reason: Reason) -> None:
+        if read.then is None:
+            self._context.effects.append(RefuseRead(read.reader, reason))
+        else:
+            read.then(reason)
 
     def _queue_up(self, read: Read) -> Reason | None:
         now, settings = self._context.now, self._context.settings
@@ -109,7 +118,11 @@ class Readers:
         """Release the readers whose read index is executed; behind slow queries they stay in the bounded queue."""
         context = self._context
         position = self._replica.readable_position(context.settings.epoch)
-        if len(self._running) < MAX_READERS and (reads := self._queue.due(position)):
+        due = self._queue.due(position) if len(self._running) < MAX_READERS else []
+        for read in due:
+            if read.then is not None:
+                read.then(None)
+        if reads := [read for read in due if read.then is None]:
             self._running += reads
             context.effects.append(RunQueries([read.reader for read in reads]))
             context.call_later(NOTICE_MS, self._notify)
@@ -122,7 +135,8 @@ class Readers:
             self._context.timers.cancel(self._notify)
 
     def _notify(self) -> None:
-        readers = [read.reader for read in (*self._running, *self._queue.with_index()) if read.client]
+        reads = *self._running, *self._queue.with_index()
+        readers = [read.reader for read in reads if read.client and read.then is None]
         self._context.effects.append(StillReading(readers))
         self._context.call_later(NOTICE_MS, self._notify)
 
@@ -132,7 +146,7 @@ class Readers:
         is_by_votes = context.settings.spec.voted_position is not None
         for read in late:
             orders = is_by_votes and read.epoch is None and not read.is_stale
-            context.effects.append(RefuseRead(read.reader, READS_ARE_ORDERED if orders else NO_READ_INDEX))
+            self._refuse(read, READS_ARE_ORDERED if orders else NO_READ_INDEX)
         self._ask(question)
         self.has_readers = bool(len(self._queue))
         if self.has_readers:

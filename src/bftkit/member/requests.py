@@ -7,11 +7,13 @@ of a refusal. Clients take turns, so one that sends many requests delays only ot
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from bftkit.errors import Rejected
+from bftkit.execution.checks import state_check_of
 from bftkit.execution.executor import Executor
 from bftkit.execution.ordered_queries import is_well_formed
 from bftkit.execution.requests import (
@@ -38,6 +40,7 @@ from bftkit.execution.requests import (
     request_key,
     request_statement,
 )
+from bftkit.member.checks import Checks
 from bftkit.member.context import MemberContext, Verifier
 from bftkit.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
 from bftkit.member.effects import BatchAnswers, Connection, Disconnect, PauseClient, Respond
@@ -101,6 +104,7 @@ class _Client:
     __slots__ = (
         "connection",
         "holder",
+        "is_held",
         "is_paused",
         "one_suffices",
         "public_key",
@@ -121,8 +125,15 @@ class _Client:
         self.reply_bytes = 0
         """Length of its replies in this turn."""
         self.is_paused = False
+        self.is_held = False
+        """Whether some of its requests are in `Checks`. The later ones wait, so that none overtakes them."""
         self.ticket: Ticket | None = None
         """For the waiting requests, once lanes were given them."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Return whether its requests wait only for a turn."""
+        return not self.is_held and (self.ticket is None or not self.ticket.left)
 
 
 class _Token(msgspec.Struct, frozen=True, gc=False):
@@ -141,6 +152,7 @@ class Requests:
         verifier: Verifier,
         disk: Disk,
         lanes: Lanes | None,
+        checks: Checks,
     ) -> None:
         self._context = context
         self._replica = replica
@@ -149,6 +161,7 @@ class Requests:
         self._disk = disk
         self._lanes = lanes
         self._check: Callable[[bytes], None] | None = getattr(executor.application, "check", None)
+        self._checks = checks if state_check_of(executor.application) is not None else None
         self.domain: bytes = executor.domain
         """What the signatures of clients are bound to."""
         self._clients: dict[Connection, _Client] = {}
@@ -188,6 +201,8 @@ class Requests:
         client = self._clients.pop(connection)
         self._remove_listener(client)
         self.waiting.pop(client, None)
+        if self._checks is not None:
+            self._checks.drop(client)
         client.connection = None
         client.requests.clear()
 
@@ -223,7 +238,7 @@ class Requests:
     @property
     def is_ready(self) -> bool:
         """Return whether some requests wait only for the next turn."""
-        return bool(self.waiting) and not all(client.ticket and client.ticket.left for client in self.waiting)
+        return bool(self.waiting) and any(client.is_ready for client in self.waiting)
 
     def take(self) -> None:
         """Check a bounded number of requests, and submit the valid ones together; pause the clients that have more."""
@@ -232,17 +247,22 @@ class Requests:
             for client in waiting:
                 client.ticket = client.ticket or lanes.submit(self._items(client))
         accepted: list[Submission] = []
-        ready = deque([client for client in waiting if client.ticket is None or not client.ticket.left])
+        ready = deque([client for client in waiting if client.is_ready])
         left = PER_TURN
         while ready and left > 0:
             client = ready.popleft()
             count = min(PER_CLIENT, len(client.requests))
             left -= count
+            before = len(accepted)
             self._check_some(client, count, accepted)
+            if self._checks is not None and len(accepted) > before:
+                self._hold(self._checks, client, accepted[before:])
+                del accepted[before:]
             del waiting[client]
             if client.requests:
                 waiting[client] = None
-                ready.append(client)
+                if not client.is_held:
+                    ready.append(client)
                 continue
             client.ticket = None
             if client.is_paused:
@@ -252,6 +272,20 @@ class Requests:
                 self._pause(client, is_paused=True)
         if accepted:
             context.inputs.append(Submitted(context.now, tuple(accepted)))
+
+    def _hold(self, checks: Checks, client: _Client, held: list[Submission]) -> None:
+        client.is_held = True
+        requests = [submission.data for submission in held]
+        checks.add(client, client.holder or client.public_key, requests, partial(self._release, client, held))
+
+    def _release(self, client: _Client, held: list[Submission], refusals: Sequence[Reason | None]) -> None:
+        """Submit the requests that have passed the checks of a typed class, and refuse the others."""
+        client.is_held = False
+        for submission, reason in zip(held, refusals, strict=True):
+            if reason is not None:
+                self.on_refuse(Refuse(submission.token, reason, LAGGING_RETRY_MS if reason.is_temporary else 0))
+        if passed := tuple(submission for submission, reason in zip(held, refusals, strict=True) if reason is None):
+            self._context.inputs.append(Submitted(self._context.now, passed))
 
     def _pause(self, client: _Client, *, is_paused: bool) -> None:
         client.is_paused = is_paused

@@ -17,6 +17,7 @@ from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse, AnyQuery
 from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
+from bftkit.execution.checks import check_requests
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
 from bftkit.execution.state_machine import StateMachine, describe_commands
@@ -216,6 +217,7 @@ class NodeRuntime:
             effects.RunQueries: self.reads.on_due,
             effects.RefuseRead: self.reads.on_refused,
             effects.StillReading: self.reads.on_still_reading,
+            effects.RunChecks: partial(self._start_task, self._run_checks),
             effects.Verify: self.workers.verify,
             effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
             effects.AnnounceLead: lambda effect: self._announce(LEADERSHIP, "" if effect.leads else "it does not lead"),
@@ -306,6 +308,10 @@ class NodeRuntime:
             task_status.started()
             await self.freezer.begun.wait()
             tasks.cancel_scope.cancel()  # A frozen node disconnects from its peers.
+
+    async def _run_checks(self, job: effects.RunChecks) -> None:
+        loop = self.apply_loop
+        self.driver.done(effects.Checked(await loop.call(check_requests, loop.executor, job.requests)))
 
     def _start_task(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
         if self._tasks is not None:

@@ -10,10 +10,11 @@ from typing import Any
 import msgspec
 
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
-from bftkit.execution.context import current_context
+from bftkit.execution.context import command_context, current_context
 from bftkit.execution.state_machine import StateMachine, application_class, application_name
 from bftkit.execution.user_code import is_local
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
+from bftkit.typed.checks import Check, checks_of, run_checks
 from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
 from bftkit.typed.program import Program, describe_program
@@ -71,6 +72,7 @@ class Interface:
         procedures = list(procedures_of(owner))
         self.procedures: dict[str, Procedure] = {procedure.name: procedure for procedure in procedures}
         """Commands and queries by name."""
+        self.checks: dict[str, list[Check]] = checks_of(owner, self.procedures)
         commands = [procedure for procedure in procedures if not procedure.is_query]
         if not commands:
             raise ConfigurationError(f"{owner.__name__} has no @command, so its state could never change")
@@ -143,6 +145,8 @@ class TypedMachine:
         """The state. The executor adds its own rows, and the node moves all of them into its database."""
         self.__bftkit_rows__: Rows = self.rows
         self._fill(initial.items())
+        if self.interface.checks:
+            self.__bftkit_check__: Callable[[bytes], None] = self._check
 
     @property
     def program(self) -> Program:
@@ -171,6 +175,13 @@ class TypedMachine:
         if procedure is None:
             raise Rejected(self.interface.queries.problem)
         return self._run(procedure, arguments)
+
+    def _check(self, command: bytes) -> None:
+        """Run the checks of an encoded call. `apply` refuses one that is malformed, or of a later version."""
+        procedure, _ = self.interface.commands.decode(command)
+        if procedure is not None and procedure.since <= command_context().application_version:
+            checks = self.interface.checks.get(procedure.name, [])
+            self._state.run(run_checks, checks, self.application, procedure, command, may_write=False)
 
     def _run(self, procedure: Procedure, arguments: msgspec.Struct) -> bytes:
         state: ObjectState = self.application.__dict__[STATE]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial, wraps
 from random import Random
 from threading import get_ident
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
+from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 import msgspec
 
@@ -23,11 +23,15 @@ from bftkit.typed.values import ValueCodec, may_hide_parts, require_encodable, t
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
 S = TypeVar("S", bound=Callable[[Random], bytes])
 
 _encode = msgspec.msgpack.Encoder().encode
 _MARK = "__bftkit_operation__"
 _SAMPLES = "__bftkit_samples__"
+CHECKS = "__bftkit_checks__"
+"""Attribute of a method that `@name.check` has marked: the name of its command."""
 
 
 class _Mark(msgspec.Struct, frozen=True):
@@ -37,10 +41,35 @@ class _Mark(msgspec.Struct, frozen=True):
     since: int
 
 
+class Command(Protocol[P, R_co]):
+    """A method that `@command` has marked, as type checkers see it."""
+
+    __name__: str
+    __qualname__: str
+
+    def __call__(self, application: Any, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        """Call it on an object."""
+        ...
+
+    @overload
+    def __get__(self, application: None, owner: type | None = None, /) -> Self: ...
+    @overload
+    def __get__(self, application: object, owner: type | None = None, /) -> Callable[P, R_co]: ...
+
+    def check(self, method: F, /) -> F:
+        """Mark a method with the same parameters that may refuse a call before it is ordered, by raising `Rejected`.
+
+        Only the member that takes the call runs it. It reads the last executed state, cannot change it, and has a
+        `caller()`. Any other exception refuses the call too, and is logged. A check saves work but protects nothing:
+        the state may change before the command runs, so the command must refuse the same calls.
+        """
+        ...
+
+
 @overload
-def command(method: F, /) -> F: ...
+def command(method: Callable[Concatenate[Any, P], R], /) -> Command[P, R]: ...
 @overload
-def command(*, since: int) -> Callable[[F], F]: ...
+def command(*, since: int) -> Callable[[Callable[Concatenate[Any, P], R]], Command[P, R]]: ...
 def command(method: Callable[..., Any] | None = None, /, *, since: int = 1) -> Any:
     """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
 
@@ -80,7 +109,14 @@ def _marked(mark: _Mark, method: F) -> F:
             raise failure.error from None
 
     setattr(call, _MARK, mark)
+    if is_command:
+        vars(call)["check"] = partial(_marked_as_check, method.__name__)
     return cast(F, call)
+
+
+def _marked_as_check(command: str, method: F) -> F:
+    setattr(method, CHECKS, command)
+    return method
 
 
 def sample_command(function: S) -> S:

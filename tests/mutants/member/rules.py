@@ -160,7 +160,7 @@ MUTANTS = (
         "member: readers pile up behind slow queries",
         "Readers stay in the bounded queue while many wait for the state machine.",
         "bftkit.member.reads:Readers.end_turn",
-        rewriting("len(self._running) < MAX_READERS and ", ""),
+        rewriting("len(self._running) < MAX_READERS", "True"),
         fails(test_reads.test_readers_do_not_pile_up_behind_slow_queries),
     ),
     Mutant(

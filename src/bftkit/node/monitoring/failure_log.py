@@ -32,7 +32,8 @@ class FailureLog:
             self._latest[kind, place] = (logged_at, more + 1)
             return
         self._latest[kind, place] = (now, 0)
-        which = "a query" if failed.index is None else f"the command at {failed.height}/{failed.index}"
+        reader = "a check" if failed.is_check else "a query"
+        which = reader if failed.index is None else f"the command at {failed.height}/{failed.index}"
         text = f"{which} has raised {kind}{f'; {more} more since the last message' if more else ''}"
         about = {"height": failed.height, "index": failed.index, "kind": kind}
         log_event(_logger, logging.WARNING, self._node, "command_failed", text, failed.error, **about)

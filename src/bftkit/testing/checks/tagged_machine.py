@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from hashlib import sha256
 
 from bftkit.errors import ApplicationError
+from bftkit.execution.checks import state_check_of
 from bftkit.execution.executor import state_root_of
 from bftkit.execution.requests import CommandFailure
 from bftkit.execution.state_machine import LargeStateMachine, StateMachine
@@ -40,6 +41,8 @@ class TaggedMachine:
                 setattr(self, optional, getattr(machine, optional))
         if hasattr(machine, "check"):
             self.check: Callable[[bytes], object] = lambda command: machine.check(command[TAG_BYTES:])
+        if (state_check := state_check_of(machine)) is not None:
+            self.__bftkit_check__: Callable[[bytes], None] = lambda command: state_check(command[TAG_BYTES:])
         if hasattr(machine, "apply_batch"):
             self.apply_batch: Callable[[Iterable[bytes]], Iterable[bytes]] = lambda commands: machine.apply_batch(
                 [command[TAG_BYTES:] for command in commands]

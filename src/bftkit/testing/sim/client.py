@@ -341,6 +341,8 @@ class SimulatedClient:
             return
         if isinstance(reply, Deferred):
             self._context.counters["envelopes deferred"] += 1
+        elif isinstance(reply, Busy) and reply.reason.code is RefusalCode.CHECKED and self._context.checkers.suspects:
+            self._copied.add(reply.first)  # a Byzantine member may refuse the run too, and have it ordered
         payload = canonical(reply)
         was_open, earlier = session.is_open, session.id
         self._post(session.on_reply(member, cast(SessionReply, decode_reply(payload)), payload, self._now_ms))
@@ -372,6 +374,8 @@ class SimulatedClient:
 
     def _split(self, run: CommandRun, parts: tuple[CommandRun, ...], reply: AnyReply) -> None:
         """Note the commands of the parts of a run, and report the results of the first part if it has some."""
+        if run.first in self._copied:
+            self._copied.update(part.first for part in parts)
         for part in parts:
             self._versions.setdefault((part.first, len(part.commands)), []).append(tuple(part.commands))
         if isinstance(reply, Reply):

@@ -3,6 +3,7 @@
 from typing import Any
 
 from bftkit.client.admin_messages import AdminResponse
+from bftkit.execution.checks import check_requests
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import AnyReply, Busy, SignedCommands, decode_commands, decode_request
 from bftkit.execution.sessions import TAG_BYTES
@@ -58,6 +59,7 @@ class SimulatedFrontend:
         return {
             effects.Respond: self._respond,
             effects.RunQueries: self._run_queries,
+            effects.RunChecks: self._run_checks,
             effects.RefuseRead: self._refuse_read,
             effects.Disconnect: self._disconnect,
             effects.Announce: lambda effect: self._links.announce(self._node.index, is_available=not effect.problem),
@@ -110,6 +112,9 @@ class SimulatedFrontend:
         for client, number, query in effect.readers:
             self._links.answer_read(self._node.index, client, query_state(self.executor, query).answer(number))
         self._member.done(effects.Queried(len(effect.readers)))
+
+    def _run_checks(self, effect: effects.RunChecks) -> None:
+        self._member.done(effects.Checked(check_requests(self.executor, effect.requests)))
 
     def _refuse_read(self, effect: effects.RefuseRead) -> None:
         client, number, _ = effect.reader

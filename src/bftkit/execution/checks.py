@@ -1,0 +1,48 @@
+"""Run the checks of a typed class on requests that are not ordered yet. They read the state, as queries do."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from bftkit.execution.context import CommandContext, executing, set_context
+from bftkit.execution.executor import Executor
+from bftkit.execution.requests import (
+    CommandFailure,
+    Reason,
+    RefusalCode,
+    SignedCommands,
+    decode_commands,
+    decode_request,
+)
+
+
+def state_check_of(application: object) -> Callable[[bytes], None] | None:
+    """Return the function that checks a command against the state; None unless this is a typed class with checks."""
+    return getattr(application, "__bftkit_check__", None)
+
+
+def check_requests(executor: Executor, requests: Sequence[bytes]) -> list[Reason | None]:
+    """Return for each well-formed request why a check refuses it, or None; raises only errors of the database."""
+    return [_refusal(executor, request) for request in requests]
+
+
+def _refusal(executor: Executor, data: bytes) -> Reason | None:
+    request, check, sessions = decode_request(data), state_check_of(executor.application), executor.sessions
+    if check is None or not isinstance(request, SignedCommands):
+        return None
+    session = sessions.get(request.session)
+    # The log answers these without executing them. A repeated payment must get its result, although its money is gone.
+    if session is None or sessions.admit(session, request.first, request.count, request.acknowledged) is not None:
+        return None
+    context = CommandContext(session.public_key, executor.application_version, executor.limits)
+    outcome = executor.runner.query(request.commands, executor.height, partial(_check_all, check, context))
+    if not isinstance(outcome, CommandFailure):
+        return None
+    return Reason(RefusalCode.CHECKED, f"its check has raised {outcome.kind}" if outcome.kind else outcome.reason)
+
+
+def _check_all(check: Callable[[bytes], None], context: CommandContext, commands: bytes) -> bytes:
+    with executing(context.client):
+        set_context(context)
+        for command in decode_commands(commands):
+            check(command)
+    return b""
