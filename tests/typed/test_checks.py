@@ -1,5 +1,6 @@
 """`@name.check`: what a class may declare, and what callers see."""
 
+from datetime import datetime
 from threading import Event
 from typing import Any, ClassVar, assert_type
 
@@ -7,7 +8,7 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from bftkit import Cluster, ConfigurationError, Rejected, Replicated, caller, command, encode_call
+from bftkit import Cluster, ConfigurationError, Rejected, Replicated, caller, command, encode_call, now, query
 from bftkit.execution.context import executing
 from bftkit.testing import simulate
 from bftkit.typed.machine import TypedMachine, interface_of
@@ -30,8 +31,14 @@ class Moody(Purse):
             self.money = 100
         elif how == "tell":
             raise Rejected(f"{caller().hex()} {times}")
+        elif how == "time":
+            raise Rejected(now().isoformat())
         elif how:
             raise {"key": KeyError, "memory": MemoryError, "exit": SystemExit}[how]
+
+    @query
+    def time(self) -> datetime:
+        return now()
 
     @command
     def dawdle(self) -> None:
@@ -151,6 +158,14 @@ async def test_a_check_has_the_caller_and_its_exceptions_refuse_the_call_alone(c
         with pytest.raises(Rejected, match="Moody has no such command"):
             await cluster.submit(b"garbage")
         assert await cluster.call(Purse.earn, 1) == 1
+
+
+async def test_a_check_has_the_time_of_the_last_block():
+    async with Cluster.in_memory(1, Moody, engine="raft") as cluster:
+        await cluster.call(Purse.earn, 1)
+        with pytest.raises(Rejected) as refusal:
+            await cluster.call(Moody.act, "time")
+        assert datetime.fromisoformat(refusal.value.reason) == await cluster.call(Moody.time)
 
 
 async def test_the_event_loop_goes_on_while_a_check_waits_for_a_slow_command():

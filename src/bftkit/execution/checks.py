@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from bftkit.execution.blocks import after_block
 from bftkit.execution.context import CommandContext, executing, set_context
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import (
@@ -34,14 +35,15 @@ def _refusal(executor: Executor, data: bytes) -> Reason | None:
     if session is None or sessions.admit(session, request.first, request.count, request.acknowledged) is not None:
         return None
     context = CommandContext(session.public_key, executor.application_version, executor.limits)
-    outcome = executor.runner.query(request.commands, executor.height, partial(_check_all, check, context))
+    with after_block(executor.last_block.header):
+        outcome = executor.runner.query(request.commands, executor.height, partial(_check_all, check, context))
     if not isinstance(outcome, CommandFailure):
         return None
     return Reason(RefusalCode.CHECKED, f"its check has raised {outcome.kind}" if outcome.kind else outcome.reason)
 
 
 def _check_all(check: Callable[[bytes], None], context: CommandContext, commands: bytes) -> bytes:
-    with executing(context.client):
+    with executing(b""):
         set_context(context)
         for command in decode_commands(commands):
             check(command)

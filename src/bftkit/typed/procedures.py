@@ -39,6 +39,7 @@ class _Mark(msgspec.Struct, frozen=True):
 
     kind: Literal["command", "query"]
     since: int
+    is_internal: bool = False
 
 
 class Command(Protocol[P, R_co]):
@@ -69,15 +70,17 @@ class Command(Protocol[P, R_co]):
 @overload
 def command(method: Callable[Concatenate[Any, P], R], /) -> Command[P, R]: ...
 @overload
-def command(*, since: int) -> Callable[[Callable[Concatenate[Any, P], R]], Command[P, R]]: ...
-def command(method: Callable[..., Any] | None = None, /, *, since: int = 1) -> Any:
+def command(
+    *, since: int = 1, internal: bool = False
+) -> Callable[[Callable[Concatenate[Any, P], R]], Command[P, R]]: ...
+def command(method: Callable[..., Any] | None = None, /, *, since: int = 1, internal: bool = False) -> Any:
     """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
 
     It must be deterministic: no clock, no randomness, no I/O. If it raises, it has changed nothing, and its caller
     gets `Rejected` or `CommandFailed`. With `since=2` it exists from version 2 of the application on, see `bftkit
-    cluster upgrade`.
+    cluster upgrade`. With `internal=True` no client can call it: it is for `schedule`.
     """
-    mark = _Mark("command", since)
+    mark = _Mark("command", since, internal)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
@@ -148,6 +151,7 @@ class Procedure:
         self.name: str = method.__name__
         self.is_query: bool = mark.kind == "query"
         self.since: int = mark.since
+        self.is_internal: bool = mark.is_internal
         self._title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
             raise ConfigurationError(f"{self._title} must be an ordinary method: no `async def`, no `yield`")
