@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from bftkit.state.database import Database
     from bftkit.storage.interface import AppendFile, Lock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
+    from bftkit.typed.first_state import genesis
     from bftkit.typed.hooks import end_of_block
     from bftkit.typed.procedures import Command, command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
@@ -135,6 +136,7 @@ __all__ = [
     "command",
     "encode_call",
     "end_of_block",
+    "genesis",
     "hookimpl",
     "installed_engines",
     "load_engine",

@@ -1,6 +1,6 @@
 """A whole cluster in one process, for users' own tests and for experiments."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from types import TracebackType
 from typing import Any, Self
@@ -18,6 +18,7 @@ from bftkit.core.membership import Member
 from bftkit.embedding.home import Home
 from bftkit.embedding.lifetime import Openable
 from bftkit.errors import ConfigurationError, NotReady
+from bftkit.execution.first_state import encode_arguments
 from bftkit.execution.state_machine import StateMachine, supported_version
 from bftkit.network.memory import MemoryNetwork
 from bftkit.node.components import CustomizeComponents, NodeComponents
@@ -77,10 +78,12 @@ class Cluster(Openable, TypedCalls, RowProofs):
         engine: str = "pbft",
         options: dict[str, Any] | None = None,
         limits: Limits | None = None,
+        genesis_arguments: Mapping[str, Any] | None = None,
         adapt: CustomizeComponents | None = None,
     ) -> Self:
         """Return a cluster of so many nodes, each with a state machine from the factory; enter it to start it.
 
+        `genesis_arguments` are those of the application's `@genesis`; entering raises ConfigurationError if that fails.
         `adapt` may replace or wrap a node's storage, transport or clock each time that the node is started:
         ``lambda parts: msgspec.structs.replace(parts, clock=MyClock())``.
 
@@ -124,7 +127,8 @@ class Cluster(Openable, TypedCalls, RowProofs):
         too_large = spec.window_problem(EngineContext(0, config.membership(), chosen, bounds))
         if too_large is not None:
             raise ConfigurationError(too_large)
-        cluster = cls(Genesis(config, EMPTY_CHECKPOINT), chosen, keys, factory, machine)
+        genesis = Genesis(config, EMPTY_CHECKPOINT, arguments=encode_arguments(genesis_arguments))
+        cluster = cls(genesis, chosen, keys, factory, machine)
         cluster.operator = operator
         cluster.adapt = adapt
         return cluster

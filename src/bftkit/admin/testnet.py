@@ -42,6 +42,7 @@ from bftkit.config.schema import reachable_address_rule, split_address
 from bftkit.core.engine import EngineSpec
 from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
+from bftkit.execution.first_state import encode_arguments
 from bftkit.network.credentials import (
     Credentials,
     certificate_digest,
@@ -51,7 +52,7 @@ from bftkit.network.credentials import (
     write_credentials,
     write_signing_key,
 )
-from bftkit.node.load_application import name_at
+from bftkit.node.load_application import name_at, try_genesis
 from bftkit.plugins import load_engine
 from bftkit.storage.plain_file import create_file
 from bftkit.wire.auth import SigningKey
@@ -92,6 +93,8 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """0: ports that are free now."""
     application: str = ""
     """As package.module:Class; empty: any, see `ClusterSection`."""
+    genesis_arguments: dict[str, Any] = {}
+    """Arguments of the application's `@genesis` by name, as values of TOML."""
     cluster_id: str = "testnet"
     options: dict[str, Any] = {}
     """Options of the engine that differ from their defaults."""
@@ -114,6 +117,7 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     problem = size_problem(spec, len(cluster.machines) or cluster.replicas)
     if problem is not None:
         raise ConfigurationError(problem)
+    try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits())
     machines = cluster.machines or _on_loopback(cluster)
     keys = {name: SigningKey.generate() for name in machines}
     operators = [SigningKey.generate() for _ in range(cluster.operators)]
@@ -125,6 +129,7 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
             application_name=name_at(cluster.application),
         ),
         engine_options=cluster.options,
+        genesis_arguments=cluster.genesis_arguments,
         limits=cluster.limits,
         operators=OperatorsSection(
             keys=tuple(operator.public_key.hex() for operator in operators),

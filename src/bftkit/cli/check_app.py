@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import Integer, emit, encode_lines, json_option, lines_of
+from bftkit.cli.options import Integer, emit, encode_lines, genesis_argument_option, json_option, lines_of
 
 if TYPE_CHECKING:
     from bftkit.testing.determinism.check import ApplicationFinding, ApplicationVerdict
@@ -50,8 +50,11 @@ UNCHANGED = (
     type=Integer(0),
     help="Seed for the generated commands.",
 )
+@genesis_argument_option
 @json_option
-def check_app(application: str, source: Path | None, count: int, seed: int, as_json: bool) -> int:
+def check_app(
+    application: str, source: Path | None, count: int, seed: int, genesis_arguments: dict[str, Any], as_json: bool
+) -> int:
     """Check that the state machine MODULE:CLASS does the same on all members.
 
     It executes the same commands with several hash seeds, clocks, time zones and locales, with snapshots and restarts
@@ -61,7 +64,7 @@ def check_app(application: str, source: Path | None, count: int, seed: int, as_j
     from bftkit.testing.determinism.check import check_application
 
     commands = _commands(load_application(application), source) if source is not None else []
-    verdict = check_application(application, commands, count=count, seed=seed)
+    verdict = check_application(application, commands, count=count, seed=seed, genesis_arguments=genesis_arguments)
     emit(_document(verdict), _text(verdict), as_json=as_json)
     return FINE if verdict.ok else CHECK_FAILED
 

@@ -59,6 +59,32 @@ class Decorator(Protocol):
         ...
 
 
+def _genesis_arguments(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
+    """Parse texts of the form NAME=VALUE. A value is one of TOML, or else a text."""
+    import tomllib
+
+    arguments: dict[str, Any] = {}
+    for text in texts:
+        name, has_value, value = text.partition("=")
+        if not (name and has_value) or name in arguments:
+            raise click.BadParameter(f"{text}: write NAME=VALUE, once for each name")
+        try:
+            arguments[name] = tomllib.loads(f"value = {value}")["value"]
+        except tomllib.TOMLDecodeError:
+            arguments[name] = value
+    return arguments
+
+
+genesis_argument_option = click.option(
+    "--genesis-argument",
+    "genesis_arguments",
+    multiple=True,
+    metavar="NAME=VALUE",
+    callback=_genesis_arguments,
+    help="An argument of the application's @genesis; once for each. VALUE is written as in TOML, or is a plain text.",
+)
+
+
 def add_options(function: F, options: Sequence[Decorator]) -> F:
     """Add options to the function of a verb; its help lists them in this order."""
     for option in reversed(options):

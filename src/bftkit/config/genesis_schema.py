@@ -302,6 +302,9 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     cluster: ClusterSection
     engine_options: dict[str, Any] = {}
     """Options of the engine. Those that the file leaves out get their defaults."""
+    genesis_arguments: dict[str, Any] = {}
+    """Arguments of the application's `@genesis` by name, with bytes in hexadecimal digits; at most 64 KiB. All members
+    must share them, and they never change."""
     limits: LimitsSection = LimitsSection()
     operators: OperatorsSection = OperatorsSection()
     members: tuple[MemberSection, ...]

@@ -50,6 +50,7 @@ from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.errors import ConfigurationError, UnsupportedFormat
+from bftkit.execution.first_state import encode_arguments
 from bftkit.storage.existing import check_folder
 from bftkit.storage.plain_file import private_file_problem, reading_files
 
@@ -208,7 +209,8 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
 
 def first_genesis(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
     """Return the genesis of the first epoch, as this genesis file describes it."""
-    return Genesis(epoch_config(genesis, engine, 0), genesis.start.checkpoint(), bytes.fromhex(genesis.start.origin))
+    start, arguments = genesis.start, encode_arguments(genesis.genesis_arguments)
+    return Genesis(epoch_config(genesis, engine, 0), start.checkpoint(), bytes.fromhex(start.origin), arguments)
 
 
 def _errors(problems: Sequence[Problem]) -> int:
@@ -255,6 +257,10 @@ def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> Gene
         check_schedule(file, values, engines, engine, len(members))
     for name, message in limits_problems(limits):
         file.note(("limits", name), message)
+    try:
+        encode_arguments(values.get("genesis_arguments"))
+    except ConfigurationError as error:
+        file.note(("genesis_arguments",), str(error), at_key=True)
     return msgspec.convert(values, GenesisConfig) if _errors(problems) == before else None
 
 

@@ -4,7 +4,7 @@ import json
 import re
 import textwrap
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import date, datetime, time
 from typing import Any, get_args, get_origin
 
 import msgspec
@@ -13,6 +13,7 @@ from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.node_schema import NodeFile
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
+from bftkit.execution.first_state import decode_arguments, encode_arguments
 
 WIDTH = 100
 """Longest line of a comment in written files."""
@@ -27,7 +28,7 @@ def toml_value(value: Any) -> str:
     if isinstance(value, str):
         # JSON escapes are TOML escapes; DEL is the one character that only TOML wants escaped.
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-    if isinstance(value, datetime):
+    if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, list | tuple):
         return f"[{', '.join(toml_value(item) for item in value)}]"
@@ -69,6 +70,9 @@ def render_genesis(genesis: GenesisConfig) -> str:
     )
     lines += ["", *FORMAT_LINES, "", *_section("[cluster]", genesis.cluster), "", "[engine_options]"]
     lines += [f"{toml_key(name)} = {toml_value(value)}" for name, value in genesis.engine_options.items()]
+    if genesis.genesis_arguments:
+        lines += ["", "[genesis_arguments]", *_comment("Arguments of the application's @genesis. They never change.")]
+        lines += [f"{toml_key(name)} = {toml_value(value)}" for name, value in genesis.genesis_arguments.items()]
     lines += ["", *_section("[limits]", genesis.limits), "", *_section("[operators]", genesis.operators)]
     slots = (genesis.slots,) if genesis.slots.origin is not None else ()
     tables = (("[[members]]", genesis.members), ("[slots]", slots), ("[[epochs]]", genesis.epochs))
@@ -113,6 +117,10 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
         ("operators.keys", [each.lower() for each in genesis.operators.keys]),
         ("operators.threshold", genesis.operators.threshold),
     ]
+    if genesis.genesis_arguments:
+        # As one value, for a hello has room for few; and as the application gets them, for files may order them freely.
+        arguments = decode_arguments(encode_arguments(genesis.genesis_arguments))
+        found.append(("genesis_arguments", msgspec.json.encode(arguments).decode()))
     if genesis.start != StartSection():
         found += [("start." + name, value) for name, value in msgspec.structs.asdict(genesis.start).items()]
     for member in genesis.members:

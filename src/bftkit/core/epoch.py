@@ -153,6 +153,9 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     parent: bytes = ZERO_DIGEST
     """Digest of the previous epoch's genesis; zeros for the first epoch. The first epoch of a restored cluster names
     the epoch of the backup instead."""
+    arguments: bytes | msgspec.UnsetType = msgspec.UNSET
+    """The arguments of the application's `genesis`, as a map in canonical msgpack. Only a first epoch may have some;
+    without any, the field is not encoded."""
 
     @property
     def is_restored(self) -> bool:
@@ -163,7 +166,8 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the genesis digest."""
         # The configuration counts by its own digest, which does not depend on the order in which the replicas are
         # listed.
-        return digest_of("genesis", (self.config.digest(), self.start, self.parent))
+        arguments = () if self.arguments is msgspec.UNSET else (self.arguments,)
+        return digest_of("genesis", (self.config.digest(), self.start, self.parent, *arguments))
 
     def first_epoch_problem(self) -> str | None:
         """Return why this is not a valid first epoch of a cluster, or None.

@@ -93,6 +93,11 @@ class DurableState:
         # If the executor restores another state instead, the next commit deletes all these notes; `resume` keeps them.
         self._notes = dict.fromkeys(notes)
 
+    @property
+    def has_commit(self) -> bool:
+        """Return whether `load_commit` has found a commit; ask before `resume`."""
+        return self._last_commit is not None
+
     def assume_checkpoint(self, checkpoint: Checkpoint) -> bool:
         """Set the executor to a snapshot's height if the application had exactly that state; return whether it had.
 

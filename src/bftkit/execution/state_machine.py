@@ -35,6 +35,9 @@ class StateMachine(Protocol):
       `on_time` should do a bounded amount of work: further blocks follow while `next_due` is not in the future.
     - `end_of_block()` runs after the commands of each block. It and `on_time` have no caller. The node logs what they
       raise and goes on, except for the exceptions that stop it in `apply` too; their changes stay.
+    - `genesis(arguments: dict[str, Any]) -> None` builds the state with which a new cluster starts, from the table
+      `[genesis_arguments]` of the genesis file. The node calls it when it has neither a snapshot nor a commit of the
+      state machine, before it executes the log from its beginning. If it raises, the node does not start.
     - `digests()` returns pairs of bytes, in any order: the name of each part of the state, and a digest of its content.
       After a divergence, the node uses them to name the parts that differ.
 

@@ -340,6 +340,13 @@ def call(what: str, function: Callable[P, T], /, *arguments: P.args, **options: 
         raise ApplicationError(f"{what}: {shown(error)}") from error
 
 
+def call_in(context: CommandContext, function: Callable[[A], T], argument: A) -> T:
+    """Call a function outside a block as commands are called: in a context, and with their stack and decimals."""
+    with executing(b""), localcontext(_DECIMALS):
+        set_context(context)
+        return at_fixed_depth(function, argument)
+
+
 def shown(error: BaseException) -> str:
     """Return the `repr` of an exception, or its type if users' code fails at that."""
     try:

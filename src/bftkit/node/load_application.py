@@ -6,11 +6,15 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
+from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError
+from bftkit.execution.first_state import EncodedArguments, run_genesis
 from bftkit.execution.machine_check import require_machine
 from bftkit.execution.state_machine import StateMachine, application_name
+from bftkit.typed.first_state import genesis_methods
 from bftkit.typed.machine import state_machine_of
 from bftkit.typed.replicated import Replicated
 
@@ -37,6 +41,20 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
     machine = state_machine_of(application)
     require_machine(machine)
     return machine
+
+
+def try_genesis(name: str, arguments: EncodedArguments, limits: Limits) -> None:
+    """Run the genesis of "package.module:Class" on an object that is discarded; raises as `run_genesis`.
+
+    A class that cannot be imported here is left to its nodes.
+    """
+    try:
+        kind = import_application(name)
+    except ConfigurationError:
+        return
+    if isinstance(arguments, bytes) or hasattr(kind, "genesis") or genesis_methods(kind):
+        with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+            run_genesis(load_application(name, Path(folder)), arguments, 1, limits)
 
 
 def name_at(path: str) -> str:

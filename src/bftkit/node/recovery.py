@@ -7,6 +7,7 @@ from bftkit.clock import Clock
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError, CorruptLog
 from bftkit.execution.executor import Executor
+from bftkit.execution.first_state import begin
 from bftkit.execution.state_machine import application_name, supported_version
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.backup.start_state import install_start
@@ -43,7 +44,7 @@ def open_state(
     return StateInDatabase(executor, machine.rows, storage, snapshots, clock, program, hit)
 
 
-def recover_replica(
+def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     settings: ReplicaSettings,
     executor: Executor,
     state: StateKeeper,
@@ -52,12 +53,14 @@ def recover_replica(
     find_engine: Callable[[str], EngineSpec],
     links: tuple[EpochTransition, ...] = (),
     start_file: Path | None = None,
+    *,
+    has_begun: bool = False,
 ) -> Replica:
     """Recover executor and replica from the newest snapshot and the log.
 
     `settings` are those of the first epoch that has this replica as a member, and `links` the transitions to it. Raises
     ConfigurationError if snapshot, log and genesis do not match, or need another application than that of the executor,
-    and CorruptLog if a needed batch is lost for good.
+    and CorruptLog if a needed batch is lost for good. `has_begun` says that the application's genesis has run.
     """
     application = executor.application
     installed = InstalledApplication(
@@ -68,6 +71,8 @@ def recover_replica(
     except ValueError as error:
         raise ConfigurationError(str(error)) from error
     restored = state.restore_newest()
+    if restored is None and state.is_empty and not has_begun:
+        begin(application, settings.genesis)
     # A node whose snapshots are damaged needs no backup: it fetches the state from other members.
     if restored is None and start_file is not None and settings.genesis.is_restored and not state.snapshots.damaged:
         restored = install_start(executor, state, settings.genesis, start_file)

@@ -19,8 +19,9 @@ from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest,
 from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
 from bftkit.execution.checks import check_requests
 from bftkit.execution.executor import Executor
+from bftkit.execution.first_state import begin
 from bftkit.execution.requests import Reason
-from bftkit.execution.state_machine import StateMachine, describe_commands
+from bftkit.execution.state_machine import DurableStateMachine, StateMachine, describe_commands
 from bftkit.member import effects
 from bftkit.member.context import Environment
 from bftkit.member.handover import STOPPING
@@ -93,6 +94,7 @@ class NodeRuntime:
         self._tasks: TaskGroup | None = None
         self._state: StateKeeper | None = None
         self._stopped, self._handed_over = anyio.Event(), anyio.Event()
+        self._has_begun = False
         self._reason = "its program has stopped it"
         """Why the node stops, unless it fails."""
         self.ended: anyio.Event = anyio.Event()
@@ -117,6 +119,12 @@ class NodeRuntime:
             raise self.failure
 
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
+        # A log binds its folder to the genesis file. So the first start builds the first state before the log, and a
+        # mistake in the arguments can still be corrected. An own database is not ready for that yet.
+        first = self._parts.first_start
+        if first is not None and first.is_allowed() and not isinstance(self._application, DurableStateMachine):
+            begin(self._application, self._parts.settings.genesis)
+            self._has_begun = True
         with closing(self._open_log()) as log:
             try:
                 self._build(log)
@@ -176,7 +184,15 @@ class NodeRuntime:
         payloads = BodyCache(log)
         records = (LoggedRecord(record.index, record.kind, record.epoch, record.payload) for record in log.records())
         self.replica: Replica = recover_replica(
-            settings, executor, state, records, log.next_index, parts.find_engine, parts.links, parts.start_file
+            settings,
+            executor,
+            state,
+            records,
+            log.next_index,
+            parts.find_engine,
+            parts.links,
+            parts.start_file,
+            has_begun=self._has_begun,
         )
         refuse_rolled_back(self.replica)
         for digest, index in self.replica.bodies.indices():

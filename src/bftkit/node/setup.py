@@ -8,10 +8,9 @@ import msgspec
 
 from bftkit.clock import SystemClock
 from bftkit.config.genesis_schema import ClusterSection, GenesisConfig, LimitsSection, MemberSection, OperatorsSection
-from bftkit.config.loader import NodeConfig, epoch_config
+from bftkit.config.loader import NodeConfig, first_genesis
 from bftkit.config.node_schema import NodeSection, log_limit_rule
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT
-from bftkit.core.epoch import Genesis, Limits, Operators
+from bftkit.core.epoch import Limits, Operators
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError, EngineError
 from bftkit.network.credentials import CredentialFiles
@@ -53,6 +52,8 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
     engine: str = "pbft"
     options: Mapping[str, Any] = {}
     """Options of the engine; those that are left out have their defaults."""
+    genesis_arguments: Mapping[str, Any] = {}
+    """Arguments of the application's `@genesis`, by name."""
     limits: Limits = Limits()
     operators: Operators = Operators()
     """Public keys of those who may change the running group."""
@@ -68,7 +69,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
             options = msgspec.to_builtins(msgspec.convert(dict(self.options), spec.options_type))
             # As in genesis files, where TOML has no null.
             config = self._config({name: value for name, value in options.items() if value is not None})
-            genesis = Genesis(epoch_config(config.genesis, spec, 0), EMPTY_CHECKPOINT)
+            genesis = first_genesis(config.genesis, spec)
             settings = ReplicaSettings.of(self.name, genesis, spec, ReplicaTuning(max_log_bytes=self.max_log_bytes))
         except (ValueError, EngineError) as error:
             raise ConfigurationError(str(error)) from error
@@ -108,6 +109,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
             genesis=GenesisConfig(
                 cluster=ClusterSection(id=self.cluster, engine=self.engine),
                 engine_options=options,
+                genesis_arguments=dict(self.genesis_arguments),
                 limits=LimitsSection(**msgspec.structs.asdict(self.limits)),
                 operators=OperatorsSection(
                     keys=tuple(key.hex() for key in self.operators.keys), threshold=self.operators.threshold

@@ -178,7 +178,7 @@ def finish(world: World) -> Outcome:
     )
 
 
-def simulate(
+def simulate(  # noqa: PLR0913  # what to run and with what: all but the state machine has a default
     make_machine: Callable[[], Application],
     *,
     seed: int = 0,
@@ -188,6 +188,7 @@ def simulate(
     commands: Commands | None = None,
     queries: Queries | None = None,
     limits: Limits = WIDE_LIMITS,
+    genesis_arguments: dict[str, Any] | None = None,
     **extra: Any,
 ) -> Outcome:
     """Run your state machine through one simulated run. Check `ok` and `violations` of the outcome.
@@ -200,7 +201,8 @@ def simulate(
 
     `queries` makes queries likewise, for a machine with `query`; the profile's `reads` decides how often clients send
     them. A machine's `check` is called before commands are ordered, as in a node. `faults` is the name of a profile, or
-    one of your own. `extra` is passed to `World`.
+    one of your own. `genesis_arguments` are those of the machine's `@genesis`; ConfigurationError if that fails.
+    `extra` is passed to `World`.
     """
     make_command = commands or command_maker_of(make_machine)
     outcome = run_schedule(
@@ -208,7 +210,7 @@ def simulate(
         engine=engine,
         replicas=replicas,
         profile=faults,
-        workload=Workload(make_machine, make_command or small_numbers, limits, queries),
+        workload=Workload(make_machine, make_command or small_numbers, limits, queries, genesis_arguments),
         **extra,
     )
     if make_command is None and outcome.ok and not outcome.changed_state:

@@ -16,6 +16,7 @@ from bftkit.execution.state_machine import StateMachine, application_class, appl
 from bftkit.execution.user_code import is_local
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
 from bftkit.typed.checks import Check, checks_of, run_checks
+from bftkit.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.typed.hooks import end_of_block_hooks
 from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
@@ -83,6 +84,7 @@ class Interface:
         self.commands: _Calls = _Calls(self.name, commands, "command")
         self.queries: _Calls = _Calls(self.name, [each for each in procedures if each.is_query], "query")
         self.hooks: list[Callable[[Any], None]] = list(end_of_block_hooks(owner))
+        self.genesis: list[GenesisMethod] = genesis_methods(owner)
         self.version: int = max(procedure.since for procedure in commands)
         self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
         """The function of the class that makes commands for tests, if it has one."""
@@ -154,6 +156,8 @@ class TypedMachine:
         self.__bftkit_hooks__: TypedMachine = self
         self.next_due_ms: Callable[[], int | None] = self.timers.next_due_ms
         self._fill(initial.items())
+        if self.interface.genesis:
+            self.genesis: Callable[[dict[str, Any]], None] = self._genesis
         if self.interface.checks:
             self.__bftkit_check__: Callable[[bytes], None] = self._check
 
@@ -184,6 +188,9 @@ class TypedMachine:
         if procedure is None:
             raise Rejected(self.interface.queries.problem)
         return self._run(procedure, arguments)
+
+    def _genesis(self, arguments: dict[str, Any]) -> None:
+        self._run_hook(partial(call_genesis, self.interface.genesis, values=arguments))
 
     def _check(self, command: bytes) -> None:
         """Run the checks of an encoded call. `apply` refuses one that is malformed, internal, or of a later version."""

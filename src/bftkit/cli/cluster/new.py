@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import rich_click as click
 
-from bftkit.cli.options import add_options, emit, json_option
+from bftkit.cli.options import add_options, emit, genesis_argument_option, json_option
 
 if TYPE_CHECKING:
     from bftkit.admin.testnet import NewCluster
@@ -25,6 +25,7 @@ def new_cluster_options(function: F) -> F:
             help="The state machine, as package.module:Class. Without it, nodes take any, and `up` and `node run` run "
             "a key-value store.",
         ),
+        genesis_argument_option,
         click.option(
             "--operators",
             default=1,

@@ -18,6 +18,7 @@ import msgspec
 from bftkit.core.epoch import Genesis
 from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.execution.executor import Executor
+from bftkit.execution.first_state import begin
 from bftkit.execution.sessions import SessionTable
 from bftkit.node.safety.divergence_bundle import Bundle, LoggedBatch, Roots
 from bftkit.observability.node_status import FirstDifference, Outcome
@@ -104,6 +105,7 @@ class _SecondExecution:
         if bundle.has("state"):
             self._executor.restore(bundle.blocks("state"))
         else:
+            begin(self._application, self._genesis)
             self._executor.height = self._genesis.start.height
 
     def heights(self) -> Iterator[int]:

@@ -134,6 +134,11 @@ class StateInDatabase:
         head = None if self._base is None else self._base.trees.head(self.snapshots.chunk_bytes)
         return Restored(newest.certificate, head, newest.links)
 
+    @property
+    def is_empty(self) -> bool:
+        """Return whether there is no usable database."""
+        return self._versions is None
+
     def _open(self, checkpoint: Checkpoint | None) -> None:
         """Open the database, and verify what the start needs of it; `checkpoint` is None before the first snapshot."""
         if self._storage.exists(self._path + DAMAGED_SUFFIX):
@@ -171,6 +176,7 @@ class StateInDatabase:
             raise StorageError(f"{reason}, and no other member has it: restore a backup")
         is_changed = self._program.compare(replica.settings.genesis.config.application_version, self._had_row)
         if self._versions is None and not self._saved:
+            executor.flush()
             self._load(self._name, self._rows.stream(), None, {})
             self._open(None)
         versions, base = self._versions, self._base

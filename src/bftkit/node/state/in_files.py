@@ -59,6 +59,11 @@ class StateInFiles:
                 durable.restored(checkpoint)
         return Restored(manifest.certificate, self.head(newest.height), manifest.links)
 
+    @property
+    def is_empty(self) -> bool:
+        """Return whether the state machine has no commit in a database of its own."""
+        return self._executor.durable is None or not self._executor.durable.has_commit
+
     def _is_at(self, checkpoint: Checkpoint) -> bool:
         found = self._executor.height, *self._executor.roots()
         return found == (checkpoint.height, checkpoint.state_root, checkpoint.sessions_root)

@@ -64,6 +64,11 @@ class StateKeeper(Protocol):
     def restore_newest(self) -> Restored | None:
         """Set the executor to the newest intact snapshot, and return that; None if there is none."""
 
+    @property
+    def is_empty(self) -> bool:
+        """Return whether the state must be built from the genesis; ask if `restore_newest` has found no snapshot."""
+        ...
+
     def start_from(
         self, certificate: CheckpointCertificate, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:

@@ -5,15 +5,18 @@ snapshots and restarts in between. If a result differs, each condition is change
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
+from typing import Any
 
 import msgspec
 
+from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError
+from bftkit.execution.first_state import encode_arguments
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.extras import missing_extra
-from bftkit.node.load_application import load_application
+from bftkit.node.load_application import load_application, try_genesis
 from bftkit.testing.determinism.conditions import CAUSES, Laboratory
 from bftkit.testing.determinism.runs import Trace
 from bftkit.typed.machine import Application
@@ -71,24 +74,32 @@ class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_application(
-    application: str | type[Application], commands: Iterable[bytes] = (), *, count: int = COMMANDS, seed: int = 0
+    application: str | type[Application],
+    commands: Iterable[bytes] = (),
+    *,
+    count: int = COMMANDS,
+    seed: int = 0,
+    genesis_arguments: Mapping[str, Any] | None = None,
 ) -> ApplicationVerdict:
     """Execute commands under different conditions, and compare results and states after each batch.
 
     The state machine is a class, or its name "package.module:Class", which other processes can import. The given
     commands are extended to `count` by random ones, as in `simulate`, and by damaged
-    copies, because clients may submit anything. `seed` determines all random choices.
+    copies, because clients may submit anything. `seed` determines all random choices. `genesis_arguments` are those of
+    the class's `@genesis`, which runs under all conditions too.
 
-    Raises ConfigurationError if the class cannot be imported or created, and ApplicationError if it ends its process.
+    Raises ConfigurationError if the class cannot be imported or created or its genesis fails, and ApplicationError if
+    it ends its process.
     """
     name = application if isinstance(application, str) else f"{application.__module__}:{application.__qualname__}"
     if name.startswith("__main__:"):
         raise ConfigurationError(f"{name} cannot be imported by other processes: move it to a module")
     if problem := missing_extra("checking an application", "time_machine"):
         raise ConfigurationError(problem)
-    random = Random(seed)
+    random, arguments = Random(seed), encode_arguments(genesis_arguments)
+    try_genesis(name, arguments, Limits())
     chosen = _enough(list(commands), getattr(load_application(name), "make_command", None), count, random)
-    with Laboratory(name) as laboratory:
+    with Laboratory(name, arguments) as laboratory:
         batches = _in_batches(chosen, random)
         usual = laboratory.execute(batches)
         finding = _find(laboratory, batches, usual)
@@ -205,6 +216,8 @@ def _describe(
         effect, together, detail = "result", 1, f"{_shown(here.results[first])} / {_shown(there.results[first])}"
     else:
         effect, detail = "state", f"state root {here.root.hex()[:12]} / {there.root.hex()[:12]}"
+    if usual.start is not None and other.start is not None and usual.start.root != other.start.root:
+        detail += "; the states differ before the first command already: look at the genesis and the constructor"
     at_end = len(usual.steps) == len(other.steps) == place + 1
     mine, theirs = (usual.digests or {}, other.digests or {}) if at_end else ({}, {})
     return ApplicationFinding(

@@ -12,6 +12,7 @@ from typing import Self
 import msgspec
 
 from bftkit.errors import ApplicationError
+from bftkit.execution.first_state import EncodedArguments
 from bftkit.testing.determinism.runs import ApplicationRun, Interruption, Trace, read_message, write_message
 
 CAUSES = {
@@ -42,7 +43,8 @@ INTERRUPTED, RESTARTED = 0.3, 0.02
 class Laboratory:
     """Processes that run a state machine, one for each hash seed and locale."""
 
-    def __init__(self, application: str) -> None:
+    def __init__(self, application: str, arguments: EncodedArguments = msgspec.UNSET) -> None:
+        self._arguments = arguments
         self._application = application
         self._processes: dict[tuple[int, bool], subprocess.Popen[bytes]] = {}
 
@@ -64,6 +66,7 @@ class Laboratory:
         for begin, end in pairwise((0, *_restarts(len(batches), variant, changed), len(batches))):
             run = ApplicationRun(
                 application=self._application,
+                arguments=self._arguments,
                 state=state,
                 height=begin,
                 batches=list(batches[begin:end]),

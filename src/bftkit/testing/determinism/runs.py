@@ -18,8 +18,10 @@ from typing import IO, Any, Literal
 import msgspec
 
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.epoch import Limits
 from bftkit.execution.blocks import BlockHeader, after_block
 from bftkit.execution.executor import state_root_of
+from bftkit.execution.first_state import EncodedArguments, run_genesis
 from bftkit.execution.requests import Result
 from bftkit.execution.state_machine import StateMachine, supported_version
 from bftkit.execution.user_code import CommandRunner
@@ -37,6 +39,8 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
 
     application: str
     """The class of the state machine, as "package.module:Class"."""
+    arguments: EncodedArguments = msgspec.UNSET
+    """Those of its genesis."""
     state: bytes | None = None
     """The snapshot from which it starts; None for a new state machine."""
     height: int = 0
@@ -84,6 +88,8 @@ def execute_run(run: ApplicationRun) -> Trace:
     try:
         if run.state is not None:
             machine.restore(run.state)
+        else:
+            run_genesis(machine, run.arguments, supported_version(machine), Limits())
         trace.start = BatchResult(root=state_root_of(machine, run.height))
         for place, commands in enumerate(run.batches):
             height = run.height + place + 1

@@ -9,6 +9,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, Operators
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
+from bftkit.execution.first_state import encode_arguments
 from bftkit.execution.state_machine import supported_version
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.testing.engine_specs import expect_accepted
@@ -36,6 +37,7 @@ def every_settings(  # what a group consists of
     tuning = _tuning(profile, limits)
     version = 1 if profile.swaps else supported_version(workload.new_machine())
     genesis = _genesis(spec, replicas, options, limits, signatures, version)
+    genesis = msgspec.structs.replace(genesis, arguments=encode_arguments(workload.genesis_arguments))
     every = [ReplicaSettings(index, spec, genesis, options, tuning) for index in range(replicas)]
     expect_accepted(every[0])
     return every

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from random import Random
+from typing import Any
 
 import msgspec
 
@@ -65,6 +66,8 @@ class Workload(msgspec.Struct, frozen=True):
 
     Without it, readers send empty queries. The machine may then raise an error, if it always does so in the same state.
     """
+    genesis_arguments: dict[str, Any] | None = None
+    """Arguments of the state machine's genesis, by name."""
 
     def new_machine(self) -> StateMachine:
         """Return a new state machine, also for a typed class."""

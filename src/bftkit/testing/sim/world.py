@@ -16,6 +16,7 @@ from typing import Any
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import ConfigurationError
+from bftkit.execution.first_state import begin
 from bftkit.execution.state_machine import supported_version
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.byzantine.members import (
@@ -172,10 +173,9 @@ class World:
     def _make_checkers(self, workload: Workload, seed: int) -> Checkers:
         settings = self.settings
         invariants = load_invariants(settings.spec.name, len(settings.membership))
-        must_answer = workload.make_query is not None
-        self.reference: ReferenceMachine = ReferenceMachine(
-            workload.new_machine(), workload.new_machine, must_answer=must_answer
-        )
+        must_answer, machine = workload.make_query is not None, workload.new_machine()
+        begin(machine, settings.genesis)
+        self.reference: ReferenceMachine = ReferenceMachine(machine, workload.new_machine, must_answer=must_answer)
         # Recording a trace for the reference model is slow, so only some seeds do it.
         kind = TracingCheckers if seed % EVERY == 0 else Checkers
         changes = ChangeWatch(self._observe_log, self._is_time_reached)

@@ -1,0 +1,28 @@
+"""The genesis of an application, broken on purpose."""
+
+from tests.mutants.runner import Mutant, fails, rewriting
+from tests.typed import test_first_state
+
+MUTANTS = (
+    Mutant(
+        "genesis: the digest leaves out the arguments",
+        "Members with different arguments have different domains.",
+        "bftkit.core.epoch:Genesis.digest",
+        rewriting(", *arguments))", "))"),
+        fails(test_first_state.test_the_digest_covers_the_arguments_and_is_unchanged_without_any),
+    ),
+    Mutant(
+        "genesis: it runs at each start",
+        "A state in a database has had its genesis.",
+        "bftkit.node.recovery:recover_replica",
+        rewriting(" and state.is_empty", ""),
+        fails(test_first_state.test_a_state_machine_with_its_own_database_gets_its_genesis_once),
+    ),
+    Mutant(
+        "genesis: it runs in later epochs",
+        "A member that joins and a restored cluster start from a snapshot.",
+        "bftkit.execution.first_state:begin",
+        rewriting("genesis.start == EMPTY_CHECKPOINT", "True"),
+        fails(test_first_state.test_an_epoch_that_starts_from_a_state_runs_no_genesis),
+    ),
+)

@@ -1,0 +1,54 @@
+"""Applications with a genesis."""
+
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from bftkit import Rejected, Replicated, Table, command, genesis, query
+from bftkit.batteries.sqlite_kv import SqliteKeyValue
+
+RUNS: list[str] = []
+"""One entry for each call of a genesis in this process."""
+
+
+@dataclass
+class Grant:
+    to: bytes
+    amount: int
+
+
+class Mint(Replicated):
+    coins: Table[bytes, int]
+    supply: int = 0
+
+    @genesis
+    def start(self, supply: int, founder: bytes = b"") -> None:
+        RUNS.append("Mint")
+        if supply < 0:
+            raise Rejected("a supply is not negative")
+        self.coins[founder] = 100 // supply
+        self.supply += supply
+
+    @command
+    def mint(self, amount: int) -> int:
+        self.supply += amount % 10
+        return self.supply
+
+    @query
+    def total(self) -> int:
+        return self.supply
+
+
+class Dated(Mint):
+    @genesis
+    def stamp(self) -> None:
+        self.coins[b"founded"] = int(time.time())
+
+
+class Seeded(SqliteKeyValue):
+    """A state machine of bytes with a database of its own."""
+
+    def genesis(self, arguments: dict[str, Any]) -> None:
+        RUNS.append("Seeded")
+        for key, number in arguments.items():
+            self.apply(f"{key} {number}".encode())
