@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from bftkit.typed.calls import HasResult, TypedCalls
     from bftkit.typed.first_state import genesis
     from bftkit.typed.hooks import end_of_block
-    from bftkit.typed.procedures import Command, command, encode_call, query, sample_command, sample_query
+    from bftkit.typed.procedures import CommandMethod, command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
     from bftkit.typed.row_proof import RowProof
     from bftkit.typed.table import Scan, Table
@@ -81,8 +81,8 @@ __all__ = [
     "ClientSettings",
     "Clock",
     "Cluster",
-    "Command",
     "CommandFailed",
+    "CommandMethod",
     "Committed",
     "ConfigurationError",
     "ConsensusEngine",

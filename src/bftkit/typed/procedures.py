@@ -42,7 +42,7 @@ class _Mark(msgspec.Struct, frozen=True):
     is_internal: bool = False
 
 
-class Command(Protocol[P, R_co]):
+class CommandMethod(Protocol[P, R_co]):
     """A method that `@command` has marked, as type checkers see it."""
 
     __name__: str
@@ -68,11 +68,11 @@ class Command(Protocol[P, R_co]):
 
 
 @overload
-def command(method: Callable[Concatenate[Any, P], R], /) -> Command[P, R]: ...
+def command(method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]: ...
 @overload
 def command(
     *, since: int = 1, internal: bool = False
-) -> Callable[[Callable[Concatenate[Any, P], R]], Command[P, R]]: ...
+) -> Callable[[Callable[Concatenate[Any, P], R]], CommandMethod[P, R]]: ...
 def command(method: Callable[..., Any] | None = None, /, *, since: int = 1, internal: bool = False) -> Any:
     """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
 
