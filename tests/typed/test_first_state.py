@@ -18,11 +18,13 @@ from bftkit.config.loader import consensus_settings, first_genesis, load_genesis
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical, digest_of
-from bftkit.execution.first_state import begin, encode_arguments, run_genesis
+from bftkit.execution import first_state
+from bftkit.execution.first_state import encode_arguments, run_genesis
 from bftkit.testing import simulate
 from bftkit.testing.sim.workload import Sum
 from bftkit.typed.machine import state_machine_of
 from tests.admin.backup.clusters import PATIENT, new_net, restored_net, running
+from tests.admin.test_member_changes import equal
 from tests.replica.parts import genesis_of
 from tests.typed.founded import RUNS, Grant, Mint, Seeded
 
@@ -113,7 +115,7 @@ def test_an_epoch_that_starts_from_a_state_runs_no_genesis():
     RUNS.clear()
     start = msgspec.structs.replace(EMPTY_CHECKPOINT, position=3, height=3)
     later = msgspec.structs.replace(genesis_of(4), start=start, arguments=encode_arguments({"supply": 1}))
-    begin(state_machine_of(Mint()), later)
+    first_state.begin(state_machine_of(Mint()), later)
     assert not RUNS
 
 
@@ -145,7 +147,7 @@ async def test_it_does_not_run_after_a_snapshot_a_join_or_a_restore(tmp_path):
         await net.stop("n0")
         await net.start("n0")
         assert await client.within(60).call(Mint.mint, 1) == 7
-        assert await net.nodes["n1"].within(60).call(Mint.total) == 7
+        await equal(client, 2)
         await save_backup(net.folder, tmp_path / "backup", PATIENT)
     assert RUNS == ["Mint"]
     restored = restored_net(tmp_path / "backup", tmp_path / "restored", **settings)
