@@ -250,7 +250,7 @@ class Group:
         **options: Any,
     ) -> None:
         """`verify` gets a member and a job of its lanes; without it, the workers never answer."""
-        limits = msgspec.structs.replace(LIMITS, checkpoint_interval=512, max_sessions=64, max_batch_bytes=65_536)
+        limits = msgspec.structs.replace(LIMITS, checkpoint_interval=480, max_sessions=64, max_batch_bytes=65_536)
         genesis = genesis or genesis_of(size, limits, load_engine(engine))
         self.members = [
             Driven(settings_with(engine, own, genesis=genesis), executor=executor_of(application(), genesis), **options)
