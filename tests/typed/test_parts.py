@@ -13,6 +13,7 @@ from bftkit import (
     command,
     encode_call,
     end_of_block,
+    genesis,
     now,
     query,
     sample_command,
@@ -223,3 +224,45 @@ async def test_a_proof_names_a_table_from_the_application_on(tmp_path):
     proof.save(tmp_path / "proof.json")
     assert RowProof.load(tmp_path / "proof.json", Office.desk.notes.values).verify(cluster.genesis) == "proved"
     assert interface_of(Office).table(proof.table).row_of("a") == Office.desk.notes.values.row_of("a")
+
+
+class Till(Replicated):
+    cash: int = 0
+
+    @genesis
+    def fill(self, cash: int) -> None:
+        self.cash = cash
+
+    @command
+    def take(self, amount: int) -> int:
+        self.cash -= amount
+        return self.cash
+
+    @take.check
+    def has_enough(self, amount: int) -> None:
+        if amount > self.cash:
+            raise Rejected("too little cash")
+
+
+class Kiosk(Replicated):
+    till: Till
+    most: int = 0
+
+    @genesis
+    def allow_half(self) -> None:
+        self.most = self.till.cash // 2
+
+    @Till.take.check
+    def is_modest(self, amount: int) -> None:
+        if self.most < amount <= self.till.cash:
+            raise Rejected("too much at once")
+
+
+@pytest.mark.anyio
+async def test_parts_have_a_genesis_and_checks_and_the_application_may_check_their_commands():
+    async with Cluster.in_memory(1, Kiosk, engine="raft", genesis_arguments={"cash": 10}) as cluster:
+        calls = cluster.within(PATIENCE_S)
+        for amount, reason in [(11, "too little cash"), (6, "too much at once")]:
+            with pytest.raises(Rejected, match=reason):
+                await calls.call(Till.take, amount)
+        assert await calls.call(Till.take, 5) == 5

@@ -14,6 +14,8 @@ from bftkit.execution.hooks import Hook
 from bftkit.execution.state_machine import StateMachine, application_class, application_name
 from bftkit.execution.user_code import is_local
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
+from bftkit.typed.checks import Check, checks_of, run_check
+from bftkit.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.typed.hooks import end_of_block_hooks
 from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
@@ -78,6 +80,11 @@ class Interface:
         procedures = list(self.part_of)
         self.procedures: dict[str, Procedure] = {each.name: each for each in procedures if not each.is_internal}
         """The commands and queries that clients can call, by name."""
+        self.checks: dict[str, list[tuple[Part, Check]]] = {}
+        """By the name of their command, which may be that of another part."""
+        for part in self.parts:
+            for name, check in checks_of(part.owner, self.procedures):
+                self.checks.setdefault(name, []).append((part, check))
         commands = [procedure for procedure in procedures if not procedure.is_query]
         self._public = [procedure for procedure in commands if not procedure.is_internal]
         if not self._public:
@@ -87,6 +94,10 @@ class Interface:
         self.hooks: list[tuple[Part, Callable[[Any], None]]] = [
             (part, hook) for part in self.parts for hook in end_of_block_hooks(part.owner)
         ]
+        self.genesis: list[tuple[Part, GenesisMethod]] = [
+            (part, method) for part in reversed(self.parts) for method in genesis_methods(part.owner)
+        ]
+        """Those of a part come before those of the class that has it."""
         self.version: int = max(procedure.since for procedure in commands)
         self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
         """The function of the class that makes commands for tests, if it has one."""
@@ -189,6 +200,10 @@ class TypedMachine:
         self.__bftkit_hooks__: TypedMachine = self
         self.next_due_ms: Callable[[], int | None] = self.timers.next_due_ms
         self._fill(initial.items())
+        if self.interface.genesis:
+            self.genesis: Callable[[dict[str, Any]], None] = self._genesis
+        if self.interface.checks:
+            self.__bftkit_check__: Callable[[bytes], None] = self._check
 
     @property
     def program(self) -> Program:
@@ -217,6 +232,18 @@ class TypedMachine:
         if procedure is None:
             raise Rejected(self.interface.queries.problem)
         return self._run(procedure, arguments)
+
+    def _genesis(self, arguments: dict[str, Any]) -> None:
+        methods = [(part.of(self.application), method) for part, method in self.interface.genesis]
+        self._run_hook(partial(call_genesis, methods, values=arguments), self.application)
+
+    def _check(self, command: bytes) -> None:
+        """Run the checks of an encoded call. `apply` refuses one that is malformed, internal, or of a later version."""
+        procedure, _ = self.interface.commands.decode(command)
+        version = command_context().application_version
+        if procedure is not None and not procedure.is_internal and procedure.since <= version:
+            for part, check in self.interface.checks.get(procedure.name, ()):
+                self._state.run(run_check, check, part.of(self.application), procedure, command, may_write=False)
 
     def due(self, time_ms: int) -> Iterable[Hook]:
         """Return the scheduled commands that a block with this time runs, see `BlockHooks`."""
