@@ -216,8 +216,7 @@ async def test_a_block_is_cancelled_when_its_node_stops():
     async with Cluster.in_memory(1, Locks, engine="raft") as cluster:
         with pytest.raises(LockLost):  # the block is what is tested
             async with Lock(cluster.nodes[0], "leader", ttl=1, margin=0.1):
-                with anyio.CancelScope(shield=True):
-                    await cluster.nodes[0].stop()
+                cluster.nodes[0].stop()
                 await anyio.sleep_forever()
 
 

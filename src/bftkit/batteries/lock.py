@@ -75,7 +75,7 @@ class Lock:
     @asynccontextmanager
     async def _hold(self) -> AsyncIterator[Lease]:
         lease, deadline = await self._acquire()
-        block, failure = anyio.CancelScope(deadline=deadline), None
+        block, failure, is_lost = anyio.CancelScope(deadline=deadline), None, False
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._renew, lease.token, block)
