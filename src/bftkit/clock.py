@@ -1,4 +1,4 @@
-"""The clocks of a node: monotonic time for timers, and wall time for certificates."""
+"""The clocks of a node: monotonic time for timers, and wall time for certificates and the agreed time."""
 
 import time
 from datetime import UTC, datetime
@@ -13,7 +13,7 @@ class Clock(Protocol):
         ...
 
     def wall_time(self) -> datetime:
-        """Return the date and time with its time zone. Only checks of certificates use it."""
+        """Return the date and time with its time zone. Checks of certificates and clock readings use it."""
         ...
 
 

@@ -102,6 +102,7 @@ class Driven:
             signer_in=lambda settings: KEYS[int(settings.name[1:])].sign,
             draw_delay=lambda delay_ms, jitter_ms: delay_ms + jitter(0, jitter_ms),
             first_read_token=1,
+            read_clock=lambda: 1_800_000_000_000 + self.now,
         )
         self.member = MemberMachine(self.replica, self.executor, world, self.now, 0, observer=self, **options)
         self.replica.dissemination._sign = self.member.egress.sign_batch  # most tests need no start
@@ -244,7 +245,7 @@ class Group:
         **options: Any,
     ) -> None:
         """`verify` gets a member and a job of its lanes; without it, the workers never answer."""
-        limits = msgspec.structs.replace(LIMITS, checkpoint_interval=512, max_sessions=64, max_batch_bytes=65_536)
+        limits = msgspec.structs.replace(LIMITS, checkpoint_interval=500, max_sessions=64, max_batch_bytes=65_536)
         genesis = genesis or genesis_of(size, limits, load_engine(engine))
         self.members = [Driven(settings_with(engine, own, genesis=genesis), **options) for own in range(size)]
         self._verify = verify

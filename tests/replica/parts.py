@@ -152,6 +152,7 @@ LIMITS = Limits(
     max_sessions=4,
     session_window=16,
     session_reply_bytes=256,
+    clock_ms=0,
 )
 
 
@@ -281,6 +282,8 @@ class Host:
         self.durable_when_saved = 0
         """How many were when the last snapshot was saved."""
         self.now = 0
+        self.wall_ms = 0
+        """What its wall clock shows."""
         self.sent: deque[tuple[int, Any]] = deque()
         self.outputs: list[Any] = []
         self.answers: list[Answer] = []
@@ -300,7 +303,9 @@ class Host:
         return recover(self.settings, base, self.records, next_index)
 
     def start(self, run: bytes = b"") -> list[Any]:
-        return self._perform(self.gate.submit(self.replica.start(self.now, lambda settings, statement: SIGNATURE, run)))
+        self.replica.alarm.recovered(self.executor.time_ms, self.executor.next_due_ms)
+        outputs = self.replica.start(self.now, lambda settings, statement: SIGNATURE, run, lambda: self.wall_ms)
+        return self._perform(self.gate.submit(outputs))
 
     def step(self, event: Any) -> list[Any]:
         """Give one input, and all that comes back of itself; return what was performed."""
@@ -406,7 +411,9 @@ class Host:
                 if job.snapshot:
                     self.kept[job.position] = b"".join(self.executor.snapshot())
                 roots = self.executor.roots() if job.roots else (None, None)
-                return [Executed(self.now, job.position, *roots)]
+                return [
+                    Executed(self.now, job.position, *roots, None, self.executor.time_ms, self.executor.next_due_ms)
+                ]
             case SaveSnapshot(certificate):
                 self.saved = (certificate, self.kept.pop(certificate.position))
                 self.durable_when_saved = self.durable
@@ -418,8 +425,8 @@ class Host:
                     self.executor.restore(before)
                 else:
                     self.saved = (certificate, whole)
-                changes = self.executor.changes.state
-                return [SnapshotInstalled(self.now, certificate, head, problem, changes)]
+                changes, times = self.executor.changes.state, (self.executor.time_ms, self.executor.next_due_ms)
+                return [SnapshotInstalled(self.now, certificate, head, problem, changes, False, *times)]
         raise AssertionError(job)
 
     def _try(self, checkpoint: Checkpoint, data: bytes) -> str:

@@ -154,6 +154,15 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     max_answer_bytes: Annotated[
         int, key("Longest answer to a query, in bytes.", CLUSTER_CHANGE, ge=1024, le=HIGHEST["max_answer_bytes"])
     ] = _LIMITS.max_answer_bytes
+    clock_ms: Annotated[
+        int,
+        key(
+            "Step in which the agreed time advances, in milliseconds. With 0, applications have no time.",
+            CLUSTER_CHANGE,
+            ge=0,
+            le=HIGHEST["clock_ms"],
+        ),
+    ] = _LIMITS.clock_ms
 
     def limits(self) -> Limits:
         """Return these limits as the replica takes them."""

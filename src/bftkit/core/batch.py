@@ -11,7 +11,8 @@ from hashlib import sha256
 import msgspec
 
 from bftkit.core.epoch import Limits
-from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
+from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.statement import Statement
 
 REF_BYTES = 111
 """Upper limit for the encoded size of a reference that `ref_problem` accepts."""
@@ -37,6 +38,9 @@ MAX_ENVELOPE_COMMANDS = 4_096
 
 MAX_TIME_MS = 253_402_300_799_999
 """Latest time that a batch may have: the end of the year 9999, which is also that of `datetime`."""
+
+MAX_READINGS = 50
+"""Most clock readings that fit into the header of a batch."""
 
 _MAX_NUMBER = 2**63
 _MAX_COUNT = 2**32
@@ -134,6 +138,12 @@ _SHORTEST_COMMAND_BYTES = 2
 _header_decoder = msgspec.msgpack.Decoder(BatchHeader)
 
 
+def reading_statement(time_ms: int) -> Statement:
+    """Return what a member signs whose wall clock shows a time."""
+    # Each time is a slot of its own, with one content: no two readings prove a fault.
+    return Statement("clock", 0, time_ms, ZERO_DIGEST)
+
+
 def batch_statement(domain: bytes, header: BatchHeader, blob_digest: bytes) -> bytes:
     """Return the bytes that an origin signs; `domain` is `Genesis.domain()` of the epoch, `blob_digest` a SHA-256."""
     # No `Statement`: two of those for one slot prove a fault, but after a crash a correct origin may reuse a number.
@@ -141,7 +151,7 @@ def batch_statement(domain: bytes, header: BatchHeader, blob_digest: bytes) -> b
     return b"bftkit/batch\x00" + domain + canonical(fields)
 
 
-def make_batch(
+def make_batch(  # noqa: PLR0913  # the fields of a header
     epoch: int,
     origin: ReplicaIndex,
     envelopes: Sequence[bytes],

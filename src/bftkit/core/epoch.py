@@ -38,6 +38,8 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum length of the result of a command."""
     max_answer_bytes: int = 16_777_216
     """Maximum length of the answer to a query."""
+    clock_ms: int = 250
+    """Milliseconds after which an origin of batches requests new clock readings; 0: applications have no time."""
 
 
 class Operators(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

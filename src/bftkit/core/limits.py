@@ -15,6 +15,7 @@ HIGHEST = {
     "max_answer_bytes": 1 << 28,
     "session_reply_bytes": 1 << 28,
     "max_sessions": 10_000_000,
+    "clock_ms": 60_000,
 }
 """Highest values that a group may choose. The longest command follows from the longest batch."""
 

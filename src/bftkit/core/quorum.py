@@ -30,6 +30,11 @@ class Quorum(msgspec.Struct, frozen=True):
     weak: int
     """Matching votes of which at least one comes from a correct member."""
 
+    @property
+    def clocks(self) -> int:
+        """Return how many clocks must show a time: f + 1 with crash faults too, as any clock may be wrong."""
+        return self.faults + 1
+
     @classmethod
     def of(cls, fault_model: FaultModel, members: int) -> "Quorum":
         """Return the thresholds for `members` members. Raise ValueError if there is none."""

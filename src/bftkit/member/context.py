@@ -29,7 +29,7 @@ class Verifier(Protocol):
 
 
 class Environment(msgspec.Struct, frozen=True, kw_only=True):
-    """What a member computes with and cannot have itself: keys and randomness. None of these functions waits."""
+    """What a member computes with and cannot have itself: keys, randomness and the wall clock. None of them waits."""
 
     verifier: Verifier
     signer_in: Callable[[ReplicaSettings], Callable[[bytes], bytes]]
@@ -39,6 +39,8 @@ class Environment(msgspec.Struct, frozen=True, kw_only=True):
     would time out together again and again."""
     first_read_token: int
     """`bftkit.replica.sync.read_index.TOKEN_BITS` random bits."""
+    read_clock: Callable[[], int]
+    """Returns what the wall clock shows, in Unix milliseconds."""
     codec_in: Callable[[ReplicaSettings], MessageCodec] = PeerCodec
     """Returns the codec of an epoch; the simulator's passes most messages by reference."""
 

@@ -2,7 +2,7 @@
 
 The driver performs the effects of a turn in order, and then writes to each peer once. Some effects are outputs of the
 replica, which have waited for the log as long as they must: `Append`, `DeleteBodies`, `Execute`, `SaveSnapshot`,
-`StoreChunk`, `InstallSnapshot`, `LoadEngine`, `AwaitTime`, `EnterEpoch` and the reports.
+`StoreChunk`, `InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports.
 """
 
 from collections.abc import Hashable

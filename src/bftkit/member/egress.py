@@ -108,7 +108,7 @@ class Egress:
             self._accounts.charge(peer, LONE_MESSAGE_US + processing_us(size - data, signatures, data=data))
 
     def sign_batch(self, settings: ReplicaSettings, statement: bytes) -> bytes:
-        """Sign a batch in the replica's epoch, which may be ahead of this one."""
+        """Sign a batch or a clock reading in the replica's epoch, which may be ahead of this one."""
         self._context.counters.signatures += 1
         return (self._signer if settings is self._context.settings else self._world.signer_in(settings))(statement)
 

@@ -24,7 +24,7 @@ from bftkit.member.context import MemberContext, Verifier
 from bftkit.member.effects import PausePeer, PeerFrame
 from bftkit.member.lanes import Item, Lanes, Ticket
 from bftkit.member.next_epoch_buffer import NextEpochBuffer
-from bftkit.replica.message_cost import LONE_MESSAGE_US, data_length, listed_us, processing_us
+from bftkit.replica.message_cost import LONE_MESSAGE_US, data_length, listed_us, processing_us, signing_us
 from bftkit.replica.message_validation import REDUNDANT
 from bftkit.replica.messages import Commits
 from bftkit.replica.replica import Replica
@@ -213,7 +213,7 @@ class Ingress:
             data = len(frame.payload) if is_body else data_length(message)
             us = processing_us(len(frame.payload) - data, new, counters.verified - verified - new, data=data)
             if frame.type is FrameType.CONTROL:  # each request passes alone
-                us += LONE_MESSAGE_US + listed_us(message)
+                us += LONE_MESSAGE_US + listed_us(message) + signing_us(message)
             elif type(message) is Commits and message.entries:
                 # A member that helps this one to catch up sends hundreds of new signatures.
                 us -= us * min(len(message.entries), self._replica.commits.position - position) // len(message.entries)

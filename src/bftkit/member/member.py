@@ -137,7 +137,7 @@ class MemberMachine:
         """Let the next turn start the replica; see `Replica.start`."""
 
         def start() -> None:
-            produced = self.replica.start(self.context.now, self.egress.sign_batch, run)
+            produced = self.replica.start(self.context.now, self.egress.sign_batch, run, self._world.read_clock)
             self.health.replays_to = self.replica.commits.executing
             if self._observer is not None:
                 produced = self._observer.stepped(None, produced)

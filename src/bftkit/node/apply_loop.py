@@ -369,7 +369,8 @@ class ApplyLoop:
             events.pop()
         state_root, sessions_root = roots or (None, None)
         quick_commands = self._worker.size_within(BATCH_S)
-        events.append(Executed(self._clock.now_ms(), position, state_root, sessions_root, quick_commands))
+        times = self.executor.time_ms, self.executor.next_due_ms
+        events.append(Executed(self._clock.now_ms(), position, state_root, sessions_root, quick_commands, *times))
 
     def _write(self, job: SaveSnapshot) -> _SnapshotWritten | None:
         """Make the state of a certified checkpoint a durable snapshot; None if it is no longer kept."""
@@ -396,7 +397,16 @@ class ApplyLoop:
             return SnapshotInstalled(now, certificate, head, problem)
         self._roots = None
         self._hit("application.after_install")
-        return SnapshotInstalled(now, certificate, head, "", self.executor.changes.state)
+        executor = self.executor
+        return SnapshotInstalled(
+            now,
+            certificate,
+            head,
+            "",
+            executor.changes.state,
+            time_ms=executor.time_ms,
+            next_due_ms=executor.next_due_ms,
+        )
 
     async def roots(self) -> tuple[int, bytes, bytes]:
         """Return height, state root and sessions root of the present state; waits for the current job."""

@@ -90,6 +90,7 @@ def recover_replica(
     if problem is not None:
         raise ConfigurationError(f"the data of this node does not fit together: {problem}")
     state.resume(replica)
+    replica.alarm.recovered(executor.time_ms, executor.next_due_ms)
     lost = lost_height(replica.settings, replica.commits, replica.bodies, executor.height)
     if lost is not None:
         raise CorruptLog(f"the batch at height {lost} is damaged, and no other member has it: restore a backup")

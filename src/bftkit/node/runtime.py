@@ -16,6 +16,7 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse, AnyQuery
+from bftkit.client.reconfigure import milliseconds
 from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
@@ -60,7 +61,7 @@ from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import NodeStatus
 from bftkit.replica import reports
-from bftkit.replica.outputs import AwaitTime, EnterEpoch, LoadEngine
+from bftkit.replica.outputs import EnterEpoch, LoadEngine
 from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import RUN_BYTES
@@ -221,7 +222,6 @@ class NodeRuntime:
             effects.AnnounceLead: lambda effect: self._announce(LEADERSHIP, "" if effect.leads else "it does not lead"),
             effects.HandedOver: lambda effect: self._handed_over.set(),
             LoadEngine: lambda output: self.changes.load(output.name),
-            AwaitTime: lambda output: self.changes.time_of_day.wait_for(output.time_ms),
             EnterEpoch: self._on_epoch,
         }
         self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local)
@@ -268,7 +268,6 @@ class NodeRuntime:
             self.prover.run,
             self.reads.run,
             changes.run,
-            changes.time_of_day.run,
             self.local.run,
             self.workers.run,
             health.run,
@@ -468,4 +467,5 @@ def _environment(parts: NodeComponents, verifier: SignatureVerifier) -> Environm
         signer_in=lambda settings: parts.key_in(settings).sign,
         draw_delay=lambda delay_ms, jitter_ms: delay_ms + jitter(0, jitter_ms) if jitter_ms else delay_ms,
         first_read_token=secrets.randbits(TOKEN_BITS),
+        read_clock=lambda: milliseconds(parts.clock.wall_time()),
     )

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.batch import MAX_READINGS
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
@@ -46,7 +47,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     allow_downgrade: bool = False
     """Whether a group that tolerates Byzantine faults may become one that tolerates crashes only."""
     not_before_ms: int = 0
-    """Milliseconds since 1970 (UTC): the end of the epoch is ordered only after enough members' clocks show this."""
+    """Milliseconds since 1970 (UTC): the end of the epoch counts only in a batch of this time or a later one."""
 
     def digest(self) -> bytes:
         """Return the digest that identifies this change."""
@@ -116,6 +117,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         return f"the group runs version {old.application_version} of its application, and cannot return to an older one"
     if not 0 <= change.not_before_ms <= LAST_DATE_MS:
         return "the change is to wait for a time that has no date"
+    if change.not_before_ms and Quorum.of(old.fault_model, len(old.members)).clocks > MAX_READINGS:
+        return "a group of this size has no agreed time for which a change could wait"
     # Such a change would interrupt the group without an effect.
     if msgspec.structs.replace(new, epoch=old.epoch) == old:
         return "nothing would change"

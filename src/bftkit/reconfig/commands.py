@@ -29,11 +29,8 @@ from bftkit.reconfig.epoch_chain import KeySignature, certificate_claims
 READY_KIND = "ready"
 """Kind of the statement that a member of the next epoch signs once it could go on there."""
 
-DUE_KIND = "due"
-"""Kind of the statement that a member signs once its clock shows the time that a change waits for."""
-
 # The signing guard allows any content for these kinds, and a replica signs them without a record in its log.
-UNGUARDED_KINDS = (READY_KIND, DUE_KIND)
+UNGUARDED_KINDS = (READY_KIND,)
 """Kinds that need no protection against equivocation: they are about the signer alone."""
 
 MAX_OVER = 64
@@ -54,16 +51,16 @@ class ProposeChange(ControlCommand, frozen=True, tag="prepare"):
 
 
 class CommitChange(ControlCommand, frozen=True, tag="seal"):
-    """End the epoch: all members that must be ready have signed so."""
+    """End the epoch: all members that must be ready have signed so.
+
+    If the change names a time, members take the command only in a batch of that time or a later one.
+    """
 
     change: Change
     # The members exchange their ready votes as messages. So the log has one certificate instead of a command of each
     # member (decision 0020).
     ready: QuorumCertificate
     """Signatures of the next members, in the domain of the epoch that is to end."""
-    # The log has no time of its own, and clocks differ. Each member signs what its own clock shows (decision 0020).
-    due: QuorumCertificate | None = None
-    """Signatures of present members whose clocks show the time of the change; None if it waits for no time."""
 
 
 class CancelChange(ControlCommand, frozen=True, tag="cancel"):
@@ -99,16 +96,6 @@ def decode_control(blob: bytes | memoryview) -> AnyControl | None:
 def ready_statement(prepared_at: int, change: bytes) -> Statement:
     """Return what a member signs that is ready for a change, given by its digest and the height of its proposal."""
     return Statement(READY_KIND, prepared_at, 0, change)
-
-
-def due_statement(prepared_at: int, change: bytes) -> Statement:
-    """Return what a member signs whose clock shows the time of a change, given as for `ready_statement`."""
-    return Statement(DUE_KIND, prepared_at, 0, change)
-
-
-def due_needed(config: EpochConfig) -> int:
-    """Return how many members' clocks must show the time of a change: f + 1, so that one of them is correct."""
-    return Quorum.of(config.fault_model, len(config.members)).weak
 
 
 def ready_needed(old: EpochConfig, change: Change) -> int:
@@ -149,17 +136,7 @@ def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
             if problem is None and (ready.statement.kind, ready.statement.content) != (READY_KIND, change.digest()):
                 problem = "the next members are ready for something else"
             problem = problem or certificate_problem(ready, change.config.members, ready_needed(config, change))
-            return problem or unready_problem(config, change, ready.signers) or _due_problem(config, command)
-
-
-def _due_problem(config: EpochConfig, commit: CommitChange) -> str | None:
-    """Return why the time of a change has not come, or None."""
-    if not commit.change.not_before_ms:
-        return None if commit.due is None else "the change waits for no time"
-    # Both certificates must be about one proposal of the change, which its height identifies.
-    if commit.due is None or commit.due.statement != due_statement(commit.ready.statement.view, commit.change.digest()):
-        return "no members have signed that the time of the change has come"
-    return certificate_problem(commit.due, config.members, due_needed(config))
+            return problem or unready_problem(config, change, ready.signers)
 
 
 def control_claims(genesis: Genesis, command: AnyControl) -> Iterator[KeySignature]:
@@ -170,12 +147,9 @@ def control_claims(genesis: Genesis, command: AnyControl) -> Iterator[KeySignatu
             yield from certificate_claims(domain, request.authority, operators)
         case CancelChange(_, _, authority):
             yield from certificate_claims(domain, authority, operators)
-        case CommitChange(_, change, ready, due):
+        case CommitChange(_, change, ready):
             successors = change.config.membership().members
             yield from certificate_claims(domain, ready, [member.public_key for member in successors])
-            if due is not None:
-                members = genesis.config.membership().members
-                yield from certificate_claims(domain, due, [member.public_key for member in members])
 
 
 class OpenChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

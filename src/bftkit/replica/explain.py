@@ -28,6 +28,8 @@ class ExplainedParts(NamedTuple):
     state_transfer: StateTransfer
     mempool: Mempool
     tracks: Tracks
+    silent_clocks: tuple[ReplicaIndex, ...] = ()
+    """The members whose clock readings the next batch waits for."""
 
 
 def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts) -> list[str]:
@@ -75,6 +77,8 @@ def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts
     waiting = parts.mempool.waiting_commands
     if waiting:
         lines.append(f"{waiting} commands wait for a batch.")
+    if parts.silent_clocks:
+        lines.append(f"That batch waits for clock readings{_from(names, parts.silent_clocks)}.")
     if not parts.tracks.pending and len(lines) == 1:
         lines.append("Nothing is pending.")
     return lines

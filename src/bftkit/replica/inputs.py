@@ -48,6 +48,10 @@ class Executed(msgspec.Struct, frozen=True, gc=False):
     sessions_root: bytes | None = None
     quick_commands: int | None = None
     """How many commands the application has lately executed in a short time; None if the runtime does not measure."""
+    time_ms: int = 0
+    """The agreed time of the state, in Unix milliseconds."""
+    next_due_ms: int | None = None
+    """The earliest timer of the application; None if it has none."""
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
@@ -90,6 +94,9 @@ class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
     """Pending reconfigurations in the installed state."""
     is_outdated: bool = False
     """Whether it was rejected only because the application has executed beyond it."""
+    time_ms: int = 0
+    """As in `Executed`, for the installed state."""
+    next_due_ms: int | None = None
 
 
 class OrderControlCommand(msgspec.Struct, frozen=True):
@@ -120,12 +127,12 @@ class ChainProvided(msgspec.Struct, frozen=True):
     """The transitions since the first epoch of the group."""
 
 
-class TimeReached(msgspec.Struct, frozen=True):
-    """The wall clock of this machine has reached the time that `AwaitTime` requested."""
+class TimeWanted(msgspec.Struct, frozen=True):
+    """The agreed time should reach a time once the clocks show it, even if no command comes and no timer is due."""
 
     now: int
     time_ms: int
-    """Milliseconds since 1970, UTC."""
+    """Unix milliseconds."""
 
 
 class DiskMeasured(msgspec.Struct, frozen=True, gc=False):
@@ -173,7 +180,7 @@ ReplicaInput = (
     | OrderControlCommand
     | EngineLoaded
     | ChainProvided
-    | TimeReached
+    | TimeWanted
     | DiskMeasured
     | LinkUp
     | LinkDown

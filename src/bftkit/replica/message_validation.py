@@ -10,14 +10,23 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, batch_statement, decode_header, full_us, price_us, ref_problem, request_count
+from bftkit.core.batch import (
+    BatchBody,
+    batch_statement,
+    decode_header,
+    full_us,
+    price_us,
+    reading_statement,
+    ref_problem,
+    request_count,
+)
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.core.statement import MemberSignature, VerifySignature, statement_bytes
 from bftkit.errors import MalformedMessage
-from bftkit.reconfig.commands import control_claims, control_problem, decode_control
+from bftkit.reconfig.commands import CommitChange, control_claims, control_problem, decode_control
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.replica.messages import (
     MAX_LINKS,
@@ -191,6 +200,8 @@ def validate_body(
         return REDUNDANT
     if problem is None and is_current and settings.distrusts:
         problem = _origin_problem(settings, verify, body)
+    if problem is None and is_current and ref.time_ms:
+        problem = _readings_problem(settings, verify, body)
     if problem is None and is_current and ref.control:
         problem = _control_problem(settings.genesis, verify, body)
     if problem is not None:
@@ -209,10 +220,27 @@ def _origin_problem(settings: ReplicaSettings, verify: VerifySignature, body: Ba
     return None
 
 
+def _readings_problem(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody) -> str | None:
+    """Return why the readings of a batch do not prove its time, or None. No clock is read: all members judge alike."""
+    readings, membership = decode_header(body.header).readings, settings.membership
+    signers = [reading.signer for reading in readings]
+    if len(signers) != membership.quorum.clocks or signers != sorted(set(signers)):
+        return "a batch with a time lacks the clock readings of f + 1 members"
+    if signers[0] < 0 or signers[-1] >= len(membership):
+        return "a clock reading in a batch is not that of a member"
+    for signer, time_ms, signature in map(msgspec.structs.astuple, readings):
+        statement = statement_bytes(settings.domain, reading_statement(time_ms))
+        if not verify(membership.public_key(signer), statement, signature):
+            return f"the clock reading of {membership.name(signer)} in a batch has no valid signature"
+    return None
+
+
 def _control_problem(genesis: Genesis, verify: VerifySignature, body: BatchBody) -> str | None:
     command = decode_control(body.blob)
     if command is None or body.ref.count != 1 or command.epoch != body.ref.epoch:
         return "a control batch does not hold one command of its epoch"
+    if isinstance(command, CommitChange) and body.ref.time_ms < command.change.not_before_ms:
+        return "a batch ends the epoch before the time of its change"
     problem = control_problem(genesis, command)
     if problem is None and not all(verify(*claim) for claim in control_claims(genesis, command)):
         return "a signature in a control command is not valid"

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchBody, BatchRef, ref_problem
+from bftkit.core.batch import MAX_TIME_MS, BatchBody, BatchRef, SignedReading, reading_statement, ref_problem
 from bftkit.core.certificate import certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
@@ -14,7 +14,7 @@ from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Membership
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement
-from bftkit.reconfig.commands import due_statement, ready_statement
+from bftkit.reconfig.commands import ready_statement
 from bftkit.reconfig.epoch_chain import EpochTransition, transition_statement
 from bftkit.replica.rollback.incarnation import ProgressMark, mark_problem
 
@@ -208,18 +208,19 @@ class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fiel
         return ready_statement(self.prepared_at, self.change)
 
 
-class TimeReachedVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="due"):
-    """The wall clock of the sender has reached the time of a scheduled reconfiguration."""
+class ClockReading(ReplicaMessage, frozen=True, tag="clock"):
+    """What the wall clock of the sender shows. The receiver may put it into the header of a batch."""
 
-    prepared_at: int
-    """Height of the batch with the PREPARE command."""
-    change: bytes
-    """Digest of the requested configuration."""
-    signature: bytes = b""
-
-    def statement(self) -> Statement:
-        """Return the statement that all members sign once their clocks have reached the time."""
-        return due_statement(self.prepared_at, self.change)
+    time_ms: int
+    """Unix milliseconds."""
+    asks: bool
+    """Whether the receiver should answer with its own reading."""
+    signature: bytes
+    """The sender's signature of `reading_statement`."""
+    lacks_quorum: bool = False
+    """Whether too few members have answered the sender's last request."""
+    others: tuple[SignedReading, ...] = ()
+    """In the answer to such a request, where members trust each other: recent readings of third members."""
 
 
 class TransitionVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="handoff"):
@@ -264,7 +265,7 @@ AnyReplicaMessage = (
     | EpochTransitions
     | NoProgress
     | ReadyVote
-    | TimeReachedVote
+    | ClockReading
     | TransitionVote
 )
 """Every message between replicas; the codec's union."""
@@ -287,7 +288,7 @@ inside names its epoch."""
 LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions, PeerStatus)
 """Broadcasts that learners receive too."""
 
-VOTER_ONLY_MESSAGES = (CheckpointVote, TimeReachedVote, OfferBodies, Probe, NoProgress, VotedPosition)
+VOTER_ONLY_MESSAGES = (CheckpointVote, ClockReading, OfferBodies, Probe, NoProgress, VotedPosition)
 """Messages that only members may send, because they count as votes."""
 
 BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
@@ -297,8 +298,12 @@ BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
 def message_claims(spec: EngineSpec, sender: ReplicaIndex, message: Any) -> Iterator[MemberSignature]:
     """Return the signed statements in a message, for verification."""
     match message:
-        case CheckpointVote() | ReadyVote() | TimeReachedVote() | TransitionVote():
+        case CheckpointVote() | ReadyVote() | TransitionVote():
             yield MemberSignature(sender, message.statement(), message.signature)
+        case ClockReading():
+            yield MemberSignature(sender, reading_statement(message.time_ms), message.signature)
+            for other in message.others:
+                yield MemberSignature(other.signer, reading_statement(other.time_ms), other.signature)
         case StableCheckpoint() | SnapshotAvailable():
             if message.certificate.certificate is not None:
                 yield from message.certificate.certificate.claims()
@@ -359,6 +364,14 @@ def _commits_problem(context: EngineContext, spec: EngineSpec, message: Commits)
     return None
 
 
+def _reading_problem(membership: Membership, message: ClockReading) -> str | None:
+    readings: tuple[ClockReading | SignedReading, ...] = (message, *message.others)
+    if len(readings) > len(membership):
+        return "too many clock readings"
+    is_valid = all(0 < each.time_ms <= MAX_TIME_MS and len(each.signature) == SIGNATURE_BYTES for each in readings)
+    return None if is_valid else "a malformed clock reading"
+
+
 def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> str | None:
     """Return why a message is malformed, or None. The caller verifies signatures."""
     match message:
@@ -372,7 +385,9 @@ def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> s
                 problem = ref_problem(ref, len(context.membership), context.limits.max_batch_bytes)
                 if problem is not None:
                     return problem
-        case ReadyVote() | TimeReachedVote() | TransitionVote():
+        case ClockReading():
+            return _reading_problem(context.membership, message)
+        case ReadyVote() | TransitionVote():
             digest = message.genesis if isinstance(message, TransitionVote) else message.change
             if len(digest) != DIGEST_BYTES or len(message.signature) != SIGNATURE_BYTES:
                 return "a digest or a signature of the wrong length"
@@ -393,9 +408,8 @@ def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> s
             return next(
                 filter(None, (mark_problem(mark) for mark in (message.mark, message.receiver_mark) if mark)), None
             )
-        case FetchCommits(position) | FetchState(position):
-            if position < 0:
-                return "a negative position"
+        case FetchCommits(position) | FetchState(position) if position < 0:
+            return "a negative position"
         case FetchSnapshot():
             if message.position < 1 or message.number < 0 or len(message.head.root) != DIGEST_BYTES:
                 return "a malformed request for a chunk"

@@ -119,13 +119,6 @@ class LoadEngine(msgspec.Struct, frozen=True):
     name: str
 
 
-class AwaitTime(msgspec.Struct, frozen=True):
-    """Wait until this machine's wall clock reaches a time; `TimeReached` follows, at once if it has passed."""
-
-    time_ms: int
-    """Milliseconds since 1970, UTC."""
-
-
 class EnterEpoch(msgspec.Struct, frozen=True):
     """Enter another epoch. All later outputs belong to it.
 
@@ -167,7 +160,6 @@ ReplicaOutput = (
     | StoreChunk
     | InstallSnapshot
     | LoadEngine
-    | AwaitTime
     | EnterEpoch
     | Trim
     | Refuse

@@ -2,8 +2,8 @@
 
 `Replica.step` takes one input and returns the outputs that the runtime performs, in order. This file builds the parts
 of a replica, shows which of them handles each input, and moves them to the next epoch. Batches (`batching`), lagging
-replicas and checkpoints (`sync`), reconfigurations (`epochs`) and rolled back disks (`rollback`) have packages of
-their own. Each part gets the parts that it uses as arguments, and none of them gets the replica.
+replicas and checkpoints (`sync`), reconfigurations (`epochs`), agreed time (`time`) and rolled back disks (`rollback`)
+have packages of their own. Each part gets the parts that it uses as arguments, and none of them gets the replica.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ from bftkit.reconfig.commands import ChangeState, ChangeStateMachine
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica import inputs
 from bftkit.replica.batching.body_index import BodyIndex
-from bftkit.replica.batching.dissemination import FETCH_TIMER, Dissemination, SignBatch
+from bftkit.replica.batching.dissemination import FETCH_TIMER, Dissemination
 from bftkit.replica.batching.mempool import Mempool
 from bftkit.replica.batching.tracks import Tracks
 from bftkit.replica.context import ReplicaContext
@@ -45,6 +45,7 @@ from bftkit.replica.explain import ExplainedParts, explain
 from bftkit.replica.messages import (
     CROSS_EPOCH_MESSAGES,
     CheckpointVote,
+    ClockReading,
     Commits,
     EpochTransitions,
     FetchCommits,
@@ -56,7 +57,6 @@ from bftkit.replica.messages import (
     ReadyVote,
     SnapshotChunk,
     StableCheckpoint,
-    TimeReachedVote,
     TransitionVote,
     VotedPosition,
 )
@@ -79,6 +79,8 @@ from bftkit.replica.sync.serving import SyncServer
 from bftkit.replica.sync.state_transfer import StateTransfer
 from bftkit.replica.sync.timers import CHUNKS_TIMER, PROGRESS_TIMER, SYNC_TIMER, arm, arm_progress, arm_sync
 from bftkit.replica.sync.voted_positions import VotedPositions
+from bftkit.replica.time.alarm import ALARM_TIMER, Alarm
+from bftkit.replica.time.readings import READINGS_TIMER, ClockReadings, ReadClock, SignBytes
 
 
 class Replica:
@@ -121,10 +123,12 @@ class Replica:
         self.peers: Peers = Peers(context, host, commits, checkpoints, incarnations)
         self.voted_positions: VotedPositions = VotedPositions(context, host, commits)
         self.serving: SyncServer = SyncServer(context, commits, self.peers)
+        self.readings: ClockReadings = ClockReadings(context)
         self.dissemination: Dissemination = Dissemination(
-            context, host, commits, bodies, self.tracks, self.mempool, self.serving, budget
+            context, host, commits, bodies, self.tracks, self.mempool, self.serving, budget, self.readings
         )
-        self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination)
+        self.alarm: Alarm = Alarm(context, commits, self.peers, self.readings, self.dissemination)
+        self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination, self.readings)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
         self.decisions: Decisions = Decisions(
             context,
@@ -206,6 +210,7 @@ class Replica:
             self.state_transfer,
             self.mempool,
             self.tracks,
+            self.readings.silent if self.dissemination.held_since is not None else (),
         )
         return explain(self.context, status or self.status(), parts)
 
@@ -237,16 +242,21 @@ class Replica:
 
     # -- start and step -------------------------------------------------------------------------------------------
 
-    def start(self, now: int, sign: SignBatch, run: bytes = b"") -> list[ReplicaOutput]:
+    def start(
+        self, now: int, sign: SignBytes, run: bytes = b"", read_clock: ReadClock = lambda: 0
+    ) -> list[ReplicaOutput]:
         """Continue where the log ends: execute what the snapshot lacks, start the engine, offer it waiting batches.
 
-        `now` is the monotonic clock in milliseconds, `sign` signs this member's batches. `run` is `RUN_BYTES` random
-        bytes that identify this run of the process; without them, a rolled back disk is not detected.
+        `now` is the monotonic clock in milliseconds, `sign` signs this member's batches and clock readings. `run` is
+        `RUN_BYTES` random bytes that identify this run of the process; without them, a rolled back disk is not
+        detected. `read_clock` is the wall clock; without it, this member's readings advance no time.
         """
         settings = self.settings
         self.context.begin_step(now)
         self.incarnations.begin(run, self.context.next_index, settings)
+        self.readings.start(sign, read_clock)
         self.dissemination.start(sign)
+        self.alarm.enter_epoch()
         self.decisions.execute_ready()
         if self.guard.epoch_closed:
             # The previous run signed the end of this epoch, so nothing else may be signed in it.
@@ -286,7 +296,7 @@ class Replica:
             # peers, timers and the disk
             Received: self._on_received,
             TimerFired: self._on_timer,
-            inputs.LinkUp: lambda event: self.peers.on_peer_up(event.peer),
+            inputs.LinkUp: self._on_link_up,
             inputs.LinkDown: self._on_link_down,
             inputs.DiskMeasured: self.log_budget.on_measured,
             # clients and operators
@@ -296,6 +306,7 @@ class Replica:
             SuspectLeader: self.host.queue,
             inputs.SetAway: self.peers.set_away,
             inputs.OrderControlCommand: self.readiness.on_control_command,
+            inputs.TimeWanted: self.alarm.on_time_wanted,
             inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),
             inputs.SnapshotFetched: lambda event: self.commits.note_fetched(),
             inputs.ChainProvided: self.epoch_sync.on_chain_given,
@@ -305,7 +316,6 @@ class Replica:
             inputs.SnapshotInstalled: self._on_snapshot_installed,
             inputs.ChunksLost: self.state_transfer.on_chunks_lost,
             inputs.EngineLoaded: self.next_epoch.on_engine_loaded,
-            inputs.TimeReached: self.readiness.on_time_come,
         }
 
     def _message_handlers(self) -> dict[type[Any], Callable[[ReplicaIndex, Any], None]]:
@@ -322,7 +332,7 @@ class Replica:
             CheckpointVote: self.checkpointing.on_vote,
             StableCheckpoint: lambda sender, message: self.checkpointing.on_certificate(message.certificate),
             ReadyVote: self.readiness.on_ready_vote,
-            TimeReachedVote: self.readiness.on_time_reached_vote,
+            ClockReading: self._on_clock_reading,
             TransitionVote: self.next_epoch.on_transition_vote,
             NoProgress: self.fallback.on_no_progress,
             **self.dissemination.handlers(),
@@ -336,6 +346,8 @@ class Replica:
             PROGRESS_TIMER: self.peers.on_timer,
             SYNC_TIMER: self.catch_up.on_timer,
             CHUNKS_TIMER: self.serving.send_chunks,
+            ALARM_TIMER: self.alarm.look,
+            READINGS_TIMER: self.dissemination.close_batches,
         }
 
     def _on_received(self, event: Received) -> None:
@@ -366,6 +378,15 @@ class Replica:
         else:
             self.context.disarm(event.timer)
             self._timers[event.timer]()
+
+    def _on_clock_reading(self, sender: ReplicaIndex, message: ClockReading) -> None:
+        self.readings.on_reading(sender, message)
+        self.alarm.on_reading()
+        self.readiness.on_reading()
+
+    def _on_link_up(self, event: inputs.LinkUp) -> None:
+        self.peers.on_peer_up(event.peer)
+        self.readings.on_link_up(event.peer)
 
     def _on_link_down(self, event: inputs.LinkDown) -> None:
         self.peers.on_peer_down(event.peer)
@@ -423,6 +444,7 @@ class Replica:
         self.dissemination.on_executed()
         self.mempool.adapt_to_execution(event.quick_commands)
         self.pending_snapshots.executed(event.position)
+        self.alarm.on_state(event.time_ms, event.next_due_ms)
         if event.state_root is not None and event.sessions_root is not None:
             if event.position == self.epoch_end.position:
                 self.next_epoch.on_end_executed(event.state_root, event.sessions_root)
@@ -452,6 +474,8 @@ class Replica:
                         f"the log up to position {certificate.position} differs from the one that a quorum certified"
                     )
                 )
+        if not event.problem and not self.context.halted:
+            self.alarm.on_state(event.time_ms, event.next_due_ms)
         self.next_epoch.resume()
 
     def _continue_from(self, event: inputs.SnapshotInstalled, source: ReplicaIndex | None) -> None:
@@ -487,7 +511,9 @@ class Replica:
             self.commits,
             self.serving,
             self.voted_positions,
+            self.readings,
             self.dissemination,
+            self.alarm,
             self.readiness,
             self.epoch_end,
             self.state_transfer,

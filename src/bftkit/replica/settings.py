@@ -6,6 +6,7 @@ from typing import Any, NamedTuple, Self
 
 import msgspec
 
+from bftkit.core.batch import MAX_READINGS
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
@@ -94,6 +95,11 @@ class ReplicaSettings:
         if problem is not None:
             raise ValueError(problem)
         self.limits: Limits = genesis.config.limits
+        if self.limits.clock_ms and self.membership.quorum.clocks > MAX_READINGS:
+            raise ValueError(
+                f"a batch holds at most {MAX_READINGS} clock readings, too few for {len(self.membership)} members: "
+                "set clock_ms to 0"
+            )
         self.domain: bytes = genesis.domain()
         self.epoch: int = genesis.config.epoch
         self.start: int = genesis.start.position

@@ -21,6 +21,7 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import Settings
 from bftkit.testing.faults.profile import CALM, Profile
 from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.sim.wall_clock import BEGINNING_MS, SKEW_MS, STEP_MS
 from bftkit.testing.sim.workload import Commands, Queries, Workload, small_numbers
 from bftkit.testing.sim.world import World
 from bftkit.typed.machine import Application, command_maker_of
@@ -66,6 +67,9 @@ QUIET_MS = 60_000
 
 IDLE_MS = 4_000
 """How long a crash-tolerant group may send more than heartbeats after its work is done."""
+
+TIMERS_MS = 1_500
+"""How far ahead the timers of the application lie that a healed group is seen to run."""
 
 HEARTBEATS_PER_S = 50
 """Most messages between two members in an idle second, for protocols with heartbeats."""
@@ -235,6 +239,7 @@ def run(world: World) -> int:
     world.start()
     _advance(world, world.context.drawn.duration_ms)
     heal_ms = settle(world)
+    _expect_timers_to_run(world)
     _expect_silence(world)
     return heal_ms
 
@@ -388,13 +393,38 @@ def _read_back(world: World) -> None:
             raise Violation(f"n{node.index} ends below a height that a client has seen in a reply")
 
 
+def _expect_timers_to_run(world: World) -> None:
+    """Check that a healed group without clients runs the timers of the near future, if f + 1 clocks are good."""
+    until_ms, settings = BEGINNING_MS + world.events.now_us // 1_000 + TIMERS_MS, _newest_settings(world)
+
+    def have_run() -> bool:
+        return all(time_ms > until_ms for time_ms in _timers(world))
+
+    def has_good_clocks() -> bool:
+        membership = _newest_settings(world).membership
+        voters = (node for node in _correct_members(world) if node.index < len(membership))
+        return sum(node.wall_clock.is_good for node in voters) > membership.quorum.faults
+
+    if world.may_halt or not settings.limits.clock_ms or not has_good_clocks():
+        return
+    bound_ms = TIMERS_MS + SKEW_MS + STEP_MS + liveness_bound_ms(world)
+    # A reconfiguration that was under way may have removed a good clock.
+    if not _advance(world, bound_ms, have_run) and has_good_clocks():
+        raise Violation(f"a timer for {min(_timers(world))} has not run in a healed group: " + _describe(world))
+
+
+def _timers(world: World) -> list[int]:
+    """Return the first timer of the application on each correct member that has one, in Unix milliseconds."""
+    return [time_ms for node in _correct_members(world) if (time_ms := node.executor.next_due_ms) is not None]
+
+
 def _expect_silence(world: World) -> None:
     """Check that an idle group stops sending messages, except heartbeats, and requests of members that wait for others.
 
-    Skipped if a member is Byzantine or damaged: correct ones may answer it for ever. Removed members that have not
-    learned of it are switched off first, as their operator would do.
+    Skipped if a member is Byzantine or damaged: correct ones may answer it for ever; and if timers of the application
+    are left. Removed members that have not learned of it are switched off first, as their operator would do.
     """
-    if world.checkers.suspects or world.checkers.rolled_back:
+    if world.checkers.suspects or world.checkers.rolled_back or _timers(world):
         return
     for node in world.nodes:
         if node.alive and not world.checkers.is_member(node.index):

@@ -213,11 +213,6 @@ def _listening_on(original: Any) -> Any:
     return obey
 
 
-def _as_it_is(to: int, message: Any) -> list[tuple[int, Any]]:
-    """Say what an honest member says: only the clock lies."""
-    return [(to, message)]
-
-
 def _ending_at_once(original: Any) -> Any:
     def apply(self: Any, height: int, command: Any) -> None:
         before = self.open
@@ -319,13 +314,6 @@ MUTANTS = (
         "bftkit.reconfig.commands:ChangeStateMachine._apply",
         _listening_on,
         (Schedules(profile=CHANGING),),
-    ),
-    Mutant(
-        "change: one clock is enough",
-        "A liar alone says that the time has come which a change waits for.",
-        "bftkit.reconfig.commands:due_needed",
-        lambda original: lambda config: 1,
-        (Schedules(profile=CHANGING, first=28, speak=_as_it_is),),
     ),
     Mutant(
         "change: what was cancelled comes back",

@@ -25,7 +25,7 @@ from tests.typed import test_row_proof
 from tests.typed.registry import Registry
 
 _KEEPER = "bftkit.node.state.in_database:StateInDatabase"
-_WORKLOAD = Workload(Registry, interface_of(Registry).make_command, WIDE_LIMITS)
+_WORKLOAD = Workload(Registry, interface_of(Registry).make_command, replace(WIDE_LIMITS, clock_ms=0))
 
 
 def _power_cuts(seed: int) -> World:

@@ -22,7 +22,6 @@ from bftkit.client.reconfigure import (
     prepare,
     with_engine,
 )
-from bftkit.clock import Clock
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import EngineError, NotReady, Rejected
 from bftkit.member.pauses import Pauses
@@ -34,7 +33,7 @@ from bftkit.reconfig.commands import AnyControl, ProposeChange, control_claims, 
 from bftkit.replica.batching.dissemination import NO_VOTE
 from bftkit.replica.epochs.readiness import check_engines_build
 from bftkit.replica.epochs.skip_epochs import path_after_replacement
-from bftkit.replica.inputs import ChainProvided, EngineLoaded, OrderControlCommand, TimeReached
+from bftkit.replica.inputs import ChainProvided, EngineLoaded, OrderControlCommand
 from bftkit.replica.outputs import EnterEpoch
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
@@ -44,8 +43,6 @@ POLL_S = 0.05
 """How often `Changes.swap` checks on its change while no epoch begins."""
 PAUSE_POLL_S = 0.005
 """How often it then checks whether the pause has ended."""
-CLOCK_POLL_S = 0.5
-"""How often the clock is read again while a change waits for a time: the clock may be set meanwhile."""
 
 
 class Changes:
@@ -66,13 +63,15 @@ class Changes:
         self._pauses = pauses
         self._handle = handle
         self._audit = audit
-        self.time_of_day: TimeOfDay = TimeOfDay(parts.clock, handle)
-        """Wakes the replica at the time that a change waits for."""
         self._verify = verify
         self._engines_to_load: list[str] = []
         self._wake = anyio.Event()
         self._entered = anyio.Event()
         self._has_stopped = False
+
+    def shown_ms(self) -> int:
+        """Return what the wall clock of this node shows, in Unix milliseconds."""
+        return milliseconds(self._parts.clock.wall_time())
 
     # -- engines ----------------------------------------------------------------------------------
 
@@ -168,7 +167,7 @@ class Changes:
         replica = self.replica
         genesis = replica.settings.genesis
         config = with_engine(genesis.config, spec, request.options, request.fall_back_after_s)
-        change = change_to(config, request, replica.commits.height, self.time_of_day.shown_ms())
+        change = change_to(config, request, replica.commits.height, self.shown_ms())
         pending = replica.changes.open
         # If another operator has requested the same change, wait for that one.
         if pending is not None and pending.change != change:
@@ -282,38 +281,3 @@ class Changes:
         if replica.readiness.enough_ready(pending):
             return ChangePhase(ChangeStep.WAITS_FOR_TIME, f"waits for {time}")
         return ChangePhase(ChangeStep.PREPARING, f"preparing, for {time}")
-
-
-class TimeOfDay:
-    """Sends `TimeReached` to the replica, which reads no clock itself, at the time that it waits for.
-
-    One time is enough, as a group makes one change after the other: a later request replaces the earlier one.
-    """
-
-    def __init__(self, clock: Clock, send: Callable[[TimeReached], None]) -> None:
-        self._clock = clock
-        self._send = send
-        self._awaited_ms: int | None = None
-        self._requested = anyio.Event()
-
-    def shown_ms(self) -> int:
-        """Return what the clock shows, in milliseconds since 1970."""
-        return milliseconds(self._clock.wall_time())
-
-    def wait_for(self, time_ms: int) -> None:
-        """Send `TimeReached` once the clock shows this time, in milliseconds since 1970."""
-        self._awaited_ms = time_ms
-        self._requested.set()
-
-    async def run(self) -> None:
-        """Watch the clock while a time is awaited, until cancelled."""
-        while True:
-            await self._requested.wait()
-            self._requested = anyio.Event()
-            while self._awaited_ms is not None:
-                left_s = (self._awaited_ms - self.shown_ms()) / 1_000
-                if left_s <= 0:
-                    time_ms, self._awaited_ms = self._awaited_ms, None
-                    self._send(TimeReached(self._clock.now_ms(), time_ms))
-                else:
-                    await anyio.sleep(min(left_s, CLOCK_POLL_S))

@@ -93,7 +93,7 @@ async def keep_schedule(path: Path, proposer: Proposer) -> None:
         await anyio.sleep(POLL_S)
         schedule = await anyio.to_thread.run_sync(read_schedule, path, schedule)
         done_ms = max(done_ms, *(link.request.change.not_before_ms for link in replica.transitions), 0)
-        now_ms = changes.time_of_day.shown_ms()
+        now_ms = changes.shown_ms()
         height = replica.commits.height
         is_refused = False
         by_height = due(schedule, height, max(done_height, replica.settings.genesis.start.height), ahead_by)

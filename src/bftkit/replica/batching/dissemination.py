@@ -15,7 +15,7 @@ from bftkit.core.inputs import BatchesAvailable, SuspectLeader
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Broadcast, FetchBatches, ForwardBatches, Send
 from bftkit.execution.requests import OVERLOADED, Reason
-from bftkit.reconfig.commands import AnyControl, encode_control
+from bftkit.reconfig.commands import AnyControl, CommitChange, encode_control
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.batching.leader_watch import LeaderWatch
 from bftkit.replica.batching.mempool import Mempool
@@ -25,10 +25,10 @@ from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.inputs import Submitted
 from bftkit.replica.messages import FetchBodies, OfferBodies, Probe
 from bftkit.replica.outputs import DeleteBodies, Refuse
-from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.log_budget import LogBudget
 from bftkit.replica.sync.serving import SyncServer
+from bftkit.replica.time.readings import ClockReadings, SignBytes
 
 FETCH_TIMER = "replica/fetch"
 """Requests missing bodies from the next source, and looks at the batches that wait for a place."""
@@ -38,9 +38,6 @@ REQUEST_TICKS = 64
 
 NO_VOTE = Reason.unavailable("this replica is a learner: members take commands")
 """Reason for which a learner refuses requests."""
-
-SignBatch = Callable[[ReplicaSettings, bytes], bytes]
-"""Returns the signature of some bytes, by the key that an epoch lists for this member."""
 
 
 @dataclass(eq=False, slots=True)
@@ -65,12 +62,15 @@ class Dissemination:
     _mempool: Mempool
     _serving: SyncServer
     _budget: LogBudget
+    _readings: ClockReadings
 
     def __post_init__(self) -> None:
         self.requested: dict[BatchRef, _Request] = {}
         """What the engine has requested and not received, by the whole reference: a leader may falsify a field."""
         self.has_news: bool = False
         """Whether a body, a decision or a free place has come since the last call of `inform_engine`."""
+        self.held_since: int | None = None
+        """Since when the next batch waits for clock readings; None if it does not."""
         self._begin_watch()
 
     def _begin_watch(self) -> None:
@@ -88,7 +88,7 @@ class Dissemination:
             Probe: self._on_probe,
         }
 
-    def start(self, sign: SignBatch) -> None:
+    def start(self, sign: SignBytes) -> None:
         """Continue with the batches of the log; fetch those whose position was logged while they were on their way."""
         self._sign = sign
         self._fetch([ref for _, ref in self._commits.batches()], ())
@@ -100,6 +100,7 @@ class Dissemination:
         self._tracks.enter_epoch()
         self._mempool.take_back(lambda ref: True)
         self.requested.clear()
+        self.held_since = None
         self._begin_watch()
         if not self._context.settings.has_vote:
             self._refuse(self._mempool.drain(), NO_VOTE)
@@ -152,20 +153,53 @@ class Dissemination:
     def close_batches(self) -> None:
         """Make batches from waiting requests, store them, and broadcast them."""
         while self._mempool.waiting_requests and (number := self.next_number()):
+            now = self._context.now
+            if now >= self._readings.refresh_at and not self._mempool.is_read_next:
+                self.held_since = now if self.held_since is None else self.held_since
+                if not self._readings.refresh(self.held_since):
+                    return
+            self.held_since = None
             self._mempool.close_batch(self._budget.room_in_flight(), partial(self._make, number))
+
+    def order_empty(self) -> BatchRef | None:
+        """Broadcast a batch that only advances the time; return it, or None if it has no place now."""
+        number = 0 if self._host.guard.epoch_closed else self._tracks.free_number()
+        return self._make(number, [], 0) if number else None
 
     def order(self, command: AnyControl) -> bytes:
         """Broadcast a command in a batch of its own; return its digest, or nothing if too many of them wait."""
         number = self._tracks.free_number(is_control=True)
-        return self._make(number, [encode_control(command)], 1, control=True).digest if number else b""
+        if not number:
+            return b""
+        # Members judge the end of an epoch by its own batch, even if the agreed time is later already.
+        is_timed = isinstance(command, CommitChange) and command.change.not_before_ms > 0
+        return self._make(number, [encode_control(command)], 1, control=True, is_timed=is_timed).digest
 
     def _make(
-        self, number: int, data: Sequence[bytes], count: int, reads: bool = False, *, control: bool = False
+        self,
+        number: int,
+        data: Sequence[bytes],
+        count: int,
+        reads: bool = False,
+        *,
+        control: bool = False,
+        is_timed: bool = False,
     ) -> BatchRef:
-        settings = self._context.settings
+        settings, clocks = self._context.settings, self._readings
+        # Against the executed time, not that of an own batch in flight: this one may be decided before it.
+        advances = clocks.time_ms > clocks.agreed_ms and settings.limits.clock_ms and not reads
+        readings = clocks.highest if advances or is_timed else ()
         signer = (settings.domain, partial(self._sign, settings)) if settings.distrusts else None
         body = make_batch(
-            settings.epoch, settings.own, data, count, control=control, reads=reads, number=number, signer=signer
+            settings.epoch,
+            settings.own,
+            data,
+            count,
+            control=control,
+            reads=reads,
+            number=number,
+            readings=readings,
+            signer=signer,
         )
         self._store(body)
         # Peers may receive it before it is durable here (decision 0007): a number that is used twice does no harm.

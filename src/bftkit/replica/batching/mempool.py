@@ -177,6 +177,11 @@ class Mempool:
         self._settings = settings
 
     @property
+    def is_read_next(self) -> bool:
+        """Return whether the next batch would hold reads; a request must be waiting."""
+        return self._collecting.first().is_read
+
+    @property
     def in_flight(self) -> int:
         """Return the number of own batches in flight that were made since the start."""
         return len(self._in_flight)

@@ -3,8 +3,8 @@
 When the log has committed an operators' request, each replica builds the next engine once and signs a ready vote. Once
 enough replicas have voted, the first of them orders the end of the epoch; the others do so if it does not.
 
-If the request names a time of day, the end must also carry time votes of f + 1 members: at least one honest clock has
-then reached that time.
+If the request names a time of day, the batch with the end must have that time or a later one: the clocks of f + 1
+members have then reached it.
 """
 
 from collections.abc import Mapping
@@ -19,8 +19,6 @@ from bftkit.reconfig.commands import (
     ChangeStateMachine,
     CommitChange,
     OpenChange,
-    due_needed,
-    due_statement,
     ready_statement,
     unready_problem,
 )
@@ -29,14 +27,15 @@ from bftkit.replica.batching.dissemination import Dissemination
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.epochs.epoch_timer import arm_epoch_timer
-from bftkit.replica.inputs import EngineLoaded, OrderControlCommand, TimeReached
-from bftkit.replica.messages import ReadyVote, TimeReachedVote
-from bftkit.replica.outputs import AwaitTime, LoadEngine
+from bftkit.replica.inputs import EngineLoaded, OrderControlCommand
+from bftkit.replica.messages import ReadyVote
+from bftkit.replica.outputs import LoadEngine
 from bftkit.replica.reports import (
     ChangeReport,
     UnreadyReport,
 )
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.replica.time.readings import ClockReadings
 
 
 @dataclass(eq=False)
@@ -48,6 +47,7 @@ class Readiness:
     _changes: ChangeStateMachine
     _bodies: BodyIndex
     _dissemination: Dissemination
+    _readings: ClockReadings
 
     def __post_init__(self) -> None:
         self.engines: dict[str, EngineSpec] = {self._context.settings.spec.name: self._context.settings.spec}
@@ -63,10 +63,6 @@ class Readiness:
         """Digest of the change whose engines were built successfully, so that they are not built for every vote."""
         self._ready_votes: list[ReadyVote | None] = [None] * len(membership.replicas)
         """Newest ready vote of each replica."""
-        self._time_ms = 0
-        """Newest wall-clock time from the shell, in ms since 1970, for changes that are scheduled by time."""
-        self._time_votes: list[TimeReachedVote | None] = [None] * len(membership)
-        """Newest vote of each member that the scheduled time has come."""
         self._end_command = b""
         """Digest of the batch with which this replica has ordered the end of the epoch."""
 
@@ -94,8 +90,6 @@ class Readiness:
         self._context.emit(ChangeReport(f"preparing epoch {config.epoch} with {config.engine}"))
         missing = [name for name in engines_of(config) if name not in self.engines]
         self._context.emit(*map(LoadEngine, missing))
-        if change.change.not_before_ms:
-            self._context.emit(AwaitTime(change.change.not_before_ms))
         if not missing:
             self._vote_ready(change)
         arm_epoch_timer(self._context)
@@ -104,7 +98,6 @@ class Readiness:
         """Send the votes for the open change again, and order the end of the epoch if no other member has."""
         if self._changes.open is not None:
             self._vote_ready(self._changes.open)
-            self._vote_time_reached(self._changes.open)
             self._order_end_if_ready(at_once=True)
 
     def on_engine_loaded(self, event: EngineLoaded) -> None:
@@ -151,30 +144,10 @@ class Readiness:
         self._ready_votes[sender] = message
         self._order_end_if_ready(at_once=False)
 
-    def on_time_come(self, event: TimeReached) -> None:
-        """Take the wall-clock time from the shell; vote if the open change was waiting for it."""
-        self._time_ms = max(self._time_ms, event.time_ms)
-        if self._changes.open is not None:
-            self._vote_time_reached(self._changes.open)
-
-    def _vote_time_reached(self, change: OpenChange) -> None:
-        """Sign that the start time of a change has come, if this replica's clock has reached it."""
-        if 0 < change.change.not_before_ms <= self._time_ms and not change.ends_at:
-            self._host.broadcast_signed(TimeReachedVote(change.prepared_at, change.change.digest()))
-
-    def on_time_reached_vote(self, sender: ReplicaIndex, message: TimeReachedVote) -> None:
-        """Count a vote that the start time has come. It is not checked against the local clock, which may be wrong."""
-        self._time_votes[sender] = message
-        self._order_end_if_ready(at_once=False)
-
-    def _time_reached_signatures(self, change: OpenChange) -> dict[ReplicaIndex, bytes]:
-        """Return the members' signatures that the start time of a change has come, by member."""
-        wanted = (change.prepared_at, change.change.digest())
-        return {
-            member: vote.signature
-            for member, vote in enumerate(self._time_votes)
-            if vote is not None and (vote.prepared_at, vote.change) == wanted
-        }
+    def on_reading(self) -> None:
+        """Order the end of the epoch if a clock reading was all that it waited for."""
+        if self._changes.open is not None and self._changes.open.change.not_before_ms:
+            self._order_end_if_ready(at_once=False)
 
     @property
     def is_preparing(self) -> bool:
@@ -190,13 +163,8 @@ class Readiness:
         successors = enumerate(config.membership().members)
         missing = [members.index(member.name) for index, member in successors if index not in ready]
         if not missing and change.change.not_before_ms:
-            return f"the start time of epoch {config.epoch}", self.members_before_time(change)
+            return f"the start time of epoch {config.epoch}", self._readings.behind(change.change.not_before_ms)
         return f"members to be ready for epoch {config.epoch}", tuple(index for index in missing if index is not None)
-
-    def members_before_time(self, change: OpenChange) -> tuple[ReplicaIndex, ...]:
-        """Return the members that have not signed that the start time of a change has come."""
-        due = self._time_reached_signatures(change)
-        return tuple(member for member in range(len(self._context.settings.membership)) if member not in due)
 
     def ready_signatures(self) -> dict[ReplicaIndex, bytes]:
         """Return the ready votes for the open change, by the voter's index in the next epoch.
@@ -233,20 +201,15 @@ class Readiness:
         ready = self.ready_signatures()
         if unready_problem(settings.genesis.config, change.change, ready) is not None:
             return
-        due = None
-        if change.change.not_before_ms:
-            signatures = self._time_reached_signatures(change)
-            if len(signatures) < due_needed(settings.genesis.config):
-                return
-            statement = due_statement(change.prepared_at, change.change.digest())
-            due = QuorumCertificate.of(statement, signatures, len(settings.membership))
+        if change.change.not_before_ms and not self._readings.reach(change.change.not_before_ms):
+            return
         membership, present = change.change.config.membership(), settings.membership
         # A ready learner may come first, but cannot order anything in this epoch.
         first = next((index for index in sorted(ready) if present.voter(membership.name(index)) is not None), None)
         if at_once or membership.index(settings.name) == first:
             statement = ready_statement(change.prepared_at, change.change.digest())
             certificate = QuorumCertificate.of(statement, ready, len(membership))
-            end = CommitChange(settings.epoch, change.change, certificate, due)
+            end = CommitChange(settings.epoch, change.change, certificate)
             self._end_command = self._dissemination.order(end)
 
 

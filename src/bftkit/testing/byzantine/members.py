@@ -12,6 +12,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.byzantine.attacks import ATTACKS, Attacker, draw_attacks
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS, Behaviour, Said, draw_behaviour, make_behaviour
+from bftkit.testing.byzantine.false_times import FALSE_TIMES, FalseTimes
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.sim.members import SimulatedMembers
@@ -53,6 +54,7 @@ def choose_byzantine_members(
     most = max(0, min(profile.byzantine, tolerated) - len(given))
     for number, index in enumerate(random.sample(honest, most)):
         how = draw_attacks(random) if profile.attacks else draw_behaviour(random)
+        how = FALSE_TIMES if profile.false_times else how
         if choices.byzantine.chance("liar", index, 1.0):
             chosen[index] = TWINS if profile.twins and number == 0 else how
     return chosen
@@ -64,7 +66,7 @@ def _expect_possible(given: ByzantineMembers, spec: EngineSpec, members: int, to
     for index, how in given.items():
         if not 0 <= index < members:
             raise ConfigurationError(f"member {index} cannot be Byzantine: the group has members 0 to {members - 1}")
-        if isinstance(how, str) and how not in BEHAVIOURS and how != TWINS:
+        if isinstance(how, str) and how not in BEHAVIOURS and how not in (TWINS, FALSE_TIMES):
             raise ConfigurationError(
                 f"there is no behaviour {how!r}: use one of {', '.join(sorted(BEHAVIOURS))}, or attacks in a tuple"
             )
@@ -88,6 +90,8 @@ def make_byzantine(
         members.distrust(index, ", ".join(how), attacker.behave)
         attacker.start()
         return
+    if how == FALSE_TIMES:
+        how = FalseTimes(index, random, node.batch_signer)
     if isinstance(how, str):
         group = len(members.instances)
         how = make_behaviour(

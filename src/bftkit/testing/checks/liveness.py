@@ -8,6 +8,8 @@ from bftkit.replica.batching.dissemination import FETCH_TIMER
 from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
+from bftkit.replica.time.alarm import ALARM_TIMER
+from bftkit.replica.time.readings import READINGS_TIMER
 from bftkit.testing.checks.engine_invariants import EngineInvariants, KnowsItsTimers
 from bftkit.testing.checks.watched_member import WatchedMember
 
@@ -37,8 +39,11 @@ class PendingWorkCheck:
             executes = node.application.busy or node.member.disk.is_syncing
             if not executes and (installing or not replica.bodies.is_fetching):
                 return "decided positions" if not installing else "states to be taken over"
-        if mempool.waiting_requests and replica.dissemination.next_number():
+        asks_again = replica.dissemination.held_since is not None and READINGS_TIMER in timers
+        if mempool.waiting_requests and replica.dissemination.next_number() and not asks_again:
             return "requests"
+        if ALARM_TIMER not in timers and replica.alarm.awaited_ms is not None:
+            return "timers of the application"
         if FETCH_TIMER not in timers and replica.dissemination.requested:
             return "batches that the engine waits for"
         if FETCH_TIMER not in timers and any(map(replica.tracks.has_place, replica.tracks.closed.values())):

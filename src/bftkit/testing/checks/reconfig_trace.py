@@ -5,7 +5,7 @@ from typing import Any
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
-from bftkit.reconfig.commands import DUE_KIND, READY_KIND, AnyControl, CancelChange, CommitChange, ProposeChange
+from bftkit.reconfig.commands import READY_KIND, AnyControl, CancelChange, CommitChange, ProposeChange
 from bftkit.reconfig.epoch_chain import HANDOFF_KIND, EpochTransition
 from bftkit.replica.outputs import Execute
 from bftkit.replica.replica import Replica
@@ -57,8 +57,6 @@ class ChangeTrace:
             self._look(self._nodes[member])
         if statement.kind == READY_KIND:
             self._write(ModelStep(member, "is ready", epoch, statement.view, _name(statement.content)))
-        elif statement.kind == DUE_KIND:
-            return  # the model has no clock
         elif statement.kind == HANDOFF_KIND:
             what = (
                 "gives up" if member in self._nodes and _is_dead(self._nodes[member].replica, epoch) else "hands over"

@@ -18,7 +18,7 @@ from bftkit.core.outputs import Broadcast, Send
 from bftkit.errors import StorageError
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
-from bftkit.replica.messages import AnyReplicaMessage
+from bftkit.replica.messages import AnyReplicaMessage, ClockReading
 from bftkit.replica.records import IncarnationsRecord, RecordKind
 from bftkit.replica.rollback.incarnation import ProgressMark
 from bftkit.testing.checks.safety import Violation
@@ -39,7 +39,7 @@ WITH_UNAWARE_US = 1_000_000
 
 _UNSIGNED = frozenset(
     kind for kind in (*AnyReplicaMessage.__args__, BatchBody) if "signature" not in kind.__struct_fields__
-)
+) | {ClockReading}
 """Messages that a replica may send before it knows whether its disk was rolled back."""
 
 _incarnations = msgspec.msgpack.Decoder(IncarnationsRecord)

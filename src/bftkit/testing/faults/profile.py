@@ -92,6 +92,10 @@ class Profile(msgspec.Struct, frozen=True):
     """Share of timers that fire up to ten times too late."""
     clock_rates: tuple[int, ...] = (1_000,)
     """Microseconds that a clock counts in a thousand; one rate is drawn for each member."""
+    wrong_clocks: int = 0
+    """Members whose wall clock is days off, jumps by days, or drifts. With the Byzantine ones, there are at most f."""
+    false_times: bool = False
+    """Whether the `byzantine` members lie about their clocks, and omit, replay or forge the readings in batches."""
     byzantine: int = msgspec.field(default=0, name="liars")
     """Byzantine members. Together with damaged ones, there are never more than the engine tolerates.
 
@@ -158,6 +162,8 @@ class Profile(msgspec.Struct, frozen=True):
     """At least the number of commands in one request."""
     session_reply_bytes: int = 0
     open_batches: int = 0
+    clock_ms: int = 0
+    """See `Limits`; 0 keeps the workload's. Otherwise a run without a workload has commands that set timers."""
     collect_requests: int = 0
     """How many of the longest requests may wait for a batch; 0 keeps the default of `ReplicaTuning`."""
 
@@ -219,6 +225,7 @@ _CLASSES = {
     "clock": _CLOCK,
     "byzantine": _NETWORK + _BYZANTINE,
     "changes": _EVERYTHING,
+    "clocks": _EVERYTHING,
     "all": _EVERYTHING,
 }
 
@@ -317,9 +324,23 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
             envelopes=2,
             think_ms=30,
         )
+    if profile == "clocks":
+        drawn = _with_time(drawn, Random(f"{seed}/clocks"))
     stops = Random(f"{seed}/planned stops").choice(_PLANNED_STOPS) if drawn.crashes else 0
     return msgspec.structs.replace(
         drawn, swaps=swaps, set_backs=set_backs, wipes=wipes, hand_overs=hand_overs, planned_stops=stops
+    )
+
+
+def _with_time(drawn: Profile, random: Random) -> Profile:
+    """Return a profile with agreed time, and mostly with clocks that are wrong or lie."""
+    lies = random.random() < 0.4
+    return msgspec.structs.replace(
+        drawn,
+        clock_ms=random.choice((50, 250)),
+        wrong_clocks=random.choice((0, 1, 31)),
+        false_times=lies,
+        byzantine=max(drawn.byzantine, int(lies)),
     )
 
 
@@ -335,7 +356,7 @@ _HAND_OVERS = (0, 0, 1, 4)
 _PLANNED_STOPS = (0, 1, 2, 4)
 """Draws the number of planned stops, in runs with crashes."""
 
-_WITH_BACKUPS = ("crash", "disk", "changes", "all")
+_WITH_BACKUPS = ("crash", "disk", "changes", "clocks", "all")
 """Profiles that may roll back disks."""
 
 _SET_BACKS = 0.2

@@ -65,6 +65,7 @@ def _limits(limits: Limits, profile: Profile) -> Limits:
     drawn = {
         "checkpoint_interval": profile.checkpoint_interval,
         "open_batches": profile.open_batches,
+        "clock_ms": profile.clock_ms,
         "max_sessions": profile.max_sessions,
         "session_window": profile.session_window,
         "session_reply_bytes": profile.session_reply_bytes,

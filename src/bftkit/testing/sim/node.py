@@ -32,10 +32,9 @@ from bftkit.node.recovery import open_state, recover_replica
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
-from bftkit.replica.inputs import EngineLoaded, TimeReached
+from bftkit.replica.inputs import EngineLoaded
 from bftkit.replica.outputs import (
     Append,
-    AwaitTime,
     DeleteBodies,
     EnterEpoch,
     Execute,
@@ -50,6 +49,7 @@ from bftkit.replica.rollback.incarnation import RUN_BYTES
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.read_index import TOKEN_BITS
 from bftkit.storage.wal.log import Log
+from bftkit.testing.checks.agreed_time import early_batch
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.engine_specs import FindEngine
@@ -150,6 +150,7 @@ class SimulatedNode(SimulatedMemberContext):
             signer_in=self._signer_in,
             draw_delay=self._draw_delay,
             first_read_token=context.choices.random("readers", self.instance, self.incarnation).getrandbits(TOKEN_BITS),
+            read_clock=self.wall_clock.now_ms,
             codec_in=self._codec_in,
         )
         parts = (self.replica, self.executor, world, self.clock.now_ms(), self.log.durable_index)
@@ -419,7 +420,6 @@ class SimulatedNode(SimulatedMemberContext):
             SaveSnapshot: self.application.put,
             InstallSnapshot: self.application.put,
             LoadEngine: self._load_engine,
-            AwaitTime: self._await_time,
             EnterEpoch: self._enter_epoch,
             **self.frontend.performers(),
         }
@@ -524,14 +524,15 @@ class SimulatedNode(SimulatedMemberContext):
     def _execute(self, output: Execute) -> None:
         if self.honest:
             self.context.checkers.executing(self.index, output)
+            self._check_times(output)
         self.context.trace("x", self.instance, output.position, output.refs[0].digest if output.refs else b"")
         self.application.put(output)
 
-    def _await_time(self, output: AwaitTime) -> None:
-        def reached() -> None:
-            self.turn(TimeReached(self.clock.now_ms(), output.time_ms))
-
-        self.wall_clock.await_time(output.time_ms, self.later, reached)
+    def _check_times(self, output: Execute) -> None:
+        if any(ref.time_ms for ref in output.refs):
+            shown_ms = {node.index: node.wall_clock.latest_ms() for node in self.members.nodes if node.honest}
+            if problem := early_batch(self._codec.settings, output.refs, shown_ms):
+                raise Violation(f"n{self.index} executes {problem}")
 
     def _load_engine(self, output: LoadEngine) -> None:
         self.later(LOADING_US, self.turn, EngineLoaded(0, output.name, self.find_engine(output.name)))

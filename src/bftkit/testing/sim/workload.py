@@ -1,17 +1,20 @@
 """The replicated state machine of a simulated run and the commands of its clients: a sum by default."""
 
+from bisect import insort
 from collections.abc import Callable
+from datetime import datetime, timedelta
 from random import Random
 
 import msgspec
 
 from bftkit.core.epoch import Limits
+from bftkit.execution.blocks import now
 from bftkit.execution.state_machine import StateMachine
 from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.typed.machine import Application, state_machine_of
 
-LIMITS = Limits(max_command_bytes=128, max_batch_bytes=4_096, max_sessions=64)
-"""Small bounds, so that batches fill and sessions count."""
+LIMITS = Limits(max_command_bytes=128, max_batch_bytes=4_096, max_sessions=64, clock_ms=0)
+"""Small bounds, so that batches fill and sessions count. The sum needs no time; a profile may turn it on."""
 
 _COUNT_BITS = 32
 """The tag of a query holds the client's number, then the read's in this many bits."""
@@ -45,6 +48,36 @@ class Sum:
     def restore(self, data: bytes) -> None:
         """Replace the sum."""
         self.total = int(data)
+
+
+class LateSum(Sum):
+    """Adds each number at once, and once more when so many hundredths of a second have passed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._timers: list[tuple[datetime, int]] = []
+
+    def apply(self, command: bytes) -> bytes:
+        """Add a number and set its timer; return the sum."""
+        number = int(command)
+        insort(self._timers, (now() + timedelta(milliseconds=10 * number), number))
+        return super().apply(command)
+
+    def next_due(self) -> datetime | None:
+        """Return the time of the first timer."""
+        return self._timers[0][0] if self._timers else None
+
+    def on_time(self) -> None:
+        """Run the first timer."""
+        self.total += self._timers.pop(0)[1]
+
+    def snapshot(self) -> bytes:
+        """Return the sum and the timers."""
+        return msgspec.msgpack.encode((self.total, self._timers))
+
+    def restore(self, data: bytes) -> None:
+        """Replace the sum and the timers."""
+        self.total, self._timers = msgspec.msgpack.decode(data, type=tuple[int, list[tuple[datetime, int]]])
 
 
 def small_numbers(random: Random) -> bytes:

@@ -54,7 +54,7 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import RealSignatures, SignatureRegistry, Signatures, SimulatedKey
 from bftkit.testing.sim.watchers import Watchers
-from bftkit.testing.sim.workload import RequestSource, Workload
+from bftkit.testing.sim.workload import LateSum, RequestSource, Workload
 
 
 class World:
@@ -109,7 +109,7 @@ class World:
         options = usual_options(spec, settings) if options is None else options
         choices = Choices(seed, record=record, decisions=decisions)
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
-        workload = workload or Workload()
+        workload = workload or (Workload(LateSum) if profile.clock_ms else Workload())
         member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures)
         self.settings: ReplicaSettings = member_settings[0]
         self.tolerated: int = tolerated_byzantine(self.settings)
@@ -140,8 +140,17 @@ class World:
         self.nodes += [SimulatedNode(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():
             make_byzantine(context, self.members, index, how)
+        self._make_wrong_clocks(profile)
         self._make_clients(workload, profile)
         self._make_faults(workload, engine)
+
+    def _make_wrong_clocks(self, profile: Profile) -> None:
+        room = min(profile.wrong_clocks, self.settings.membership.quorum.faults - len(self.checkers.suspects))
+        if room > 0:
+            random = self.choices.random("wrong clocks")
+            for node in random.sample([node for node in self.nodes if node.honest], room):
+                node.wall_clock.go_wrong(random)
+                self.hits["wrong_clocks"] += 1
 
     def _make_clients(self, workload: Workload, profile: Profile) -> None:
         self._requests = RequestSource(workload, self.choices.random("commands"))
