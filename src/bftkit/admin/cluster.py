@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Self
 
@@ -9,6 +10,9 @@ import anyio
 import msgspec
 
 from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.reconfigure import date_of
+from bftkit.clock import Clock
+from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, Operators
@@ -23,6 +27,7 @@ from bftkit.network.memory import MemoryNetwork
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.node import Node
 from bftkit.plugins import load_engine
+from bftkit.replica.inputs import TimeWanted
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.storage.interface import Storage
 from bftkit.storage.memory import MemoryStorage
@@ -33,6 +38,22 @@ from bftkit.wire.auth import SigningKey
 
 _READY_S = 10.0
 """How long a cluster waits at most until its nodes are ready: `adapt` may have broken a disk or a link on purpose."""
+
+_POLL_S = 0.002
+"""How often `Cluster.advance` looks at the nodes."""
+
+
+class _AdvancedClock:
+    """A node's clock, whose wall time is ahead by all that `Cluster.advance` has added."""
+
+    def __init__(self, clock: Clock, ahead: Callable[[], timedelta]) -> None:
+        self._clock = clock
+        self._ahead = ahead
+        self.now_ms: Callable[[], int] = clock.now_ms
+
+    def wall_time(self) -> datetime:
+        """Return the date and time."""
+        return self._clock.wall_time() + self._ahead()
 
 
 class Cluster(Openable, TypedCalls, RowProofs):
@@ -64,6 +85,7 @@ class Cluster(Openable, TypedCalls, RowProofs):
         self._first: list[Application] = [first]
         self._storages: dict[str, Storage] = {name: MemoryStorage() for name in keys}
         self._home: Home | None = None
+        self._ahead = timedelta()
         self.tuning: ReplicaTuning | None = None
         self.operator: SigningKey | None = None
         """The key with which the nodes request reconfigurations."""
@@ -196,7 +218,8 @@ class Cluster(Openable, TypedCalls, RowProofs):
             operators=(self.operator,) if self.operator is not None else (),
         )
         machine = self._first.pop() if self._first else self._factory()
-        node = Node(parts if self.adapt is None else self.adapt(parts), machine)
+        parts = parts if self.adapt is None else self.adapt(parts)
+        node = Node(msgspec.structs.replace(parts, clock=_AdvancedClock(parts.clock, lambda: self._ahead)), machine)
         await node
         self.nodes = sorted([*self.nodes, node], key=lambda running: running.name)
         return node
@@ -212,6 +235,35 @@ class Cluster(Openable, TypedCalls, RowProofs):
             raise ConfigurationError(f"{name} is {'not running' if name in self._keys else 'no member'}")
         self.nodes.remove(node)
         await node.close()
+
+    async def advance(self, by: timedelta, *, timeout: float = 10.0) -> None:
+        """Move the wall clocks of all members forward at once, also of those that are stopped.
+
+        Return when the agreed time has followed on every running node, and the timers that are due by then have run.
+        Timeouts of engines and clients do not notice it.
+
+        Raises ConfigurationError if `by` is no timedelta or negative, or if `clock_ms` is 0, and NotReady if the group
+        has not followed within `timeout` seconds; the clocks stay moved then.
+        """
+        settings = self._first_node().runtime.replica.settings
+        if not isinstance(by, timedelta) or by < timedelta():
+            raise ConfigurationError(f"time advances by a timedelta that is not negative, not by {by!r}")
+        if not settings.limits.clock_ms:
+            raise ConfigurationError("this cluster has no agreed time, because its limit clock_ms is 0")
+        running = [node.runtime for node in self.nodes if node.runtime.is_running]
+        if max(runtime.changes.shown_ms() for runtime in running) + by // timedelta(milliseconds=1) > MAX_TIME_MS:
+            raise ConfigurationError(f"{by} from now is after the year 9999")
+        self._ahead += by
+        # `adapt` may have given members wrong clocks. This is the latest time that enough of them show.
+        time_ms = sorted(runtime.changes.shown_ms() for runtime in running)[-settings.membership.quorum.clocks :][0]
+        for runtime in running:
+            runtime.driver.handle(TimeWanted(0, time_ms))
+        with anyio.move_on_after(timeout):
+            while not all(runtime.replica.alarm.has_passed(time_ms) for runtime in running if runtime.is_running):
+                await anyio.sleep(_POLL_S)
+            self._first_node()  # raises if all of them have failed
+            return
+        raise NotReady(f"the agreed time and its timers have not reached {date_of(time_ms)} within {timeout} s")
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command to the first running node, as `Node.submit`."""
