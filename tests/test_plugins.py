@@ -1,10 +1,12 @@
 """Engines are found when they are installed while a process runs, and a broken one affects no other."""
 
 import sys
+from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
 
+from bftkit import Client
 from bftkit.cli.main import FINE, run
 from bftkit.errors import EngineError
 from bftkit.plugins import load_engine, load_engines
@@ -48,3 +50,15 @@ def test_a_broken_engine_does_not_affect_clusters_of_other_engines(source: Path,
     assert run(["config", "check", str(tmp_path / "net")]) == FINE
     with pytest.raises(EngineError, match=r"'late' cannot be loaded: .*late_engine\.py, line 1"):
         load_engines()["late"]
+
+
+def test_only_the_first_client_of_a_process_searches_the_installed_packages(tmp_path, monkeypatch):
+    assert run(["testnet", "new", str(tmp_path / "net"), "--base-port", "0"]) == FINE
+    searches = []
+    monkeypatch.setattr("bftkit.plugins._FOUND", {})
+    monkeypatch.setattr(
+        "bftkit.plugins.entry_points", lambda group: searches.append(group) or entry_points(group=group)
+    )
+    for _ in range(3):
+        Client.open(tmp_path / "net")
+    assert len(searches) == 1

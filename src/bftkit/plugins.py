@@ -7,9 +7,10 @@ under the engine's name. A policy, which proposes reconfigurations, is the same 
 
 import importlib
 import site
+import sys
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
-from functools import cache
+from functools import cached_property
 from importlib.metadata import EntryPoint, entry_points
 from typing import Any
 
@@ -59,7 +60,11 @@ def load_engine(name: str) -> EngineSpec:
 
     Raise EngineError if it is not installed, cannot be imported, or does not return one engine of this name.
     """
-    offer: Any = _load(ENTRY_POINT_GROUP, "engine", name)
+    return _engine_at(_find(ENTRY_POINT_GROUP, "engine", name))
+
+
+def _engine_at(point: EntryPoint) -> EngineSpec:
+    offer, name = _load(point, "engine"), point.name
     if not isinstance(offer, EngineSpec) or offer.name != name:
         raise EngineError(f"plugin {name!r} does not offer exactly one engine of that name")
     return offer
@@ -67,24 +72,29 @@ def load_engine(name: str) -> EngineSpec:
 
 def load_policy(name: str) -> PolicySpec:
     """Import a policy and return its spec. Raise EngineError as `load_engine` does."""
-    offer: Any = _load(POLICY_GROUP, "policy", name)
+    offer: Any = _load(_find(POLICY_GROUP, "policy", name), "policy")
     if not isinstance(offer, PolicySpec) or offer.name != name:
         raise EngineError(f"plugin {name!r} does not offer exactly one policy of that name")
     return offer
 
 
-def _load(group: str, kind: str, name: str) -> Any:
-    """Import a plugin by name; return what its hook returns, or None unless there is exactly one result."""
+def _find(group: str, kind: str, name: str) -> EntryPoint:
+    """Return the entry point of a plugin; this reads the metadata of all installed packages."""
     points = entry_points(group=group)
     matching: list[EntryPoint] = [point for point in points if point.name == name]
     if not matching:
         names = sorted({point.name for point in points})
         hint = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name.lower(), names, n=1))
         raise EngineError(f"{kind} {name!r} is not installed (installed: {', '.join(names) or 'none'}){hint}")
-    manager = pluggy.PluginManager("bftkit")
+    return matching[0]
+
+
+def _load(point: EntryPoint, kind: str) -> Any:
+    """Import a plugin; return what its hook returns, or None unless there is exactly one result."""
+    name, manager = point.name, pluggy.PluginManager("bftkit")
     manager.add_hookspecs(EngineHooks)
     try:
-        manager.register(_import(matching[0]), name=name)
+        manager.register(_import(point), name=name)
         offers = getattr(manager.hook, f"bftkit_{kind}")()
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name in EXTRAS:
@@ -107,21 +117,32 @@ def _import(point: EntryPoint) -> Any:
         return point.load()
 
 
+_FOUND: dict[tuple[str, ...], EntryPoint] = {}
+"""The engines that this process has looked up, by name and `sys.path`: a search costs more than to open a client."""
+
+
 class _LazyEngines(Mapping[str, EngineSpec]):
     def __init__(self) -> None:
-        self._names = installed_engines()
-        self._load = cache(load_engine)  # each look-up would read the metadata of all installed packages
+        self._loaded: dict[str, EngineSpec] = {}
+
+    @cached_property
+    def _points(self) -> dict[str, EntryPoint]:
+        # Of two with the same name the first counts, as in `load_engine`.
+        return {point.name: point for point in reversed(list(entry_points(group=ENTRY_POINT_GROUP)))}
 
     def __getitem__(self, name: str) -> EngineSpec:
-        if name not in self._names:
-            raise KeyError(name)
-        return self._load(name)
+        if name not in self._loaded:
+            key = (name, *sys.path)
+            if key not in _FOUND:
+                _FOUND[key] = self._points[name]
+            self._loaded[name] = _engine_at(_FOUND[key])
+        return self._loaded[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._names)
+        return iter(sorted(self._points))
 
     def __len__(self) -> int:
-        return len(self._names)
+        return len(self._points)
 
 
 def load_engines() -> Mapping[str, EngineSpec]:
