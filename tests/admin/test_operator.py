@@ -192,8 +192,10 @@ async def test_a_change_waits_for_members_that_are_down_unless_they_may_be_missi
         async with Operator.open(net.folder) as operator:
             with monkeypatch.context() as patient:
                 wait_once_ordered(operator, net, patient)
-                with pytest.raises(Rejected, match=r"n3 does not answer.*taken back"):
+                with pytest.raises(Rejected, match=r"n3 does not answer.*`--allow-missing`.*taken back"):
                     await operator.swap(SwapRequest(engine="hotstuff"), timeout=0.5)
+                with pytest.raises(Rejected, match=r"n3 does not answer.*`--allow-missing`.*taken back"):
+                    await operator.raise_limits({"max_key_bytes": 8_192}, timeout=0.5)
             assert (await operator.swap(SwapRequest(engine="hotstuff", allow_missing=True))).epoch == 1
         returned = await net.start("n3")
         async with Client.open(net.folder) as client:

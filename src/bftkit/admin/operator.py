@@ -62,7 +62,7 @@ from bftkit.node.reconfig.dry_run import DryRun, engine_problem
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change, change_problem
-from bftkit.reconfig.commands import CancelChange, ProposeChange
+from bftkit.reconfig.commands import CancelChange, ProposeChange, unready_problem
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.wire.auth import SigningKey, verify
 
@@ -78,6 +78,7 @@ TAKE_BACK_S = 5.0
 """How long it may take until a change is taken back."""
 
 OTHER_FIRST = "another change is under way, which was ordered first"
+ALLOW_MISSING = "with `--allow-missing` it begins without the members that are not ready"
 NO_KEY = f"there is no operator's key in the folder {OPERATOR_FOLDER} of the cluster"
 
 
@@ -401,7 +402,20 @@ class Operator:
             return epoch_record(change.config, ends_at, live=False, from_time=from_time)
         silent = [f"{name} does not answer" for name in self._replicas.names if name not in histories]
         phases = [f"{name}: {history.phase.text}" for name, history in histories.items() if history.phase]
-        return "; ".join([*silent, *phases]) or "the change was not ordered in time"
+        return "; ".join([*silent, *phases, *self._way_past(change, histories)]) or "the change was not ordered in time"
+
+    def _way_past(self, change: Change, histories: Mapping[str, EpochHistory]) -> list[str]:
+        """Return the advice to allow missing members, if the change would begin without those that are not ready."""
+        old, members = self.genesis.config, change.config.membership()
+        ready = [
+            members.voter(name)
+            for name, history in histories.items()
+            if history.change == change.digest() and not _is_at(history, ChangeStep.NOT_READY)
+        ]
+        indices = [index for index in ready if index is not None]
+        lenient = msgspec.structs.replace(change, allow_missing=True)
+        helps = unready_problem(old, change, indices) and not unready_problem(old, lenient, indices)
+        return [ALLOW_MISSING] if helps else []
 
     def _live_record(self, change: Change) -> EpochRecord:
         """Return the epoch that a change led to; raises Rejected if another change did."""
