@@ -4,6 +4,7 @@ import json
 import shutil
 import ssl
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -11,11 +12,17 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 
-from bftkit import Client, Node, NotReady
+from bftkit import Client, Node, NotReady, OutcomeUnknown
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.dictionary import Dict
 from bftkit.cli.main import FINE, USAGE, run
+from bftkit.config.genesis_schema import LimitsSection
+from bftkit.errors import HandshakeRefused
 from bftkit.network.credentials import read_credentials, read_signing_key
+from bftkit.network.dialer import connect_client
+from bftkit.node.apply_loop import ApplyLoop
+from bftkit.replica.settings import ReplicaTuning
+from bftkit.wire.handshake import LocalIdentity
 
 pytestmark = pytest.mark.network
 PATIENCE_S = 120
@@ -117,6 +124,121 @@ async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_tha
             await bftkit("clients add web --out again")
             async with Client.open("again", open_timeout_s=PATIENCE_S) as again:
                 assert await again.within(PATIENCE_S).call(Dict.get, "a") == "c"
+
+
+async def refusal_by(node: Node, folder: str) -> str:
+    """Return why one node refuses the certificate in a client's folder."""
+    files, key = read_credentials(Path(folder, "keys")), read_signing_key(Path(folder, "keys/signing.key"))
+    identity = LocalIdentity(cluster=files.cluster_id, role="client", name=files.name, key=key, nonce=b"")
+    with pytest.raises(HandshakeRefused) as refusal:
+        await connect_client(node.runtime._parts.port.address, lambda: identity, {}, credentials=files)
+    return refusal.value.reason
+
+
+async def start_all(stack: AsyncExitStack, folder: str, count: int) -> list[Node]:
+    return [await stack.enter_async_context(Node.open(f"{folder}/n{index}", Dict())) for index in range(count)]
+
+
+@pytest.mark.anyio
+async def test_a_revocation_binds_a_member_that_joins_later(bftkit):
+    write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=3))
+    folder = (await bftkit("clients add web"))["folder"]
+    async with AsyncExitStack() as stack:
+        await start_all(stack, "net", 3)
+        await stack.enter_async_context(Client.open(folder, open_timeout_s=PATIENCE_S))
+        await bftkit(f"clients revoke web --timeout {PATIENCE_S}")
+        await bftkit(f"cluster add n3 --timeout {PATIENCE_S}")
+        joined = await stack.enter_async_context(Node.open("net/n3", Dict()))
+        await until(lambda: joined.runtime.settings.has_vote)
+        assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(joined, folder)
+        assert holders(joined) == []
+
+
+@pytest.mark.anyio
+async def test_a_revocation_binds_a_member_that_catches_up_by_snapshot_also_after_its_restart(bftkit, monkeypatch):
+    limits = LimitsSection(checkpoint_interval=8)
+    write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=3, limits=limits))
+    monkeypatch.setattr("bftkit.node.from_files.ReplicaTuning", partial(ReplicaTuning, snapshot_positions=8))
+    folder = (await bftkit("clients add web"))["folder"]
+    async with AsyncExitStack() as stack:
+        nodes = await start_all(stack, "net", 3)
+        await stack.enter_async_context(Client.open(folder, open_timeout_s=PATIENCE_S))
+        await until(lambda: holders(nodes[2]) == [b"web"])
+        await nodes[2].close()
+        await bftkit(f"clients revoke web --timeout {PATIENCE_S}")
+        # The revocation is not the last change that the member has missed.
+        await bftkit(f"cluster raise-limits max_key_bytes=8192 --allow-missing --timeout {PATIENCE_S}")
+        other = await stack.enter_async_context(Client.open("net", open_timeout_s=PATIENCE_S))
+        for number in range(60):
+            await other.within(PATIENCE_S).call(Dict.put, "a", str(number))
+        installed, install = [], ApplyLoop._install
+        monkeypatch.setattr(ApplyLoop, "_install", lambda self, job: installed.append(job) or install(self, job))
+        for _ in range(2):
+            async with Node.open("net/n2", Dict()) as returned:
+                await until(lambda node=returned: node.runtime.settings.epoch == 2 and holders(node) == [b"client"])
+                assert installed
+                assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(returned, folder)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("backup", ["before", "after"])
+async def test_a_restored_cluster_refuses_a_revoked_client_whatever_the_age_of_the_backup(bftkit, backup):
+    for name in ("net", "clone"):
+        write_testnet(Path(name), NewCluster(base_port=0, engine="raft", replicas=1))
+    folder = (await bftkit("clients add web"))["folder"]
+    async with Node.open("net/n0", Dict()), Client.open(folder, open_timeout_s=PATIENCE_S) as web:
+        await web.within(PATIENCE_S).call(Dict.put, "a", "b")
+        await bftkit("snapshot save before --cluster net")
+        await bftkit(f"clients revoke web --cluster net --timeout {PATIENCE_S}")
+        await bftkit("snapshot save after --cluster net")
+    await bftkit(f"snapshot restore {backup} clone")
+    # The certificate of an authority is public, so the client can trust the new one.
+    shutil.copy("clone/authority/authority.pem", Path(folder, "keys"))
+    async with Node.open("clone/n0", Dict()) as node, Client.open("clone", open_timeout_s=PATIENCE_S) as client:
+        assert await client.within(PATIENCE_S).call(Dict.get, "a") == "b"
+        await refusal_by(node, folder)
+        await until(node.runtime._parts.port.refusals.latest)
+        assert "another authority" in node.runtime._parts.port.refusals.latest()[0].reason
+
+
+@pytest.mark.anyio
+async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_its_connections(bftkit, monkeypatch):
+    write_testnet(Path("net"), NewCluster(base_port=0))
+    folder = (await bftkit("clients add web"))["folder"]
+    # A thief does not give up because other members refuse the certificate.
+    monkeypatch.setattr("bftkit.client.connector.Reachability.revocations", lambda self: [])
+
+    async def put(client: Client) -> None:
+        with pytest.raises((OutcomeUnknown, NotReady)):
+            await client.within(PATIENCE_S).call(Dict.put, "stolen", "yes")
+
+    async with AsyncExitStack() as stack:
+        nodes = await start_all(stack, "net", 4)
+        web = await stack.enter_async_context(Client.open(folder, open_timeout_s=PATIENCE_S))
+        other = await stack.enter_async_context(Client.open("net", open_timeout_s=PATIENCE_S))
+        await until(lambda: holders(nodes[3]) == [b"client", b"web"])
+        lagging = nodes[3].runtime
+        port, mempool, delayed = lagging._parts.port, lagging.replica.mempool, []
+        async with anyio.create_task_group() as tasks:
+            with monkeypatch.context() as deaf:
+                deaf.setattr(lagging.member.ingress, "receive", lambda peer, frames: delayed.append((peer, frames)))
+                await bftkit(f"clients revoke web --timeout {PATIENCE_S}")
+                # One request in the session from before, and one for a new session.
+                tasks.start_soon(put, web)
+                tasks.start_soon(Client.open(folder, open_timeout_s=PATIENCE_S).__aenter__)
+                await until(lambda: mempool.known_requests >= 2)
+                assert lagging.settings.epoch == 0
+                accepted = [each for each in port.connections if each.name == "web"]
+                assert len(accepted) == 2
+            for peer, frames in delayed:
+                lagging.driver.on_frames(peer, frames)
+            await until(lambda: all(each.reason for each in accepted))
+            assert all("revoked the certificate of 'web'" in each.reason for each in accepted)
+            await until(lambda: not mempool.known_requests)
+            assert await other.within(PATIENCE_S).call(Dict.size) == 0
+            assert await nodes[3].within(PATIENCE_S).call(Dict.size) == 0
+            assert b"web" not in holders(nodes[3])
+            tasks.cancel_scope.cancel()
 
 
 @pytest.mark.anyio

@@ -7,6 +7,7 @@ import weakref
 import msgspec
 import pytest
 
+from bftkit.core.epoch import Revocation
 from bftkit.core.ids import canonical
 from bftkit.errors import Rejected
 from bftkit.execution.executor import Answer
@@ -29,10 +30,12 @@ from bftkit.member import requests as requests_module
 from bftkit.member.effects import Applied, BatchAnswers, Disconnect, PauseClient, Respond
 from bftkit.member.requests import PER_CLIENT, PER_TURN
 from bftkit.replica.inputs import Submission, Submitted
-from bftkit.replica.outputs import Refuse
+from bftkit.replica.outputs import EnterEpoch, Refuse
 from bftkit.wire.framing import FrameType
-from tests.member.parts import Driven, Group, command, only
+from tests.member.parts import Driven, Group, Line, command, only
+from tests.member.test_ingress import CHANGE, GOVERNED
 from tests.node.parts import executor_with, frames_of
+from tests.replica.epochs.changes import link_from
 from tests.replica.parts import CLIENT, KEYS, LIMITS, Note, envelope, open_session, read_request
 
 SESSION = (1, 0)
@@ -400,3 +403,19 @@ def test_short_requests_cannot_make_a_member_encode_a_long_result_without_end(mo
     for _ in range(2):
         driven.turn(Applied([BatchAnswers([answer])] * 100, []))
     assert list(map(len, line.writes)) == [3, 3]
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_waiting_requests_of_a_revoked_client_are_not_submitted_in_the_next_epoch(is_durable):
+    rig, web = Rig(), Line(holder=b"web")
+    rig.requests.connect(web)
+    genesis = rig.settings.genesis
+    config = msgspec.structs.replace(genesis.config, epoch=1, revoked=(Revocation("web", b"c" * 32, 1),))
+    after = rig.settings.after(msgspec.structs.replace(genesis, config=config), rig.settings.spec)
+    rig.send(web, read_request())
+    rig.send(rig.line, open_session())
+    if is_durable:
+        rig.member._enter_epoch(EnterEpoch(after, link_from(GOVERNED, CHANGE)))
+    rig.member.replica.context.enter_epoch(after)
+    rig.turn()
+    assert [submission.client for submission in rig.submitted] == [b""]

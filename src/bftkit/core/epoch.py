@@ -101,7 +101,11 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def newly_revoked(self) -> list[bytes]:
         """Return the holders whose sessions end when this epoch begins."""
-        return [each.name.encode() for each in self.revoked if each.epoch == self.epoch]
+        return self.revoked_after(self.epoch - 1)
+
+    def revoked_after(self, epoch: int) -> list[bytes]:
+        """Return the holders that have lost a certificate in a later epoch than the given one."""
+        return [each.name.encode() for each in self.revoked if each.epoch > epoch]
 
     def membership(self) -> Membership:
         """Return the members and learners with their indices. Raise ValueError if they cannot form a group."""

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.epoch import EpochConfig
 from bftkit.errors import Rejected
 from bftkit.execution.executor import Executor
 from bftkit.execution.ordered_queries import is_well_formed
@@ -225,9 +226,21 @@ class Requests:
         """Return whether some requests wait only for the next turn."""
         return bool(self.waiting) and not all(client.ticket and client.ticket.left for client in self.waiting)
 
+    def drop_revoked(self, config: EpochConfig) -> None:
+        """Drop the waiting requests of the names that a later epoch revokes; valid clients repeat theirs.
+
+        The driver closes their connections only once that epoch is durable, and that takes a moment too.
+        """
+        revoked = config.revoked_after(self._context.settings.epoch)
+        for client in self.waiting:
+            if client.holder in revoked:
+                client.requests.clear()
+
     def take(self) -> None:
         """Check a bounded number of requests, and submit the valid ones together; pause the clients that have more."""
         context, waiting, lanes = self._context, self.waiting, self._lanes
+        if self._replica.settings.epoch != context.settings.epoch:
+            self.drop_revoked(self._replica.settings.genesis.config)
         if lanes is not None and not self.closed and self.depth >= lanes.fewest:
             for client in waiting:
                 client.ticket = client.ticket or lanes.submit(self._items(client))

@@ -125,6 +125,14 @@ class RequestQueue:
             self._removed(request, longest)
         return taken
 
+    def remove_client(self, client: bytes) -> list[Submission]:
+        """Remove all requests of a client, and return them."""
+        queue = self._queues.pop(client, None) or _ClientQueue()
+        self.size -= queue.size
+        self.commands -= sum(request.count for request in queue.requests)
+        self.count -= len(queue.requests)
+        return list(queue.requests)
+
     def _removed(self, request: Submission, queue: _ClientQueue) -> None:
         queue.size -= len(request.data)
         self.size -= len(request.data)

@@ -99,6 +99,8 @@ class Dissemination:
         self._delete(self._bodies.enter_epoch(self._context.settings))
         self._tracks.enter_epoch()
         self._mempool.take_back(lambda ref: True)
+        # Not for good: the name may have a certificate that is still valid.
+        self._refuse(self._mempool.drop_revoked(), Reason.unavailable("a certificate of this client was revoked"))
         self.requested.clear()
         self._begin_watch()
         if not self._context.settings.has_vote:

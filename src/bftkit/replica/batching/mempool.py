@@ -46,6 +46,7 @@ class Mempool:
         """The own batches with their requests, by digest, oldest first."""
         self._bytes_in_flight = self._commands_in_flight = 0
         self._quick_commands = self._most_commands = sys.maxsize
+        self._revoked: list[bytes] = []
         self.evicted: list[int] = []
         """Tokens of requests that were evicted for those of others; the caller refuses them and empties this."""
 
@@ -173,8 +174,17 @@ class Mempool:
         return submission.token, *self._known_keys.pop(submission.key)
 
     def enter(self, settings: ReplicaSettings) -> None:
-        """Apply the settings of the next epoch."""
-        self._settings = settings
+        """Apply the settings of a later epoch."""
+        before, self._settings = self._settings.epoch, settings
+        self._revoked = settings.genesis.config.revoked_after(before)
+
+    def drop_revoked(self) -> list[int]:
+        """Remove the waiting requests of the clients that were revoked since the previous epoch; return their tokens.
+
+        Their sessions have ended, and a request that was accepted before could open another one.
+        """
+        dropped = [submission for name in self._revoked for submission in self._collecting.remove_client(name)]
+        return [token for submission in dropped for token in self._forget_request(submission)]
 
     @property
     def in_flight(self) -> int:
