@@ -239,8 +239,10 @@ class _SaysAnything(Authenticator):
 
     true_cluster = ""
 
-    async def _secure(self, stream: Any, cluster: str, *, initiator: bool) -> tuple[TlsStream, ChannelIdentity]:
-        return await super()._secure(stream, self.true_cluster, initiator=initiator)
+    async def _secure(self, stream: Any, local: LocalIdentity, *, initiator: bool) -> tuple[TlsStream, ChannelIdentity]:
+        return await super()._secure(
+            stream, msgspec.structs.replace(local, cluster=self.true_cluster), initiator=initiator
+        )
 
 
 async def _dial_as(net: Net, identity: LocalIdentity, credentials: Credentials, folder: Path) -> str:

@@ -257,7 +257,7 @@ async def until(condition):
 @pytest.mark.network
 async def test_a_failed_handshake_delays_the_next_and_a_probe_or_a_success_does_not(tmp_path):
     async with port_with_a_stopped_clock(tmp_path) as (listener, refusals, member):
-        connections = listener._unauthenticated
+        connections = listener._entrances.common
         fail(connections, "127.0.0.1", FREE_FAILURES + 1)
         await (await anyio.connect_tcp(*host_and_port(listener.address))).aclose()
         with pytest.raises(HandshakeRefused, match="answers at the address of"):
@@ -274,7 +274,7 @@ async def test_a_failed_handshake_delays_the_next_and_a_probe_or_a_success_does_
 @pytest.mark.network
 async def test_a_connection_that_loses_its_place_while_it_waits_is_closed(tmp_path):
     async with port_with_a_stopped_clock(tmp_path, NetworkTuning(max_unauthenticated=1)) as (listener, _, _):
-        connections = listener._unauthenticated
+        connections = listener._entrances.common
         fail(connections, "127.0.0.1", 10_000)
         async with await anyio.connect_tcp(*host_and_port(listener.address)) as waiting:
             await until(lambda: len(connections) == 1)
@@ -306,7 +306,7 @@ async def test_a_member_connects_at_its_first_attempt_during_a_flood_from_new_ad
                     caller = socket.create_connection(host_and_port(listener.address), source_address=source)
                     flood.enter_context(caller).send(data)
                 await until(lambda wave=wave: refusals.total - before == 100 * wave - places)
-            assert len(listener._unauthenticated) == places
+            assert len(listener._entrances.common) == places
             assert len(anyio.get_running_tasks()) < 2 * places
             await close(await dial(member, listener.address, "n1"))
         assert listener._endpoint.known_hosts == {"127.0.0.1"}

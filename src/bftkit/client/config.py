@@ -44,9 +44,9 @@ from bftkit.storage.plain_file import reading_files
 from bftkit.wire.handshake import LocalIdentity
 
 DIALS_AT_ONCE = 4
-"""Handshakes that the clients of one event loop have under way with one member."""
+"""Handshakes that the clients of one event loop with the same certificate have under way with one member."""
 
-_TURNS: RunVar[dict[bytes, anyio.Semaphore]] = RunVar("bftkit_turns_to_dial")
+_TURNS: RunVar[dict[tuple[bytes, bytes], anyio.Semaphore]] = RunVar("bftkit_turns_to_dial")
 
 
 class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -239,20 +239,25 @@ def client_parts(where: Path, address: str = "", *, as_operator: bool = False) -
     }
 
 
-def _turns_to_dial(member: Member) -> anyio.Semaphore:
-    """Return what all clients of this event loop share: a member takes few handshakes from one address at a time."""
+def _turns_to_dial(member: Member, credentials: CredentialFiles | None) -> anyio.Semaphore:
+    """Return what clients of this event loop share: a member takes few handshakes from one address at a time.
+
+    Those with another certificate have turns of their own, because a member lets a refused one wait for seconds.
+    """
     turns = _TURNS.get(None)
     if turns is None:
         _TURNS.set(turns := {})
-    return turns.setdefault(member.public_key, anyio.Semaphore(DIALS_AT_ONCE))
+    return turns.setdefault(
+        (member.public_key, credentials.digest if credentials else b""), anyio.Semaphore(DIALS_AT_ONCE)
+    )
 
 
 async def _dial(
     book: AddressBook, identity: LocalIdentity, credentials: CredentialFiles | None, member: Member
 ) -> FramedConnection:
     """Connect to a member at one of its addresses; raises as `MemberSearch.run`."""
-    endpoint = Authenticator(lambda: identity, {member.name: member.public_key}, credentials=credentials)
-    async with _turns_to_dial(member):
+    async with _turns_to_dial(member, credentials):
+        endpoint = Authenticator(lambda: identity, {member.name: member.public_key}, credentials=credentials)
         connection = await MemberSearch(
             endpoint, member.name, partial(book.candidates, member.name, member.public_key)
         ).run()

@@ -4,6 +4,7 @@ The client need not know that replica, and does not trust it. Epochs count only 
 to the client's genesis, and an address only if its member has signed it.
 """
 
+import random
 from collections.abc import Sequence
 from functools import partial
 
@@ -22,8 +23,9 @@ from bftkit.config.addresses import next_port
 from bftkit.errors import HandshakeRefused, NotReady, WireError
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.authenticator import Authenticator
+from bftkit.network.claim import NO_ROOM
 from bftkit.network.connection import FramedConnection
-from bftkit.network.dialer import dial
+from bftkit.network.dialer import RedialDelays, dial
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import FrameType, frame_header
 from bftkit.wire.handshake import OTHER_ROLE
@@ -59,7 +61,7 @@ async def _connect(endpoint: Authenticator, addresses: Sequence[str]) -> FramedC
     """Connect to the first address that works; raise the failure of the last."""
     address, *others = addresses
     try:
-        return await dial(endpoint, address, None)
+        return await _dial_until_room(endpoint, address)
     except HandshakeRefused as error:
         if others:
             return await _connect(endpoint, others)
@@ -67,9 +69,20 @@ async def _connect(endpoint: Authenticator, addresses: Sequence[str]) -> FramedC
             raise
     try:
         # This was the port for other members. By default, the next one is that for clients.
-        return await dial(endpoint, next_port(address), None)
+        return await _dial_until_room(endpoint, next_port(address))
     except HandshakeRefused as error:
         raise HandshakeRefused("this port is for other members: name the member's `client_address`") from error
+
+
+async def _dial_until_room(endpoint: Authenticator, address: str) -> FramedConnection:
+    """Dial as `dial` does, and again for as long as the replica is busy with the handshakes of other clients."""
+    while True:
+        try:
+            return await dial(endpoint, address, None)
+        except HandshakeRefused as error:
+            if error.key != NO_ROOM:
+                raise
+        await anyio.sleep(random.uniform(0, RedialDelays().longest_ms / 1_000))
 
 
 async def _listen(connection: FramedConnection, book: AddressBook, epoch: int, sink: ClientSink) -> WireError | None:

@@ -162,7 +162,9 @@ class ClientRuntime:
         self.commands.wake_overdue()
         self._enqueue(self._ordered.on_tick(now))
         self._send_outgoing()
-        if self._ordered.pending or self._sessions.pending:
+        # Until the first connection nothing can be overdue, and the ticks of many clients would delay handshakes.
+        has_begun = self._opened.is_set() or bool(self._replicas.connected)
+        if has_begun and (self._ordered.pending or self._sessions.pending):
             self._tick.schedule()
 
     # -- callers ----------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from anyio.abc import SocketAttribute, SocketStream
 
 from bftkit.clock import Clock, SystemClock
 from bftkit.errors import HandshakeRefused, WireError
+from bftkit.network.claim import NO_ROOM, server_name
 from bftkit.network.connection import FramedConnection, NetworkTuning, close_stream, loss_reason
 from bftkit.network.credentials import (
     CredentialFiles,
@@ -180,6 +181,8 @@ class Authenticator:
         match error:
             case TimeoutError():
                 return NoHandshake(f"no handshake within {self.tuning.handshake_timeout_ms} ms")
+            case ssl.SSLError(reason="TLSV1_ALERT_INTERNAL_ERROR"):
+                return NoHandshake("it has no room for another handshake now", NO_ROOM)
             case ssl.SSLError():
                 return HandshakeRefused(f"{tls_refusal(error).reason}{self._own_certificate}")
             case WireError():
@@ -194,7 +197,7 @@ class Authenticator:
         digest = self._digest  # the certificate may be renewed during the TLS handshake
         channel: ChannelIdentity | None = None
         if self.is_secure:
-            stream, channel = await self._secure(stream, local.cluster, initiator=initiator)
+            stream, channel = await self._secure(stream, local, initiator=initiator)
         peer = channel.name if channel is not None else expected_name or ""
         if not initiator:
             await self._wait_for_turn(peer)
@@ -249,11 +252,14 @@ class Authenticator:
         keys, refused = (local.key, *local.newer_keys), self._refused_keys.get(peer)
         return next((following for key, following in pairwise(keys) if key.public_key == refused), local.key)
 
-    async def _secure(self, stream: ByteStream, cluster: str, *, initiator: bool) -> tuple[TlsStream, ChannelIdentity]:
+    async def _secure(
+        self, stream: ByteStream, local: LocalIdentity, *, initiator: bool
+    ) -> tuple[TlsStream, ChannelIdentity]:
         context = self._client if initiator else self._server
         if context is None:
             raise HandshakeRefused("this side has no certificate for this end of a connection")
-        tls = TlsStream(stream, context, server_side=not initiator)
+        claim = server_name(local, self._digest + self._own_certificate.encode()) if initiator else None
+        tls = TlsStream(stream, context, server_side=not initiator, server_name=claim)
         try:
             await tls.handshake()
         except ssl.SSLError as error:
@@ -262,7 +268,7 @@ class Authenticator:
                 await _refuse(stream, "it demands TLS: the setting `insecure` differs")
             raise
         try:
-            return tls, peer_identity(tls, cluster)
+            return tls, peer_identity(tls, local.cluster)
         except HandshakeRefused as refusal:
             await _refuse(tls, refusal.reason)
             raise

@@ -17,7 +17,8 @@ from anyio.abc import SocketAttribute, SocketListener, SocketStream, TaskGroup
 from bftkit.clock import Clock, SystemClock
 from bftkit.embedding.forks import close_in_children, forget
 from bftkit.errors import ConfigurationError, HandshakeRefused
-from bftkit.network.authenticator import ADDRESSES_KEPT, Authenticator, NoHandshake
+from bftkit.network.authenticator import ADDRESSES_KEPT, HANDSHAKE_BYTES, Authenticator, NoHandshake
+from bftkit.network.claim import CLAIM_WITHIN_BYTES, NO_ROOM_ALERT, Claim, claim_in
 from bftkit.network.connection import FramedConnection, NetworkTuning, loss_reason
 from bftkit.observability.log_lines import log_event
 
@@ -37,6 +38,10 @@ ATTEMPT_PAUSE_MS: Final = 50
 """Debt of a rank for a connection that gets a place; it is cancelled if the connection authenticates."""
 FREE_ATTEMPTS: Final = 128
 """Number of such debts at which the connections of a rank are refused; more than there are places."""
+REFUSED_CLAIM_MS: Final = 600_000
+"""How long a claim counts as refused, unless a connection with it authenticates."""
+REFUSED_CLAIMS_KEPT: Final = 4_096
+"""Number of refused claims that a port keeps."""
 ROUND_CONNECTIONS: Final = 128
 """Most connections that are accepted in one round, while connections fail."""
 ROUND_PAUSE_S: Final = 0.02
@@ -111,7 +116,7 @@ class Place(NamedTuple):
 
 
 class UnauthenticatedConnections:
-    """The connections of one port that are not authenticated yet: limited in total, for each rank and each address.
+    """The connections at one entrance that are not authenticated yet: limited in total, for each rank and each address.
 
     Each rank has one budget for connections that do not authenticate. That bounds the work for any number of
     addresses, and a flood uses up only the budget of its own rank.
@@ -121,8 +126,12 @@ class UnauthenticatedConnections:
     A waiting connection keeps its place, so the number of places limits the debt.
     """
 
-    def __init__(self, tuning: NetworkTuning, clock: Clock | None = None) -> None:
+    def __init__(
+        self, tuning: NetworkTuning, clock: Clock | None = None, exempt: frozenset[str] = _THIS_MACHINE
+    ) -> None:
+        """Prepare; the `exempt` addresses may take all places."""
         self._tuning = tuning
+        self._exempt = exempt
         self._clock = clock or SystemClock()
         self._places: list[Place] = []
         self._paid_at: OrderedDict[str, int] = OrderedDict()
@@ -149,7 +158,7 @@ class UnauthenticatedConnections:
             raise HandshakeRefused("too many connections have not authenticated lately")
         hosts = [place.host for place in self._places]
         # All nodes and clients on one machine share a loopback address.
-        if host not in _THIS_MACHINE and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
+        if host not in self._exempt and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
             raise HandshakeRefused("too many unauthenticated connections from this address")
         turn = max(now, self._paid_at.get(host, now) - FREE_FAILURES * FAILURE_PAUSE_MS)
         if len(self._places) >= self._tuning.max_unauthenticated:
@@ -203,15 +212,70 @@ class UnauthenticatedConnections:
             self.charge(place.host)
 
 
+class Entrances:
+    """Sorts the connections of a port by their claims into three entrances, each with its own places and debts.
+
+    Operators, workers, and workers that fail again and again may all share an address. So the first two have an
+    entrance each. A claim that was refused goes to the common entrance, with the connections that make none. A flood
+    may claim anything, and then has the budgets of three entrances.
+    """
+
+    def __init__(self, tuning: NetworkTuning, clock: Clock) -> None:
+        self.common: UnauthenticatedConnections = UnauthenticatedConnections(tuning, clock)
+        """The only entrance in use at the port for members."""
+        self._operators = UnauthenticatedConnections(tuning, clock)
+        # A fleet that took all places would cancel its own handshakes, and its address would pay for them.
+        self._workers = UnauthenticatedConnections(tuning, clock, exempt=frozenset())
+        self._clock = clock
+        self._refused_until: OrderedDict[tuple[str, Claim], int] = OrderedDict()
+        """By address, so that a copied claim harms no client elsewhere; the latest comes last."""
+
+    def choose(self, host: str, claim: Claim | None) -> UnauthenticatedConnections:
+        """Return the entrance for a new connection."""
+        now = self._clock.now_ms()
+        if claim is None or now < self._refused_until.get((host, claim), now):
+            return self.common
+        return self._operators if claim.is_operator else self._workers
+
+    def on_refused(self, host: str, claim: Claim | None) -> None:
+        """Record that one side has refused the other; a handshake that is merely late or lost does not count."""
+        if claim is not None:
+            self._refused_until.pop((host, claim), None)
+            self._refused_until[host, claim] = self._clock.now_ms() + REFUSED_CLAIM_MS
+            if len(self._refused_until) > REFUSED_CLAIMS_KEPT:
+                self._refused_until.popitem(last=False)
+
+    def on_authenticated(self, host: str, claim: Claim | None) -> None:
+        """Give a claim its own entrance back."""
+        if claim is not None:
+            self._refused_until.pop((host, claim), None)
+
+
+class _Arrival(NamedTuple):
+    """An accepted connection that has got a place."""
+
+    accepted: socket.socket
+    address: str
+    claim: Claim | None
+    entrance: UnauthenticatedConnections
+    place: Place
+
+
 class Listener:
     """Listens on one port, and passes each authenticated connection to a function, in a task of its own."""
 
-    def __init__(self, listen_address: str, endpoint: Authenticator, refusals: Refusals) -> None:
-        """Prepare to listen at "host:port"; with port 0 the system chooses one, host "*" means all interfaces."""
+    def __init__(
+        self, listen_address: str, endpoint: Authenticator, refusals: Refusals, *, reads_claims: bool = False
+    ) -> None:
+        """Prepare to listen at "host:port"; with port 0 the system chooses one, host "*" means all interfaces.
+
+        `reads_claims` is for the port for clients: see `Entrances`.
+        """
+        self._reads_claims = reads_claims
         self._listen_address = listen_address
         self._endpoint = endpoint
         self._refusals = refusals
-        self._unauthenticated = UnauthenticatedConnections(endpoint.tuning, endpoint.clock)
+        self._entrances = Entrances(endpoint.tuning, endpoint.clock)
         self._port = AsyncExitStack()
         self._listeners: Sequence[SocketListener] = ()
         self.address: str = listen_address
@@ -240,6 +304,10 @@ class Listener:
     async def _bind(self) -> None:
         self._listeners = await self._port.enter_async_context(listening(self._listen_address))
         self.address = _address_text(self._listeners[0].extra(SocketAttribute.local_address))
+        if self._reads_claims and hasattr(socket, "TCP_DEFER_ACCEPT"):
+            # Linux then holds a connection back until its claim has arrived, for about a second at most.
+            for listener in self._listeners:
+                listener.extra(SocketAttribute.raw_socket).setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
 
     async def run(self, serve: Callable[[FramedConnection], Awaitable[None]], on_refused: OnRefused) -> None:
         """Accept until cancelled, then stop to listen; `serve` owns the connection and returns when it has ended."""
@@ -259,7 +327,7 @@ class Listener:
 
     async def run_on_duplicates(self, serve: Callable[[FramedConnection], Awaitable[None]]) -> None:
         """Accept on duplicates of the sockets until cancelled: for another thread, while that of `run` is blocked."""
-        twin = Listener(self._listen_address, self._endpoint, Refusals())
+        twin = Listener(self._listen_address, self._endpoint, Refusals(), reads_claims=self._reads_claims)
         for listener in self._listeners:
             duplicate = await SocketListener.from_socket(listener.extra(SocketAttribute.raw_socket).dup())
             twin._listeners = (*twin._listeners, await twin._port.enter_async_context(duplicate))
@@ -269,35 +337,41 @@ class Listener:
     def _admit(
         self,
         tasks: TaskGroup,
-        authenticate: Callable[[socket.socket, str, Place], Coroutine[Any, Any, None]],
+        authenticate: Callable[[_Arrival], Coroutine[Any, Any, None]],
         accepted: socket.socket,
         address: tuple[str, int],
     ) -> None:
         """Start the handshake of a connection, or close it: that costs a small part of a task and a stream."""
-        host, has_sent = address[0], False
+        host, sent = address[0], b""
         with suppress(OSError):
-            has_sent = bool(accepted.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
+            sent = accepted.recv(CLAIM_WITHIN_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        claim = claim_in(sent) if self._reads_claims else None
+        entrance = self._entrances.choose(host, claim)
         try:
-            place = self._unauthenticated.admit(host, is_known=host in self._endpoint.known_hosts, has_sent=has_sent)
+            place = entrance.admit(host, is_known=host in self._endpoint.known_hosts, has_sent=bool(sent))
         except HandshakeRefused as refusal:
             self._refusals.note(host, str(refusal))
+            if claim is not None:
+                with suppress(OSError):  # the client has left
+                    # To close with unread bytes would reset the connection, and the alert might be lost.
+                    accepted.recv(HANDSHAKE_BYTES, socket.MSG_DONTWAIT)
+                    accepted.send(NO_ROOM_ALERT, socket.MSG_DONTWAIT)
             accepted.close()
         else:
-            tasks.start_soon(authenticate, accepted, _address_text(address), place)
+            tasks.start_soon(authenticate, _Arrival(accepted, _address_text(address), claim, entrance, place))
 
     async def _authenticate(
         self,
         serve: Callable[[FramedConnection], Awaitable[None]],
         on_refused: OnRefused,
-        accepted: socket.socket,
-        address: str,
-        place: Place,
+        arrival: _Arrival,
     ) -> None:
-        charge = partial(self._unauthenticated.charge, place.host)
+        accepted, address, claim, entrance, place = arrival
+        charge = partial(entrance.charge, place.host)
         stream = connection = None
         try:
             with place.scope:
-                await self._unauthenticated.wait_for_turn(place)
+                await entrance.wait_for_turn(place)
                 stream = await stream_of(accepted)
                 connection = await self._endpoint.authenticate(stream, address, initiator=False, on_failed=charge)
             # `admit` has cancelled the scope for a newer connection, and the scope does not pass on its own
@@ -308,11 +382,15 @@ class Listener:
             self._refusals.note(place.host, str(refusal))
             if not isinstance(refusal, NoHandshake):
                 on_refused(place.host, str(refusal))
+                # Without a stream, the refusal was for the debt of the address, and says nothing about this claim.
+                if stream is not None:
+                    self._entrances.on_refused(place.host, claim)
         finally:
-            self._unauthenticated.release(place, is_authenticated=connection is not None)
+            entrance.release(place, is_authenticated=connection is not None)
             if stream is None:
                 accepted.close()
         if connection is not None:
+            self._entrances.on_authenticated(place.host, claim)
             await serve(connection)
 
 

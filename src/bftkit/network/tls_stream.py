@@ -78,11 +78,13 @@ async def linger(stream: ByteStream) -> None:
 class TlsStream:
     """One end of an established TLS connection. One task may receive while another sends."""
 
-    def __init__(self, stream: ByteStream, context: ssl.SSLContext, *, server_side: bool) -> None:
+    def __init__(
+        self, stream: ByteStream, context: ssl.SSLContext, *, server_side: bool, server_name: str | None = None
+    ) -> None:
         self._stream = stream
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._object = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
+        self._object = context.wrap_bio(self._incoming, self._outgoing, server_side, server_name)
         self._sending = anyio.Lock(fast_acquire=True)
 
     def getpeercert(self, binary_form: bool = False, /) -> object:

@@ -18,8 +18,10 @@ from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import CAPS, HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
 from bftkit.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
 from bftkit.wire.priority_channel import PROPOSALS
+from tests.member import test_requests
 from tests.mutants.library.wire import shake_hands
-from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
+from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails
+from tests.network import test_entrances
 
 
 class _Peer:
@@ -207,6 +209,20 @@ MUTANTS = (
         "bftkit.wire.handshake:revocation_problem",
         doing_nothing,
         (DirectCheck(_look_at_a_revoked_client),),
+    ),
+    Mutant(
+        "member: waiting requests of a revoked client are submitted",
+        "A revoked client fills its queue, and the member serves that while the connection closes.",
+        "bftkit.member.requests:Requests.drop_revoked",
+        doing_nothing,
+        fails(test_requests.test_waiting_requests_of_a_revoked_client_are_not_submitted_in_the_next_epoch, True),
+    ),
+    Mutant(
+        "handshake: a refused claim keeps its entrance",
+        "Workers that fail in a loop lock out the others at their address.",
+        "bftkit.network.listener:Entrances.on_refused",
+        doing_nothing,
+        fails(test_entrances.test_a_claim_counts_as_refused_at_one_address_until_it_authenticates_or_is_forgotten),
     ),
     Mutant(
         "connection: a backlog is never dropped",

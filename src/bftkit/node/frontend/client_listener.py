@@ -147,7 +147,7 @@ class ClientListener:
         self._endpoint = Authenticator(
             hello, members, credentials=credentials, accepted_roles=CLIENT_ROLES, tuning=tuning, clock=clock
         )
-        self._listener = Listener(listen_address, self._endpoint, self.refusals)
+        self._listener = Listener(listen_address, self._endpoint, self.refusals, reads_claims=True)
         self._addresses = addresses
         self._max_connections = room_for_clients(max_connections)
         self._limit = "runtime.max_clients" if self._max_connections == max_connections else "the limit of open files"
