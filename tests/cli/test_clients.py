@@ -233,7 +233,7 @@ async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_
             for peer, frames in delayed:
                 lagging.driver.on_frames(peer, frames)
             await until(lambda: all(each.reason for each in accepted))
-            assert all("revoked the certificate of 'web'" in each.reason for each in accepted)
+            assert all("revoked the certificate of 'web'" in str(each.reason) for each in accepted)
             await until(lambda: not mempool.known_requests)
             assert await other.within(PATIENCE_S).call(Dict.size) == 0
             assert await nodes[3].within(PATIENCE_S).call(Dict.size) == 0
