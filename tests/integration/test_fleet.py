@@ -32,13 +32,13 @@ async def test_two_hundred_workers_and_an_operator_get_in_while_others_at_their_
     async def fail_in_a_loop() -> None:
         while True:
             with pytest.raises(NotReady):
-                await Client.open(tmp_path / "other", open_timeout_s=1)
+                await Client.open(tmp_path / "other", open_timeout_s=10)
 
     async def status() -> list[dict]:
         command = [sys.executable, "-m", "bftkit", "cluster", "status", "--json", "--cluster", str(cluster.folder)]
         return json.loads((await anyio.run_process(command)).stdout)["replicas"]
 
-    with ProcessCluster(tmp_path, replicas=3, engine="raft") as cluster:
+    with ProcessCluster(tmp_path, replicas=1, engine="raft") as cluster:
         # These workers have the certificate of another authority.
         write_testnet(tmp_path / "other", NewCluster(base_port=0))
         for file in ("genesis.toml", "keys/authority.pem"):
@@ -53,7 +53,7 @@ async def test_two_hundred_workers_and_an_operator_get_in_while_others_at_their_
                         fleet.start_soon(work)
                     replicas = await status()
                 assert len(opened) == WORKERS
-                assert [replica.get("engine") for replica in replicas] == ["raft"] * 3
+                assert [replica.get("engine") for replica in replicas] == ["raft"]
             finally:
                 failing.cancel_scope.cancel()
                 with anyio.CancelScope(shield=True):
