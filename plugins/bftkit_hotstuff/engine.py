@@ -54,6 +54,7 @@ from bftkit_hotstuff.pacemaker import (
     on_retransmit_timeout,
     on_round_timeout,
     on_timeout,
+    repeat_round,
     skip_round,
 )
 from bftkit_hotstuff.proposing import on_available, on_proposal, on_relayed_proposal, propose, recheck_proposal
@@ -110,8 +111,16 @@ def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
 
 
 def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
-    """Record which members are away, and send the last vote to all members if its collector is one of them."""
+    """Record which members are away, and send the last vote to all members if its collector is one of them.
+
+    A member that has connected gets this round's messages again.
+    """
     out: list[EngineOutput] = []
+    connected = tuple(peer for peer in state.others if peer not in event.unreachable)
+    for peer in connected:
+        if peer not in state.connected:
+            repeat_round(state, peer, out)
+    state.connected = connected
     before, state.away, node = state.away, event.away, state.proposal
     state.stopped = tuple(member for member in event.away if member in event.unreachable)
     if node is not None and state.sealed is None and next_leader(state, node) in set(event.away) - set(before):

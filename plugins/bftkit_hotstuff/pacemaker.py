@@ -13,6 +13,7 @@ from bftkit_hotstuff.block_sync import relay, retry_fetches, want_block
 from bftkit_hotstuff.leader_reputation import leader
 from bftkit_hotstuff.messages import (
     Certificates,
+    HotStuffMessage,
     TimedOutRound,
     Timeout,
     TimeoutCertificate,
@@ -24,6 +25,7 @@ from bftkit_hotstuff.request_timers import (
     deadline,
     forward_to_all,
     forward_to_leader,
+    forward_to_member,
     has_work,
     window_is_full,
 )
@@ -80,6 +82,7 @@ def enter_round(state: State, number: int) -> None:
     state.rivals.clear()
     state.waiting_since = None
     state.retransmissions = 0
+    state.repeated_to.clear()
     for old in [known for known in state.votes if known < number - 1]:
         del state.votes[old]
 
@@ -255,3 +258,26 @@ def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]
         send_timeout(state, state.timed_out, out)
         forward_to_all(state, out)
     return out
+
+
+def repeat_round(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
+    """Send a member that has connected what it needs to take part in this round; at most once in each round.
+
+    All that was sent to it before is lost. It may lead this round or collect its votes, so that the others wait for it.
+    """
+    if peer in state.repeated_to or state.sealed is not None:
+        return
+    messages: list[HotStuffMessage] = []
+    if state.round > 1:
+        messages.append(Certificates(state.high_qc, state.entry_tc))
+    node, timed_out = state.proposal, state.timed_out
+    if timed_out is not None and state.has_timed_out:
+        messages.append(state.own_timeout or Timeout(timed_out.round, timed_out.high_qc, timed_out.tc))
+    elif node is not None and node.id == state.voted_block:
+        if node.block.author == state.own and node.proposal is not None:
+            messages.append(node.proposal)
+        messages.append(state.vote_for(node))
+    if messages or state.tracked:
+        state.repeated_to.add(peer)
+        out.extend(Send(peer, message) for message in messages)
+        forward_to_member(state, peer, out)

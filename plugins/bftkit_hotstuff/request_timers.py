@@ -5,6 +5,8 @@ no correct leader is blamed for a batch that it never received. Leaders change w
 leader ignores is proposed by the next. Without pending work, no timer runs.
 """
 
+from itertools import islice
+
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import CancelTimer, EngineOutput, ForwardBatches, SetTimer
@@ -120,6 +122,12 @@ def forward_to_all(state: State, out: list[EngineOutput], but: ReplicaIndex | No
     if offered:
         refs = tuple(watched.ref for watched in offered)
         out.extend(ForwardBatches(refs, peer) for peer in state.others if peer != but)
+
+
+def forward_to_member(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
+    """Forward the oldest pending batches to a member that may have missed them, without starting the round's clock."""
+    if refs := tuple(watched.ref for watched in islice(state.tracked.values(), OFFERED_AT_ONCE)):
+        out.append(ForwardBatches(refs, peer))
 
 
 # --- Timers -----------------------------------------------------------------------------------------------------------

@@ -150,6 +150,10 @@ class State:
     """Members that have said that they stop, and are not back."""
     stopped: tuple[ReplicaIndex, ...] = ()
     """Those of them that are not connected."""
+    connected: tuple[ReplicaIndex, ...] = ()
+    """The other members that have a connection to this one."""
+    repeated_to: set[ReplicaIndex] = field(default_factory=set)
+    """Members that have connected in this round, and were sent its messages again."""
     given_up: int = 0
     """The last round that timed out here at once, because members were away."""
     skipped_rounds: int = 0

@@ -1,5 +1,7 @@
 """Retransmission, and replies to members that fetch a message, since the network may lose any message."""
 
+from itertools import islice
+
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, ForwardBatches, Send, StartCatchUp
@@ -18,6 +20,9 @@ from bftkit_pbft.state import Slot, State
 
 REPEATED_POSITIONS = 32
 """Positions whose messages are sent again at the same time, the oldest first."""
+
+REPEATED_BATCHES = 64
+"""Batches that are forwarded to a member that has connected."""
 
 CANDIDATE_ROUNDS = 16
 """After this many retransmissions, unverified NEW-VIEWs are dropped: a Byzantine primary may have made them."""
@@ -78,6 +83,26 @@ def repeat_position(state: State, position: int, slot: Slot | None, out: list[En
     out.append(Broadcast(own_prepare(state, slot)))
     if slot.commit_voted:
         out.append(Broadcast(CommitVote(state.view, position, slot.digest)))
+
+
+def repeat_undecided(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
+    """Send a member that has connected this replica's VIEW-CHANGE or votes again, and forward the waiting batches.
+
+    That happens again only after those positions are committed, or the view has moved on.
+    """
+    if (state.view, state.active, state.committed) < state.repeats_from.get(peer, (0, False, 0)):
+        return
+    before = len(out)
+    if not state.active and state.own_view_change is not None:
+        out.append(Send(peer, state.own_view_change))
+    for position in range(max(state.committed, state.low) + 1, state.top + 1)[:REPEATED_POSITIONS]:
+        if (slot := state.slots.get(position)) is not None:
+            repeat_votes(state, slot, peer, out)
+    waiting = (watched.ref for queue in state.tracked for watched in queue.values())
+    if refs := tuple(islice(waiting, REPEATED_BATCHES)):
+        out.append(ForwardBatches(refs, peer))
+    if len(out) > before:
+        state.repeats_from[peer] = state.view, state.active, max(state.top, state.committed + 1)
 
 
 def forward_again(state: State, out: list[EngineOutput]) -> None:

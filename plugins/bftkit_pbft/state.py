@@ -165,6 +165,8 @@ class State:
     """Members that have said that they stop or cannot lead."""
     unreachable: tuple[ReplicaIndex, ...] = ()
     """Members without a connection to this one."""
+    repeats_from: dict[ReplicaIndex, tuple[int, bool, int]] = field(default_factory=dict)
+    """For a member that has connected: `view`, `active` and `committed` from which it may be sent messages again."""
     skipped_view: int = -1
     """The last view whose primary this replica has suspected without waiting for a timeout."""
     behind_reported: int = 0

@@ -23,7 +23,7 @@ from bftkit_pbft.request_timers import (
     deadline,
     extend_for_full_window,
 )
-from bftkit_pbft.retransmission import forward_to_all
+from bftkit_pbft.retransmission import forward_to_all, repeat_undecided
 from bftkit_pbft.state import State
 
 VIEWS_KEPT = 3
@@ -58,11 +58,16 @@ def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
 
 
 def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
-    """Record which members are away, for `skip_view`. One that connects again gets the NEW-VIEW that it has missed."""
+    """Record which members are away, for `skip_view`. One that connects again gets the messages that it has missed."""
     out: list[EngineOutput] = []
-    for member in event.away:
-        if member in state.unreachable and member not in event.unreachable and state.sealed is None:
+    for member in state.unreachable:
+        if member in event.unreachable or state.sealed is not None:
+            continue
+        if member in event.away:
             send_new_view(state, member, out)
+        # While another member is away, a quorum may need this one.
+        if any(other != member for other in event.away):
+            repeat_undecided(state, member, out)
     state.away, state.unreachable = event.away, event.unreachable
     return out
 

@@ -116,7 +116,8 @@ class MembersAway(msgspec.Struct, frozen=True, gc=False):
     away: tuple[ReplicaIndex, ...]
     """Members that have said that they stop or cannot lead, and have not caught up since; perhaps the own one."""
     unreachable: tuple[ReplicaIndex, ...] = ()
-    """Members without a connection to this one. They may still reach all others."""
+    """Members without a connection to this one. They may still reach all others. A member that is no longer among
+    them has connected, and may have missed messages: the engine may repeat them, at a limited rate."""
 
 
 EngineInput = (

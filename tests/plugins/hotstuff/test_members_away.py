@@ -1,7 +1,8 @@
 """Members that stop in order: no round waits for them."""
 
-from bftkit.core.inputs import MembersAway
-from bftkit_hotstuff.messages import GENESIS_QC, Timeout, Vote
+from bftkit.core.inputs import EpochEnded, MembersAway
+from bftkit.core.outputs import ForwardBatches, Send
+from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, Timeout, Vote
 from tests.plugins.hotstuff.lone import Lone, receivers, sent
 from tests.plugins.hotstuff.parts import batch, chain_of
 
@@ -28,6 +29,7 @@ def test_a_vote_goes_to_all_members_if_its_collector_is_away():
     (block,) = chain_of(1)
     before, after = Lone(), Lone()
     for replica in (before, after):
+        replica.step(MembersAway(0, ()))
         replica.have(*block.refs)
     before.step(MembersAway(0, (2,)))
     assert receivers(before.see(block), Vote) == [None]
@@ -49,3 +51,55 @@ def test_after_n_failed_rounds_only_members_that_have_gone_are_skipped():
     replica.step(MembersAway(0, (1,)))
     assert not sent(replica.have(A), Timeout)
     assert sent(replica.step(MembersAway(0, (1,), (1,))), Timeout)
+
+
+def reconnect(replica: Lone, peer: int) -> list:
+    replica.step(MembersAway(0, (), (peer,)))
+    return replica.step(MembersAway(0, ()))
+
+
+def connected(own: int = 0) -> Lone:
+    replica = Lone(own)
+    replica.step(MembersAway(0, ()))
+    return replica
+
+
+def test_a_member_that_connects_gets_the_proposal_the_vote_and_the_batches():
+    leader = connected(1)
+    leader.have(A)
+    out = reconnect(leader, 2)
+    assert receivers(out, Proposal) == receivers(out, Vote) == [2]
+    assert ForwardBatches((A,), 2) in out
+
+
+def test_a_member_that_connects_gets_the_timeout_and_no_vote_after_it():
+    replica, (block,) = connected(), chain_of(1)
+    replica.have(*block.refs)
+    replica.see(block)
+    assert sent(replica.step(MembersAway(0, (1,))), Timeout)
+    out = reconnect(replica, 2)
+    assert (receivers(out, Timeout), receivers(out, Vote)) == ([2], [])
+
+
+def test_a_member_that_connects_again_and_again_is_served_once_in_each_round():
+    replica, (block,) = connected(), chain_of(1)
+    replica.have(*block.refs)
+    replica.see(block)
+    assert receivers(reconnect(replica, 3), Vote) == [3]
+    assert not reconnect(replica, 3)
+    replica.certify(block)
+    assert Send(3, Certificates(replica.state.high_qc, None)) in reconnect(replica, 3)
+
+
+def test_a_replica_that_restarts_repeats_its_vote_on_its_first_connection():
+    replica, (block,) = connected(), chain_of(1)
+    replica.have(*block.refs)
+    replica.see(block)
+    assert receivers(replica.again().step(MembersAway(0, (), (1, 3))), Vote) == [2]
+
+
+def test_nothing_is_repeated_after_the_end_of_the_epoch():
+    leader = connected(1)
+    leader.have(A)
+    leader.step(EpochEnded(0, 0))
+    assert not reconnect(leader, 2)

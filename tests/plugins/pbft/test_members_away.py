@@ -3,8 +3,9 @@
 import pytest
 
 from bftkit.core.inputs import MembersAway
-from bftkit_pbft.messages import NewViewCopy, Suspect
-from tests.plugins.pbft.lone import Lone, new_view, sent, view_change
+from bftkit.core.outputs import ForwardBatches, Send
+from bftkit_pbft.messages import NewViewCopy, PrePrepare, Suspect, ViewChange
+from tests.plugins.pbft.lone import Lone, batch, new_view, sent, view_change
 
 
 def test_a_primary_that_is_away_is_suspected_at_once_and_the_timeout_does_not_grow():
@@ -58,3 +59,26 @@ def test_a_member_that_returns_gets_the_new_view():
     replica.hear(1, new_view(1, votes))
     assert not replica.step(MembersAway(0, (0,), (0,)))
     assert sent(replica.step(MembersAway(0, (0,))), NewViewCopy)
+
+
+def reconnect(replica: Lone, peer: int, away: tuple[int, ...]) -> list:
+    replica.step(MembersAway(0, away, (peer,)))
+    return replica.step(MembersAway(0, away))
+
+
+def test_a_member_that_connects_while_another_is_away_gets_what_is_undecided_once():
+    primary, first, second = Lone(0), batch("a"), batch("b")
+    primary.have(first)
+    assert not reconnect(primary, 2, away=()), "the others are a quorum"
+    assert reconnect(primary, 2, away=(3,)) == [Send(2, PrePrepare(0, 1, (first,))), ForwardBatches((first,), 2)]
+    assert not reconnect(primary, 2, away=(3,))
+    primary.order(1, first)
+    primary.have(second)
+    assert sent(reconnect(primary, 2, away=(3,)), PrePrepare) == [PrePrepare(0, 2, (second,))]
+
+
+def test_a_member_that_connects_during_a_handover_gets_the_view_change():
+    replica = Lone(2)
+    replica.step(MembersAway(0, (0,)))
+    replica.hear(3, Suspect(0))
+    assert [one.view for one in sent(reconnect(replica, 1, away=(0,)), ViewChange)] == [1]

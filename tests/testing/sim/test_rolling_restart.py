@@ -1,5 +1,6 @@
 """Planned stops in virtual time: each member in turn stops and returns, and no call waits for a timer."""
 
+from itertools import combinations
 from random import Random
 
 import pytest
@@ -71,18 +72,32 @@ def test_a_rolling_restart_waits_for_no_timer(engine, seed):
     check(engine, seed)
 
 
-MISSES_A_MESSAGE = pytest.mark.xfail(
-    strict=True, reason="in seed 12, a collector that has just returned needs a retransmission (decision 0071)"
-)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "engine", [pytest.param(name, marks=[MISSES_A_MESSAGE] if "three" in name else []) for name in ENGINES]
-)
+@pytest.mark.parametrize("engine", ENGINES)
 def test_many_rolling_restarts_wait_for_no_timer(engine):
     for seed in range(2, 40):
         check(engine, seed)
+
+
+@pytest.mark.parametrize("stopped", range(4))
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff", "three chains in turn"])
+def test_members_that_connect_late_while_another_one_is_stopped_wait_for_no_timer(engine, stopped):
+    name, settings = ENGINES[engine]
+    world = World(stopped, Profile(duration_ms=10**7, clients=0, think_ms=5), engine=name, settings=settings)
+    world.start()
+    run_for(world, SECOND_US // 10)
+    clients = [world.add_client(f"client {number}", 10**6) for number in range(2)]
+    run_for(world, SECOND_US // 20)
+    world.nodes[stopped].stop(60 * SECOND_US)
+    run_until(world, lambda: not world.nodes[stopped].alive)
+    for one, other in combinations((member for member in range(4) if member != stopped), 2):
+        world.network.cut(one, other)
+        world.network.reset(one, other)
+        run_for(world, SECOND_US // 20)
+        world.network.heal(one, other)
+        calls = [len(client.latencies_us) for client in clients]
+        run_for(world, SECOND_US // 10)
+        assert all(len(client.latencies_us) > before for client, before in zip(clients, calls, strict=True))
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
