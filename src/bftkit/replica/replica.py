@@ -130,19 +130,12 @@ class Replica:
         self.alarm: Alarm = Alarm(context, commits, self.peers, self.readings, self.dissemination)
         self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination, self.readings)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
+        pending = self.pending_snapshots
         self.decisions: Decisions = Decisions(
-            context,
-            commits,
-            bodies,
-            self.mempool,
-            self.dissemination,
-            self.epoch_end,
-            self.pending_snapshots,
-            budget,
-            checkpoints,
+            context, commits, bodies, self.mempool, self.dissemination, self.epoch_end, pending, budget, checkpoints
         )
         self.checkpointing: Checkpointing = Checkpointing(
-            context, host, commits, checkpoints, self.pending_snapshots, self.peers, self.serving, self.dissemination
+            context, host, commits, checkpoints, pending, self.peers, self.serving, self.dissemination
         )
         self.state_transfer: StateTransfer = StateTransfer(context, self.peers, commits, bodies)
         self.catch_up: CatchUp = CatchUp(

@@ -19,7 +19,8 @@ from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Proposal, Timeout
 from bftkit_hotstuff.state import initial_state
 from tests.mutants.hotstuff.schedules import UnderLoad, aimed, calm, committed_under_load, rough
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, fails
+from tests.plugins.hotstuff import test_pacemaker
 
 
 def _one_is_enough(original: Any) -> Any:
@@ -166,7 +167,7 @@ MUTANTS = (
         "A TIMEOUT that was lost is not said again.",
         "bftkit_hotstuff.pacemaker:on_retransmit_timeout",
         _said_once,
-        (rough(),),
+        fails(test_pacemaker.test_a_timeout_is_said_again_with_the_same_words),
     ),
     Mutant(
         "hotstuff: no replica times out",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from itertools import count
 from typing import TypeVar
 
@@ -15,7 +16,7 @@ from bftkit.admin.cluster import Cluster
 from bftkit.client.client import Client
 from bftkit.config.loader import LimitsSection
 from bftkit.core.epoch import Limits
-from bftkit.errors import NotReady, OutcomeUnknown, Rejected
+from bftkit.errors import NotReady, OutcomeUnknown, Rejected, StateDiverged
 from bftkit.node.events import NodeEvent, StateCertified, StatesDiffer
 from bftkit.node.node import Node
 from bftkit.observability.causes import diagnose
@@ -126,9 +127,12 @@ async def test_nodes_that_restart_one_by_one_with_the_corrected_program_agree_ag
     async with group(machine, "pbft") as cluster:
         await call_until_refused(cluster.nodes[0])
         mend(cluster, machine)
-        for name in ("n0", "n1", "n2", "n3"):
+        for name in ("n0", "n1", "n2"):
             await cluster.stop(name)
             await cluster.start(name)
+        with suppress(StateDiverged):  # it freezes if the three others have certified their state by now
+            await cluster.stop("n3")
+        await cluster.start("n3")
         with anyio.fail_after(60):
             while any([(await node.status()).waiting_for for node in cluster.nodes]):
                 await anyio.sleep(0.01)

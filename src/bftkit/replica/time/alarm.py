@@ -65,7 +65,8 @@ class Alarm:
 
     def recovered(self, time_ms: int, due_ms: int | None) -> None:
         """Take the time and the earliest timer of the state from which the replica starts."""
-        self._readings.agreed_ms, self._due_ms = time_ms, due_ms
+        self._readings.on_executed(time_ms)
+        self._due_ms = due_ms
 
     def enter_epoch(self) -> None:
         """Begin to watch, at the start of a run or of an epoch. An undecided batch has ended with its epoch."""
@@ -76,7 +77,8 @@ class Alarm:
     def on_state(self, time_ms: int, due_ms: int | None) -> None:
         """Take the time and the earliest timer of a state that was executed or installed."""
         has_changed = due_ms != self._due_ms
-        self._readings.agreed_ms, self._due_ms = time_ms, due_ms
+        self._readings.on_executed(time_ms)
+        self._due_ms = due_ms
         if has_changed or self._ringing is not None:
             self.look()
 

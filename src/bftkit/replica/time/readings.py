@@ -51,6 +51,10 @@ class ClockReadings:
         self._sign = sign
         self.read_clock: ReadClock = read_clock
 
+    def on_executed(self, time_ms: int) -> None:
+        """Take the time of a state that was executed or installed."""
+        self.agreed_ms = time_ms
+
     def enter_epoch(self) -> None:
         """Forget all readings: they are signed for one epoch."""
         settings = self._context.settings

@@ -13,7 +13,7 @@ def early_batch(
     """Return which decided batch of an epoch has a time that fewer than f + 1 of its clocks have shown, or None.
 
     `shown_ms` has the latest time that the clock of each correct member has shown; the others may claim any. So with
-    at most f wrong or lying clocks, a good one has shown the time of each batch.
+    at most f wrong clocks or Byzantine members, a good one has shown the time of each batch.
     """
     membership = settings.membership
     for ref in refs:

@@ -118,8 +118,7 @@ class World:
         self.checkers: Checkers = self._make_checkers(workload, seed)
         if journal is not None:
             journal.peek = SimulatedCodec(self.settings).peek
-        context = RunContext(choices, profile, self.checkers, journal)
-        self.context: RunContext = context
+        self.context: RunContext = (context := RunContext(choices, profile, self.checkers, journal))
         self.choices: Choices = choices
         self.events: EventHeap = context.events
         self.watchers: Watchers = context.watchers
