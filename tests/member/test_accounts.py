@@ -81,9 +81,9 @@ def test_busy_correct_members_never_wait_and_a_flood_gets_at_most_twice_their_wo
     assert caused <= SAVED_US + 10_000 * (SHARE_US_PER_MS + 2 * busy)
 
 
-def test_as_many_floods_as_are_tolerated_earn_nothing_for_each_other():
+def test_as_many_floods_as_are_tolerated_divide_one_share_and_earn_nothing_for_each_other():
     caused = flood_us(Stage(settings_of(members=7)), 10_000, ("n5", "n6"))
-    assert caused == pytest.approx(SAVED_US + 10_000 * SHARE_US_PER_MS, rel=0.01)
+    assert caused == pytest.approx(SAVED_US + 10_000 * SHARE_US_PER_MS / 2, rel=0.01)
 
 
 def test_on_a_slow_machine_a_flood_gets_the_same_share_of_the_time(monkeypatch):

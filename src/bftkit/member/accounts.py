@@ -17,7 +17,7 @@ PERIOD_MS = 50
 """Time from one earning to the next."""
 
 SHARE_US_PER_MS = 100
-"""What an account earns in any case: a tenth of a core. A lagging member can fetch 30 MB a second for it."""
+"""What f accounts together earn in any case: a tenth of a core, for which 30 MB a second can be fetched."""
 
 SAVED_US = 100_000
 """Most that a member can save up, and most that it can owe."""
@@ -51,7 +51,8 @@ class Accounts:
         charged = sorted((self._charged_us[membership.name(peer)] for peer in settings.other_members), reverse=True)
         # Where a signature takes longer than its price, all other work does too.
         share_us = (now - self._period_since) * SHARE_US_PER_MS * SIGNATURE_US / self._verifier.average_us
-        earned_us = share_us + 2 * charged[membership.quorum.faults]
+        faults = membership.quorum.faults
+        earned_us = share_us / max(1, faults) + 2 * charged[faults]
         for peer, left_us in self._left_us.items():
             self._left_us[peer] = min(SAVED_US, left_us + earned_us)
         self._charged_us.clear()

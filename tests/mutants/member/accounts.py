@@ -58,7 +58,7 @@ MUTANTS = (
         "accounts: time pays no debt",
         "A member in debt is read again, also in an idle group.",
         "bftkit.member.accounts:Accounts._earn",
-        rewriting("= share_us + ", "= "),
+        rewriting("= share_us / max(1, faults) + ", "= "),
         fails(test_accounts.test_a_debt_is_bounded_and_time_pays_it_back),
     ),
     Mutant(
@@ -72,8 +72,15 @@ MUTANTS = (
         "accounts: a flood raises its own limit",
         "The f busiest members do not raise what an account earns.",
         "bftkit.member.accounts:Accounts._earn",
-        rewriting("charged[membership.quorum.faults]", "charged[0]"),
-        fails(test_accounts.test_as_many_floods_as_are_tolerated_earn_nothing_for_each_other),
+        rewriting("charged[faults]", "charged[0]"),
+        fails(test_accounts.test_as_many_floods_as_are_tolerated_divide_one_share_and_earn_nothing_for_each_other),
+    ),
+    Mutant(
+        "accounts: each flood gets a whole share",
+        "All faulty members together take one share, however large the group is.",
+        "bftkit.member.accounts:Accounts._earn",
+        rewriting(" / max(1, faults)", ""),
+        fails(test_accounts.test_as_many_floods_as_are_tolerated_divide_one_share_and_earn_nothing_for_each_other),
     ),
     Mutant(
         "accounts: old work earns for ever",
