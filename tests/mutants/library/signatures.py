@@ -144,7 +144,7 @@ MUTANTS = (
         "executor: an invalid batch blames no member",
         "A batch with an invalid signature is reported as evidence against its origin.",
         "bftkit.execution.executor:Executor._execute",
-        rewriting("self.invalid_height = height", "pass"),
+        rewriting("self.invalid_height, requests = height, []", "requests = []"),
         fails(test_executor.test_only_a_batch_that_no_correct_member_makes_is_invalid),
     ),
     Mutant(
