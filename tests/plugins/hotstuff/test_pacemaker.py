@@ -124,6 +124,7 @@ def test_a_timeout_is_said_again_with_the_same_words():
     replica = waiting()
     (first,) = sent(replica.fire("round", after=1_000), Timeout)
     out = replica.fire("retransmit", after=500)
+    assert len(sent(out, Timeout)) == 1
     (again,) = sent(out, Timeout)
     assert again.statement() == first.statement()
     restarted = replica.again()
