@@ -107,9 +107,9 @@ def typing(session: nox.Session) -> None:
 
 
 def run_tests(session: nox.Session, *chosen: str) -> None:
-    """Run pytest on two processes. Pytest exits with 5, and the session fails, where no test was collected."""
+    """Run pytest on three processes, since many tests wait. The session fails where no test was collected."""
     synchronize(session)
-    session.run("pytest", "-n", "2", "--dist", "worksteal", *(session.posargs or chosen), env=COMPILED_ONCE)
+    session.run("pytest", "-n", "3", "--dist", "worksteal", *(session.posargs or chosen), env=COMPILED_ONCE)
 
 
 @nox.session(reuse_venv=True)

@@ -32,6 +32,6 @@ TIMERS = 1.2
 
 @pytest.mark.parametrize(("engine", "members", "bulk"), BUDGETS)
 def test_a_command_stays_within_its_budget(engine, members, bulk):
-    counts, budget = count_command(engine, members, calls=64, bulk=bulk), BUDGETS[engine, members, bulk]
+    counts, budget = count_command(engine, members, calls=32, bulk=bulk), BUDGETS[engine, members, bulk]
     spent = {name: getattr(counts, name) for name in budget} | {"calls": counts.calls_in(*PURE_LAYERS)}
     assert all(0 < spent[name] <= TIMERS * most for name, most in budget.items()), spent

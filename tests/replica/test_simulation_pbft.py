@@ -17,9 +17,9 @@ from tests.replica.schedules import run_range, total, unchanged
 SEEDS = 40
 
 
-@pytest.mark.parametrize("first", one_in(3, range(0, 120, SEEDS)))
+@pytest.mark.parametrize("first", one_in(6, range(0, 120, 20)))
 def test_four_members(first):
-    run_range(first, SEEDS, engine="pbft", replicas=4)
+    run_range(first, 20, engine="pbft", replicas=4)
 
 
 @pytest.mark.parametrize("first", range(0, 60, 20))

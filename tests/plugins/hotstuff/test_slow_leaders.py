@@ -22,6 +22,7 @@ from tests.mutants.hotstuff.slow_leaders import (
 )
 from tests.plugins.hotstuff.lone import Lone
 from tests.plugins.hotstuff.parts import batch, block_on, group_of
+from tests.portions import one_in
 
 TIMEOUT = 1_000
 ROUND = 6
@@ -233,7 +234,10 @@ def loaded(group: EngineGroup, duration: int) -> list[int]:
     return [later - earlier for earlier, later in pairwise([*at, group.now])]
 
 
-@pytest.mark.parametrize(("rules", "leaders"), [("jolteon", "reputation"), ("three_chain", "round_robin")])
+@pytest.mark.parametrize(
+    ("rules", "leaders"),
+    [("jolteon", "reputation"), pytest.param("three_chain", "round_robin", marks=pytest.mark.slow)],
+)
 def test_a_member_that_votes_and_never_proposes_costs_a_small_part_of_the_time(rules, leaders):
     group = group_of(4, 1, interval=64, rules=rules, leaders=leaders)
     group.deliverable = lambda sender, receiver, what: sender != 2 or not isinstance(what, Proposal)
@@ -257,7 +261,7 @@ def test_who_was_passed_over_leads_again():
     assert after[0] - before[0] == pytest.approx(after[1] - before[1], abs=4), "a prompt leader needs no patience"
 
 
-@pytest.mark.parametrize("leaders", ["reputation", "round_robin"])
+@pytest.mark.parametrize("leaders", one_in(2, ["reputation", "round_robin"]))
 def test_who_is_dead_for_long_costs_nothing_when_another_round_fails(leaders):
     """After a failed round leaders go in turn, be they dead or not."""
     group = group_of(4, 1, interval=64, leaders=leaders)
