@@ -155,6 +155,19 @@ def test_a_class_name_means_one_thing():
     )
 
 
+def test_execution_uses_datetime_without_its_clock():
+    check(
+        (
+            f"{source.name}:{node.lineno}: {node.attr}"
+            for source in product()
+            if source.package == "bftkit.execution"
+            for node in ast.walk(source.tree)
+            if isinstance(node, ast.Attribute) and node.attr in {"now", "utcnow", "today"}
+        ),
+        "Take the time from the block.",
+    )
+
+
 def test_texts_name_the_actor():
     check(
         (

@@ -411,9 +411,8 @@ class Host:
                 if job.snapshot:
                     self.kept[job.position] = b"".join(self.executor.snapshot())
                 roots = self.executor.roots() if job.roots else (None, None)
-                return [
-                    Executed(self.now, job.position, *roots, None, self.executor.time_ms, self.executor.next_due_ms)
-                ]
+                time_ms, due_ms = self.executor.time_ms, self.executor.next_due_ms
+                return [Executed(self.now, job.position, roots[0], roots[1], None, time_ms, due_ms)]
             case SaveSnapshot(certificate):
                 self.saved = (certificate, self.kept.pop(certificate.position))
                 self.durable_when_saved = self.durable

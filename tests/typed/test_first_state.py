@@ -17,9 +17,10 @@ from bftkit.client.reconfigure import ChangeConditions
 from bftkit.config.loader import consensus_settings, first_genesis, load_genesis
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Limits
+from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import canonical, digest_of
 from bftkit.execution import first_state
-from bftkit.execution.first_state import encode_arguments, run_genesis
+from bftkit.execution.first_state import run_genesis
 from bftkit.testing import simulate
 from bftkit.testing.sim.workload import Sum
 from bftkit.typed.machine import state_machine_of
@@ -63,7 +64,7 @@ def test_arguments_get_their_types_and_each_method_those_that_it_names():
         ({}, "Mint.start needs the genesis argument `supply: int`"),
         ({"supply": "many"}, "argument supply of Mint.start: Expected `int`"),
         ({"supply": 1, "founder": "eve="}, "argument founder of Mint.start: write bytes in hexadecimal digits"),
-        ({"supply": 1, "suply": 1}, "Mint takes no genesis argument suply; it takes supply, founder"),
+        ({"supply": 1, "surplus": 1}, "Mint takes no genesis argument surplus; it takes supply, founder"),
         ({"supply": -1}, "the genesis of Mint refuses to start: a supply is not negative"),
         ({"supply": 0}, "the genesis of Mint has raised ZeroDivisionError"),
         ({"supply": 1 << 70}, "cannot be encoded"),

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import anyio
 import msgspec
@@ -16,13 +16,13 @@ from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, Operators
+from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import canonical
 from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Member
 from bftkit.embedding.home import Home
 from bftkit.embedding.lifetime import Openable
 from bftkit.errors import ConfigurationError, NotReady
-from bftkit.execution.first_state import encode_arguments
 from bftkit.execution.state_machine import StateMachine, supported_version
 from bftkit.network.memory import MemoryNetwork
 from bftkit.node.components import CustomizeComponents, NodeComponents
@@ -250,7 +250,7 @@ class Cluster(Openable, TypedCalls, RowProofs):
         has not followed within `timeout` seconds; the clocks stay moved then.
         """
         settings = self._first_node().runtime.replica.settings
-        if not isinstance(by, timedelta) or by < timedelta():
+        if not isinstance(cast("object", by), timedelta) or by < timedelta():
             raise ConfigurationError(f"time advances by a timedelta that is not negative, not by {by!r}")
         if not settings.limits.clock_ms:
             raise ConfigurationError("this cluster has no agreed time, because its limit clock_ms is 0")

@@ -40,9 +40,9 @@ from bftkit.config.loader import (
 from bftkit.config.render import toml_key, toml_value
 from bftkit.config.schema import reachable_address_rule, split_address
 from bftkit.core.engine import EngineSpec
+from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
-from bftkit.execution.first_state import encode_arguments
 from bftkit.network.credentials import (
     Credentials,
     certificate_digest,

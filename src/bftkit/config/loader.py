@@ -45,12 +45,12 @@ from bftkit.config.toml_file import ConfigFile, Values, dotted
 from bftkit.config.toml_positions import KeyPath
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
+from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import canonical
 from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.errors import ConfigurationError, UnsupportedFormat
-from bftkit.execution.first_state import encode_arguments
 from bftkit.storage.existing import check_folder
 from bftkit.storage.plain_file import private_file_problem, reading_files
 

@@ -13,7 +13,7 @@ from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.node_schema import NodeFile
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
-from bftkit.execution.first_state import decode_arguments, encode_arguments
+from bftkit.core.genesis_arguments import decode_arguments, encode_arguments
 
 WIDTH = 100
 """Longest line of a comment in written files."""

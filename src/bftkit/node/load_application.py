@@ -10,8 +10,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from bftkit.core.epoch import Limits
+from bftkit.core.genesis_arguments import EncodedArguments
 from bftkit.errors import ConfigurationError
-from bftkit.execution.first_state import EncodedArguments, run_genesis
+from bftkit.execution.first_state import run_genesis
 from bftkit.execution.machine_check import require_machine
 from bftkit.execution.state_machine import StateMachine, application_name
 from bftkit.typed.first_state import genesis_methods

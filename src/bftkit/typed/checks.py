@@ -10,7 +10,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.typed.procedures import CHECKS, Procedure
 from bftkit.typed.values import type_hints
 
-Check = Callable[..., None]
+Check = Callable[..., object]
 
 
 def checks_of(owner: type, procedures: Mapping[str, Procedure]) -> Iterator[tuple[str, Check]]:

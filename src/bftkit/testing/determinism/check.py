@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from bftkit.core.epoch import Limits
+from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.errors import ConfigurationError
-from bftkit.execution.first_state import encode_arguments
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.extras import missing_extra
 from bftkit.node.load_application import load_application, try_genesis

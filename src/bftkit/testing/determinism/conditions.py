@@ -11,8 +11,8 @@ from typing import Self
 
 import msgspec
 
+from bftkit.core.genesis_arguments import EncodedArguments
 from bftkit.errors import ApplicationError
-from bftkit.execution.first_state import EncodedArguments
 from bftkit.testing.determinism.runs import ApplicationRun, Interruption, Trace, read_message, write_message
 
 CAUSES = {

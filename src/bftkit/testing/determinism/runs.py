@@ -19,9 +19,10 @@ import msgspec
 
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
+from bftkit.core.genesis_arguments import EncodedArguments
 from bftkit.execution.blocks import BlockHeader, after_block
 from bftkit.execution.executor import state_root_of
-from bftkit.execution.first_state import EncodedArguments, run_genesis
+from bftkit.execution.first_state import run_genesis
 from bftkit.execution.requests import Result
 from bftkit.execution.state_machine import StateMachine, supported_version
 from bftkit.execution.user_code import CommandRunner

@@ -7,9 +7,9 @@ import msgspec
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, Operators
+from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
-from bftkit.execution.first_state import encode_arguments
 from bftkit.execution.state_machine import supported_version
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.testing.engine_specs import expect_accepted
