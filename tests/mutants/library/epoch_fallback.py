@@ -6,7 +6,7 @@ from bftkit.core.epoch import Genesis, fallback_config
 from bftkit.testing.faults.mute_engine import FOR_EVER_MS, mute
 from bftkit.testing.simulation import seeded_world
 from tests.mutants.library.schedules import CHANGING
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing
 
 CALM = msgspec.structs.replace(CHANGING, swaps=3, clients=2)
 DUMB = Schedules(profile=CALM, silent_ms=FOR_EVER_MS)
@@ -18,8 +18,7 @@ WATCHED_MS = 8_000
 """Long enough to abandon an epoch."""
 
 
-def _look_at_voters() -> str | None:
-    """A member that has voted in an epoch does not sign that nothing was committed in it."""
+def test_a_member_that_has_voted_in_an_epoch_does_not_sign_that_nothing_was_committed_in_it() -> None:
     looked = 0
     for seed in range(6):
         world = seeded_world(seed, engine=mute("pbft", votes=True), profile=CALM)
@@ -28,9 +27,9 @@ def _look_at_voters() -> str | None:
         for node in world.nodes:
             has_voted = node.replica.engine.status().has_voted
             looked += has_voted and node.replica.settings.genesis.config.fallback is not None
-            if node.replica.fallback.has_signed or any(link.fell_back for link in node.replica.transitions):
-                return f"n{node.index} abandons an epoch in which all members had voted"
-    return None if looked else "no member has voted"
+            assert not node.replica.fallback.has_signed
+            assert not any(link.fell_back for link in node.replica.transitions)
+    assert looked
 
 
 MUTANTS = (
@@ -39,7 +38,7 @@ MUTANTS = (
         "A member signs that nothing was decided, though it has cast a vote that may have decided something.",
         "bftkit.replica.epochs.fallback:EpochFallback._may_sign",
         lambda original: lambda self: not self._host.guard.epoch_closed,
-        (DirectCheck(_look_at_voters),),
+        (GroupTest(test_a_member_that_has_voted_in_an_epoch_does_not_sign_that_nothing_was_committed_in_it),),
     ),
     Mutant(
         "abandon: the state stays behind",

@@ -27,7 +27,7 @@ from bftkit.testing.sim.workload import Sum
 from bftkit.testing.simulation import finish, seeded_world
 from bftkit.wire.auth import verify
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, SPLIT
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replica import test_recovery
 from tests.replica.batching import test_mempool
 
@@ -172,7 +172,7 @@ MUTANTS = (
         "The log is trimmed beyond the oldest body that is still needed.",
         "bftkit.replica.batching.body_index:BodyIndex.oldest_index",
         _no_oldest,
-        fails(test_recovery.test_after_two_snapshots_the_log_is_trimmed_and_what_is_left_suffices_for_either),
+        (GroupTest(test_recovery.test_after_two_snapshots_the_log_is_trimmed_and_what_is_left_suffices_for_either),),
     ),
     Mutant(
         "replica: the log is trimmed before the snapshot is durable",

@@ -20,7 +20,7 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
-from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, rewriting
 from tests.replica.epochs import test_unproven_log
 from tests.replica.sync import test_withheld_chunks
 
@@ -237,7 +237,11 @@ MUTANTS = (
         "A member that sends one chunk of each snapshot and withholds the others keeps a replica out of the group.",
         "bftkit.replica.sync.snapshot_download:Download.readmit_all",
         _forgiving,
-        fails(test_withheld_chunks.test_a_replica_gets_a_snapshot_although_a_member_sends_only_one_chunk_of_each),
+        (
+            GroupTest(
+                test_withheld_chunks.test_a_replica_gets_a_snapshot_although_a_member_sends_only_one_chunk_of_each
+            ),
+        ),
     ),
     Mutant(
         "states: waiting batches in them wait on",

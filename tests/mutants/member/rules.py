@@ -196,7 +196,7 @@ MUTANTS = (
         "A Byzantine member cannot make correct leaders give way.",
         "bftkit.member.handover:_lags",
         rewriting("replica.settings.membership.quorum.weak", "1"),
-        fails(test_handover.test_one_byzantine_member_cannot_make_a_primary_give_way),
+        (GroupTest(test_handover.test_one_byzantine_member_cannot_make_a_primary_give_way),),
     ),
     Mutant(
         "member: a backup leaves the view of a primary that says it is away",
