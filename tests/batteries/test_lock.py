@@ -139,6 +139,32 @@ async def test_a_lease_that_has_ended_before_it_arrives_is_not_used():
 
 
 @in_virtual_time
+async def test_an_origin_that_gives_no_time_does_not_keep_a_machine_from_the_lock():
+    machine = Machine(Timed(Locks))
+    await anyio.sleep(600)
+    machine.time_age = 3_600
+
+    async def order_blocks_for_timers() -> None:
+        """As the fourth member does, when a timer has been due for three periods."""
+        while True:
+            due_ms = machine.locks.runner.next_due_ms()
+            for _ in range(75):
+                await anyio.sleep(0.01)
+                if due_ms is None or due_ms != machine.locks.runner.next_due_ms():
+                    break
+            else:
+                machine.locks.idle_until(anyio.current_time())
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(order_blocks_for_timers)
+        with anyio.move_on_after(20) as waiting:
+            async with machine.lock():
+                pass
+        tasks.cancel_scope.cancel()
+    assert not waiting.cancelled_caught
+
+
+@in_virtual_time
 async def test_a_release_that_arrives_late_does_not_end_the_next_lease():
     machine = Machine(Timed(Locks))
     lock = machine.lock()

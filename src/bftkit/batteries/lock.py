@@ -14,6 +14,8 @@ from bftkit.batteries.ttl import LONGEST_TTL_S
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
 """Between two looks at a lock that another holder has."""
+LONGEST_PATIENCE_S = 8.0
+"""How long a lease that is too short is kept at most, before it is given back."""
 RELEASE_S = 2.0
 """How long the end of a block waits for its release. Without one, the lease ends by itself."""
 
@@ -98,7 +100,7 @@ class Lock:
         """Return a lease that is long enough to be renewed, and its deadline."""
         # A new holder gets a new token, so a release that is still under way cannot end its lease.
         holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
-        level = logging.WARNING
+        level, patience = logging.WARNING, LONGEST_PAUSE_S
         while True:
             try:
                 lease = await self._client.call(Locks.lease, self._name)
@@ -112,8 +114,12 @@ class Lock:
                         _log.warning(
                             "the lease of %r ends too soon, at %s: compare the clocks", self._name, lease.until
                         )
+                        # If it was granted at an old time, its timer makes another member advance the time. A release
+                        # would cancel that timer. If this clock is ahead instead, other holders need their turn.
+                        await anyio.sleep(patience)
                         await self._release(lease.token)
-                        holder = secrets.token_hex(16)
+                        await anyio.sleep(patience)
+                        holder, patience = secrets.token_hex(16), min(2 * patience, LONGEST_PATIENCE_S)
             except _PASSING as error:
                 _log.log(level, "the lock %r is not acquired yet: %s", self._name, error)
                 level = logging.DEBUG
