@@ -256,6 +256,12 @@ def campaign(session: nox.Session) -> None:
                 session.run("bftkit", *words, "--json", stdout=document, stderr=sys.stderr)
             except CommandFailed:
                 red.append(name)
+    first, end = map(int, seeds.split(":"))
+    for engine in SIZES:
+        try:
+            session.run("python", "-m", "tests.batteries.schedules", engine, f"{first}:{min(end, first + 2_000)}")
+        except CommandFailed:
+            red.append(f"batteries with {engine}")
     session.log(f"the results are in {folder}")
     if red:
         session.error(f"failed: {', '.join(red)}")

@@ -18,6 +18,7 @@ from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.testing.faults.profile import Profile
 from tests.house.sources import product
 from tests.mutants.hotstuff.schedules import UnderLoad
+from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.raft.groups import InGroup
 from tests.mutants.runner import (
     ArrangedSchedules,
@@ -208,9 +209,9 @@ def test_most_are_looked_for_in_simulated_groups():
     """What only a direct check finds, no simulated run shows. The simulator runs neither the node nor its network.
 
     A schedule does not judge fairness, which is what tracks, accounts and the watch of the leader are for.
-    Most rules of tables, proofs and batteries concern one call, and break alike on all members of a group.
+    Most rules of tables and proofs concern one call, and break alike on all members of a group.
     """
-    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.", "bftkit.batteries.")
+    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.")
     fairness = ("tracks:", "accounts:", "watch:")
     simulated = [
         one for one in KNOWN.values() if not (one.target.startswith(elsewhere) or one.name.startswith(fairness))
@@ -286,7 +287,7 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
             assert each.look() is None
         case ScenarioHunt() | UnderLoad() | InGroup():
             assert each.run(float("inf")) is None
-        case Schedules() | ArrangedSchedules():
+        case Schedules() | ArrangedSchedules() | BatterySchedules():
             assert msgspec.structs.replace(each, first=UNHARMED, count=2).run(float("inf")) is None
         case Scenarios():
             assert msgspec.structs.replace(each, count=20).run(float("inf")) is None

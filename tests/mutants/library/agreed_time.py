@@ -1,7 +1,7 @@
 """Agreed time, broken on purpose: clock readings, their checks, and the batches for timers."""
 
-from bftkit.core.quorum import FaultModel
-from tests.mutants.runner import Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.mutants.library.battery_schedules import BatterySchedules
+from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replica.epochs import test_changes_at_a_time as changes
 from tests.replica.time import test_alarm as alarm
 from tests.replica.time import test_readings as readings
@@ -9,7 +9,6 @@ from tests.replica.time.test_simulated_clocks import LYING, WRONG
 
 _VALIDATION = "bftkit.replica.message_validation:"
 _LOOK = "bftkit.replica.time.alarm:Alarm.look"
-_TAKEN = fails(readings.test_a_batch_is_taken_only_with_valid_readings_of_f_plus_one_members, FaultModel.CRASH)
 
 MUTANTS = (
     Mutant(
@@ -38,14 +37,14 @@ MUTANTS = (
         "A Byzantine origin needs no other member's clock.",
         _VALIDATION + "_readings_problem",
         rewriting("sorted(set(signers))", "sorted(signers)"),
-        _TAKEN,
+        (Schedules(profile=LYING),),
     ),
     Mutant(
         "time: signatures of readings are not verified",
         "A Byzantine origin forges the readings of other members.",
         _VALIDATION + "_readings_problem",
         rewriting("if not verify(membership.public_key(signer), statement, signature)", "if False"),
-        _TAKEN,
+        (Schedules(profile=LYING),),
     ),
     Mutant(
         "time: an epoch ends before its time",
@@ -59,35 +58,35 @@ MUTANTS = (
         "After a pause, a correct origin gives its commands the time from before it.",
         "bftkit.replica.time.readings:ClockReadings.refresh",
         rewriting("since - FRESH_PERIODS * self.period", "0"),
-        fails(readings.test_old_readings_do_not_serve_after_a_pause),
+        (BatterySchedules("pbft"),),
     ),
     Mutant(
         "time: a Byzantine member may pass on readings",
         "It makes a correct origin take old readings for those of a quorum.",
         "bftkit.replica.time.readings:ClockReadings.on_reading",
         rewriting("() if settings.distrusts else message.others", "message.others"),
-        fails(readings.test_a_byzantine_member_cannot_pass_on_old_readings),
+        (GroupTest(readings.test_a_byzantine_member_cannot_pass_on_old_readings),),
     ),
     Mutant(
         "time: readings expire while a batch waits",
         "On slow links an origin never has a quorum of readings.",
         "bftkit.replica.time.readings:ClockReadings.refresh",
         rewriting(">= since - ", ">= self._context.now - "),
-        fails(readings.test_answers_that_arrive_far_apart_do_not_stall_a_batch),
+        (GroupTest(readings.test_answers_that_arrive_far_apart_do_not_stall_a_batch),),
     ),
     Mutant(
         "time: the own clock makes a timer due",
         "A member whose clock is ahead orders empty batches for weeks.",
         _LOOK,
         rewriting("readings.reach(awaited_ms)", "True"),
-        fails(alarm.test_a_clock_that_is_weeks_ahead_causes_no_batch_and_few_requests),
+        (BatterySchedules(),),
     ),
     Mutant(
         "time: any change of the timers begins the wait anew",
         "A Byzantine first member keeps the others from ordering a batch for a due timer.",
         _LOOK,
         rewriting(" and ringing.time_ms <= readings.agreed_ms", ""),
-        fails(alarm.test_changing_the_timers_without_a_time_does_not_keep_the_next_member_waiting),
+        (GroupTest(alarm.test_changing_the_timers_without_a_time_does_not_keep_the_next_member_waiting),),
     ),
     Mutant(
         "time: no batch for a timer",

@@ -1,18 +1,20 @@
 """The ready classes, broken on purpose: leases, times to live, and redelivery."""
 
-from collections.abc import Callable
 from inspect import unwrap
 from typing import Any
 
-from tests.batteries import test_dictionary, test_lock, test_locks, test_queue
-from tests.mutants.runner import Mutant, fails, rewriting
+from tests.batteries import test_lock
+from tests.mutants.library.battery_schedules import BatterySchedules
+from tests.mutants.runner import Hunt, Mutant, fails, rewriting
+
+_SCHEDULES, _LIED_TO = BatterySchedules(), BatterySchedules("pbft")
 
 
-def _mutant(name: str, breaks: str, target: str, old: str, new: str, test: Callable[..., Any]) -> Mutant:
+def _mutant(name: str, breaks: str, target: str, old: str, new: str, *hunts: Hunt) -> Mutant:
     def make(original: Any) -> Any:
         return rewriting(old, new)(unwrap(original))  # the source has the decorator
 
-    return Mutant(f"batteries: {name}", breaks, f"bftkit.batteries.{target}", make, fails(test))
+    return Mutant(f"batteries: {name}", breaks, f"bftkit.batteries.{target}", make, hunts)
 
 
 MUTANTS = (
@@ -22,7 +24,7 @@ MUTANTS = (
         "locks:Locks.acquire",
         "lease.holder == holder",
         "True",
-        test_locks.test_a_lock_has_one_holder_and_each_new_lease_a_higher_token,
+        _SCHEDULES,
     ),
     _mutant(
         "tokens do not rise",
@@ -30,7 +32,7 @@ MUTANTS = (
         "locks:Locks.acquire",
         "self.last_token += 1",
         "self.last_token = 1",
-        test_locks.test_a_lock_has_one_holder_and_each_new_lease_a_higher_token,
+        _SCHEDULES,
     ),
     _mutant(
         "any token renews",
@@ -38,7 +40,7 @@ MUTANTS = (
         "locks:Locks.renew",
         " or lease.token != token",
         "",
-        test_locks.test_an_old_token_neither_renews_nor_releases,
+        _SCHEDULES,
     ),
     _mutant(
         "any token releases",
@@ -46,7 +48,7 @@ MUTANTS = (
         "locks:Locks.release",
         " or lease.token != token",
         "",
-        test_locks.test_an_old_token_neither_renews_nor_releases,
+        _SCHEDULES,
     ),
     _mutant(
         "a renewal may shorten a lease",
@@ -54,7 +56,7 @@ MUTANTS = (
         "locks:Locks.renew",
         "max(lease.until, until)",
         "until",
-        test_locks.test_a_renewal_never_shortens_a_lease_and_an_idle_cluster_ends_it,
+        _SCHEDULES,
     ),
     _mutant(
         "the timer of an old lease stays",
@@ -62,7 +64,7 @@ MUTANTS = (
         "locks:Locks._grant",
         "self.expire_lease(name)",
         "pass",
-        test_locks.test_a_renewal_never_shortens_a_lease_and_an_idle_cluster_ends_it,
+        _SCHEDULES,
     ),
     _mutant(
         "only its timer ends a lease",
@@ -70,7 +72,7 @@ MUTANTS = (
         "locks:Locks.lease",
         " and now() < lease.until",
         "",
-        test_locks.test_a_late_timer_neither_prolongs_its_lease_nor_ends_the_next,
+        _SCHEDULES,
     ),
     _mutant(
         "a lease is judged by its ttl",
@@ -78,7 +80,7 @@ MUTANTS = (
         "lock:Lock._deadline",
         "min(by_date, sent + self._ttl)",
         "sent + self._ttl",
-        test_lock.test_a_lease_that_has_ended_before_it_arrives_is_not_used,
+        _LIED_TO,
     ),
     _mutant(
         "a lease is judged by the date alone",
@@ -86,7 +88,7 @@ MUTANTS = (
         "lock:Lock._deadline",
         "min(by_date, sent + self._ttl)",
         "by_date",
-        test_lock.test_a_clock_that_is_an_hour_behind_does_not_stretch_a_lease,
+        *fails(test_lock.test_a_clock_that_is_an_hour_behind_does_not_stretch_a_lease),
     ),
     _mutant(
         "a lease has no margin",
@@ -94,7 +96,7 @@ MUTANTS = (
         "lock:Lock._deadline",
         " - self._margin",
         "",
-        test_lock.test_a_block_is_cancelled_before_its_lease_ends_although_its_clock_is_behind,
+        _SCHEDULES,
     ),
     _mutant(
         "each entry has the same holder",
@@ -102,7 +104,15 @@ MUTANTS = (
         "lock:Lock._acquire",
         "holder, pause = secrets.token_hex(16),",
         "holder, pause = str(id(self)),",
-        test_lock.test_a_release_that_arrives_late_does_not_end_the_next_lease,
+        *fails(test_lock.test_a_release_that_arrives_late_does_not_end_the_next_lease),
+    ),
+    _mutant(
+        "a lease that is too short is given back at once",
+        "Its timer is cancelled before it advances the time, so an origin that gives no time keeps a machine waiting.",
+        "lock:Lock._acquire",
+        "logging.WARNING, LONGEST_PAUSE_S",
+        "logging.WARNING, 0",
+        *fails(test_lock.test_an_origin_that_gives_no_time_does_not_keep_a_machine_from_the_lock),
     ),
     _mutant(
         "only its timer ends a key",
@@ -110,7 +120,7 @@ MUTANTS = (
         "dictionary:_value_in",
         "now() < row.until",
         "True",
-        test_dictionary.test_a_key_is_missing_at_its_end_although_its_timer_is_late,
+        _SCHEDULES,
     ),
     _mutant(
         "a timer removes any value of its key",
@@ -118,7 +128,7 @@ MUTANTS = (
         "dictionary:Dict.expire_key",
         "_value_in(self.entries.get(key)) is None",
         "True",
-        test_dictionary.test_a_new_value_outlasts_the_time_of_the_old_one,
+        _SCHEDULES,
     ),
     _mutant(
         "a job is delivered before it is due",
@@ -126,7 +136,7 @@ MUTANTS = (
         "queue:Queue.take",
         " or now() < job.due",
         "",
-        test_queue.test_a_job_is_delivered_again_after_the_time_of_its_worker_until_it_is_acknowledged,
+        _SCHEDULES,
     ),
     _mutant(
         "a job that is taken leaves its queue",
@@ -134,7 +144,7 @@ MUTANTS = (
         "queue:Queue.take",
         "self._store(Job(",
         "(Job(",
-        test_queue.test_a_job_is_delivered_again_after_the_time_of_its_worker_until_it_is_acknowledged,
+        _SCHEDULES,
     ),
 )
 """All of them."""

@@ -1,8 +1,9 @@
 """Blocks, timers and hooks, broken on purpose."""
 
 from tests.execution import test_blocks
+from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
-from tests.typed import test_hooks, test_timers
+from tests.typed import test_timers
 
 _COVERS = fails(test_blocks.test_the_roots_cover_commands_results_hooks_time_and_origin_of_earlier_blocks)
 _ONCE = fails(test_timers.test_a_timer_runs_once_when_its_time_has_come_and_keeps_its_caller)
@@ -13,7 +14,7 @@ MUTANTS = (
         "A block has the latest time of all batches so far (decision 0074).",
         "bftkit.execution.executor:Executor._apply",
         rewriting("max(last.header.time_ms, ref.time_ms)", "ref.time_ms"),
-        fails(test_blocks.test_the_time_never_goes_back),
+        (BatterySchedules(),),
     ),
     Mutant(
         "blocks: the hash leaves out the parent",
@@ -41,7 +42,7 @@ MUTANTS = (
         "Every height is a block, an empty one too (decision 0074).",
         "bftkit.execution.user_code:CommandRunner._run",
         rewriting("in hooks.at_end:", "in hooks.at_end if results else ():"),
-        fails(test_hooks.test_the_hook_runs_in_every_block_and_asks_for_none),
+        (BatterySchedules(),),
     ),
     Mutant(
         "scheduled commands: one runs early",

@@ -3,7 +3,7 @@
 from bftkit.core.quorum import FaultModel
 from tests.client import test_checked_runs
 from tests.member import test_checks
-from tests.mutants.runner import Mutant, answering, fails, rewriting
+from tests.mutants.runner import GroupTest, Mutant, answering, fails, rewriting
 from tests.typed import test_checks as typed_checks
 
 MUTANTS = (
@@ -12,28 +12,32 @@ MUTANTS = (
         "A check refuses only in a state that has every acknowledged command.",
         "bftkit.member.checks:Checks.on_checked",
         rewriting("held.refusals or not any(refusals)", "True"),
-        fails(test_checks.test_a_lagging_member_does_not_refuse_what_an_acknowledged_command_has_made_valid, "pbft"),
+        (
+            GroupTest(
+                test_checks.test_a_lagging_member_does_not_refuse_what_an_acknowledged_command_has_made_valid, ("pbft",)
+            ),
+        ),
     ),
     Mutant(
         "checks: a refusal stands without a read index",
         "A member that cannot learn the recent state does not refuse for good.",
         "bftkit.member.checks:Checks._on_recent",
         rewriting("else instead", "else refusal"),
-        fails(test_checks.test_a_member_that_cannot_learn_the_recent_state_does_not_refuse_for_good),
+        (GroupTest(test_checks.test_a_member_that_cannot_learn_the_recent_state_does_not_refuse_for_good),),
     ),
     Mutant(
         "checks: an executed command is checked again",
         "A repeated command gets its result, whatever its check says now.",
         "bftkit.execution.checks:_refusal",
         rewriting("request.acknowledged) is not None", "request.acknowledged) is False"),
-        fails(test_checks.test_a_repeated_command_gets_its_result_although_the_check_would_refuse_it_now),
+        (GroupTest(test_checks.test_a_repeated_command_gets_its_result_although_the_check_would_refuse_it_now),),
     ),
     Mutant(
         "checks: later requests do not wait",
         "No request of a connection overtakes one that is being checked.",
         "bftkit.member.requests:Requests._hold",
         rewriting("client.is_held = True", "pass"),
-        fails(test_checks.test_no_request_overtakes_one_whose_check_is_repeated),
+        (GroupTest(test_checks.test_no_request_overtakes_one_whose_check_is_repeated),),
     ),
     Mutant(
         "checks: a run in flight counts as refused",

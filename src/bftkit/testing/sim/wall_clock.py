@@ -48,6 +48,16 @@ class WallClock:
             case _:
                 self._pace = 4.0**sign
 
+    def keep_within(self, most_ms: int) -> None:
+        """Scale the errors of a good clock down, so that it stays within `most_ms` of the true time."""
+        if self.is_good:
+            share = most_ms / (SKEW_MS + STEP_MS)
+            self._skew_ms, self._step_ms = int(self._skew_ms * share), int(self._step_ms * share)
+
+    def skip(self, ms: int) -> None:
+        """Move on at once. If all clocks of a run do so, it is as if that time had passed without an event."""
+        self._skew_ms += int(ms * self._pace)
+
     def now_ms(self) -> int:
         """Return milliseconds since 1970."""
         now_ms = self._events.now_us // 1_000

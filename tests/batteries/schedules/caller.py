@@ -1,0 +1,85 @@
+"""A simulated client that async code can call, as it calls a real one."""
+
+import asyncio
+from datetime import datetime, timedelta
+from hashlib import sha256
+from types import SimpleNamespace
+from typing import Any
+
+import anyio
+
+from bftkit import NotReady, OutcomeUnknown, TypedCalls
+from bftkit.client.session import CommandRun, Transmit
+from bftkit.execution.blocks import UNIX_EPOCH
+from bftkit.execution.requests import Refusal, Reply
+from bftkit.testing.checks.tagged_machine import tagged
+from bftkit.testing.sim.client import SimulatedClient
+from bftkit.testing.sim.signing import SimulatedKey
+from bftkit.testing.sim.workload import RequestSource, Workload
+from bftkit.testing.sim.world import World
+from tests.batteries.schedules.promises import Promises
+
+TIMEOUT_S = 1.0
+"""Of each command: short compared with the faults."""
+
+
+class Caller(SimulatedClient, TypedCalls):
+    """One machine, with its wall clock. Commands go through the real session; a query reads any correct member."""
+
+    def __init__(self, world: World, promises: Promises, name: str, *, behind_ms: int) -> None:
+        key = SimulatedKey(world.signatures, world.signatures.public_key(name))
+        self._random = world.choices.random(name)
+        unused = RequestSource(Workload(), self._random)
+        super().__init__(world.context, world.links, world.settings, unused, key, name, 0)
+        self._world, self._promises, self._behind_ms = world, promises, behind_ms
+        self.origin: int | None = None
+        """The member that gets each command first, in place of the one that the session chooses."""
+        self._sent = 0
+        self._waiting: dict[bytes, asyncio.Future[Any]] = {}
+        self._cut_until_us = 0
+        world.links.add(self)
+
+    def now_ms(self) -> int:
+        return self._now_ms
+
+    def wall_time(self) -> datetime:
+        return UNIX_EPOCH + timedelta(milliseconds=self._promises.true_ms - self._behind_ms)
+
+    def cut_off(self, seconds: float) -> None:
+        """Let all calls fail for a while."""
+        self._cut_until_us = self._world.events.now_us + int(seconds * 1e6)
+
+    async def submit(self, command: bytes, *, timeout: float = TIMEOUT_S) -> Any:
+        session = self._session
+        if session is None or not session.is_open or self._world.events.now_us < self._cut_until_us:
+            await anyio.sleep(0.05)
+            raise NotReady("no connection")
+        self._sent += 1
+        command = tagged((1 + self._number) << 32 | self._sent, command)
+        answer = self._waiting[command] = asyncio.get_running_loop().create_future()
+        ((run, _, _),) = session.submit([command])
+        self._record_submission(session, run.first, [command])
+        self._promises.submitted(command)
+        sends = session.flush(self._now_ms)
+        self._post(sends if self.origin is None else [Transmit(send.data, (self.origin,)) for send in sends])
+        self._tick_later()
+        with anyio.move_on_after(timeout):
+            return SimpleNamespace(result=await answer)
+        raise OutcomeUnknown((session.id, run.first))
+
+    async def query(self, request: bytes, *, timeout: float = TIMEOUT_S) -> bytes:
+        await anyio.sleep(0.002)
+        node = self._random.choice(self._world.nodes)
+        if not (node.alive and node.honest) or self._world.events.now_us < self._cut_until_us:
+            raise NotReady("no connection")
+        return node.executor.query(tagged(0, request))[sha256().digest_size :]
+
+    def _think(self) -> None:
+        """Send no commands besides those of the callers."""
+        self._left, self._thinking = 0, False
+
+    def _answered(self, run: CommandRun, reply: Reply | Refusal) -> None:
+        super()._answered(run, reply)
+        answer = self._waiting.pop(run.commands[0], None)
+        if isinstance(reply, Reply) and answer is not None and not answer.done():
+            answer.set_result(reply.results[0])

@@ -1,0 +1,29 @@
+"""Leases, keys and jobs in simulated groups whose clocks drift, jump and lie."""
+
+from collections import Counter
+
+import pytest
+
+from tests.batteries.schedules.__main__ import main
+from tests.batteries.schedules.run import run_seed
+
+
+@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+def test_no_bodies_overlap_tokens_rise_and_no_job_is_lost(engine):
+    total = Counter[str]()
+    for seed in (1, 4, 5):
+        problem, counts = run_seed(engine, seed)
+        assert problem is None, seed
+        total.update(counts)
+    assert all(total[name] for name in ("bodies under faults", "bodies after the hour", "leases lost", "jobs"))
+    assert total["with a wrong clock" if engine == "raft" else "with a liar"]
+
+
+def test_a_seed_repeats_its_schedule():
+    assert run_seed("raft", 5) == run_seed("raft", 5)
+
+
+@pytest.mark.slow
+def test_the_command_counts_its_schedules(capsys):
+    assert main(["raft", "0:2", "--jobs", "1"]) == 0
+    assert {"violations: 0", "schedules: 2"} <= set(capsys.readouterr().out.split(", "))
