@@ -19,7 +19,7 @@
     ├── ApplicationError          the state machine has failed in a way that stops its node
     │   └── StateDiverged         the state differs from the one that a quorum certified: the node is frozen
     └── ClientError               raised by `submit` and `query`
-        ├── NotReady              before start, after stop, or while the node catches up (.activity)
+        ├── NotReady              before start, after stop, or while the node catches up (.activity, .is_final)
         ├── Overloaded            try again (.retry_after, seconds)
         ├── Rejected              the command is refused (.reason)
         ├── CommandFailed         the state machine has raised another exception at the command (.kind)
@@ -169,10 +169,12 @@ class Activity(msgspec.Struct, frozen=True, gc=False):
 class NotReady(ClientError):
     """The node has not started, is stopping, or is still catching up."""
 
-    def __init__(self, message: str = "", activity: Activity | None = None) -> None:
+    def __init__(self, message: str = "", activity: Activity | None = None, *, is_final: bool = False) -> None:
         super().__init__(message)
         self.activity: Activity | None = activity
         """What the node does, if the call went to a `Node` and that knows a reason."""
+        self.is_final: bool = is_final or (activity is not None and activity.code is ActivityCode.STOPPED)
+        """Whether waiting is of no use: the client or node is not open, has failed, or cannot be used by the caller."""
 
 
 class Overloaded(ClientError):

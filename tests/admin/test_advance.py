@@ -6,7 +6,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import Cluster
+from bftkit import Cluster, Rejected, Replicated, command, now, query, schedule
 from bftkit.clock import SystemClock
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, NotReady
@@ -75,3 +75,24 @@ async def test_advance_says_why_it_cannot():
         await cluster.stop("n2")
         with pytest.raises(NotReady, match="have not reached"):
             await cluster.advance(timedelta(days=1), timeout=0.05)
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_without_an_agreed_time_commands_and_queries_that_need_one_say_so():
+    class Timeless(Replicated):
+        @command
+        def stamp(self) -> datetime:
+            return now()
+
+        @command
+        def later(self) -> int:
+            return schedule(datetime(2030, 1, 1, tzinfo=UTC), Timeless.stamp)
+
+        @query
+        def read(self) -> datetime:
+            return now()
+
+    async with Cluster.in_memory(1, Timeless, engine="raft", limits=Limits(clock_ms=0)) as cluster:
+        for method in (Timeless.stamp, Timeless.later, Timeless.read):
+            with pytest.raises(Rejected, match="no agreed time, because its limit clock_ms is 0"):
+                await cluster.call(method)

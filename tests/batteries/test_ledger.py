@@ -122,6 +122,19 @@ def test_only_the_first_issuer_creates_money(ledger):
     assert (ledger.total, balances(ledger)) == (10, {"eve": 10, "bob": 0})
 
 
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_the_genesis_names_the_issuer_so_that_no_client_can_come_first():
+    arguments = {"issuer": BANK.public_key.hex()}
+    async with Cluster.in_memory(1, Ledger, engine="raft", genesis_arguments=arguments) as cluster:
+        await cluster.call(Ledger.open, "eve", PUBLIC)
+        with pytest.raises(Rejected, match="only the issuer"):
+            await cluster.call(Ledger.issue, "eve", 10)
+        assert (await cluster.call(Ledger.draft, "eve", "eve", 1)).issuer == BANK.public_key
+    with pytest.raises(Rejected):
+        Ledger().name_issuer(b"short")
+
+
 NAMES = st.sampled_from(["eve", "bob", "ann"])
 AMOUNTS = st.integers(-2, 12) | st.integers(-(1 << 63), (1 << 64) - 1)
 SIGNED = st.builds(

@@ -248,6 +248,16 @@ async def test_a_block_is_cancelled_when_its_node_stops():
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_a_lock_does_not_wait_for_a_node_or_cluster_that_is_closed():
+    async with Cluster.in_memory(1, Locks, engine="raft") as cluster:
+        (node,) = cluster.nodes
+    for closed in (node, cluster):
+        with anyio.fail_after(60), pytest.raises(NotReady, match="not running"):
+            await Lock(closed, "leader").__aenter__()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_an_application_without_locks_refuses():
     async with Cluster.in_memory(1, Counter, engine="raft") as cluster:
         with pytest.raises(Rejected, match="Counter has no such query"):

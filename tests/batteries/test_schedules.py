@@ -16,7 +16,7 @@ def test_no_bodies_overlap_tokens_rise_and_no_job_is_lost(engine):
         assert problem is None, seed
         total.update(counts)
     assert all(total[name] for name in ("bodies under faults", "bodies after the hour", "leases lost", "jobs"))
-    assert total["with a wrong clock" if engine == "raft" else "with a liar"]
+    assert total["with a wrong clock" if engine == "raft" else "leases granted an hour late"]
 
 
 def test_a_seed_repeats_its_schedule():

@@ -6,6 +6,7 @@ from typing import Any
 
 from bftkit import Rejected, Replicated, encode_call
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.epoch import Limits
 from bftkit.execution.blocks import BlockHeader, after_block, milliseconds_of
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.user_code import CommandRunner, FailedCall
@@ -39,7 +40,7 @@ class Timed:
         return self.runner.run(batch)
 
     def read(self, request: bytes) -> bytes:
-        with after_block(self._last):
+        with after_block(self._last, Limits()):
             return self.machine.query(request)
 
     def call(self, method: Callable[..., Any], *arguments: Any) -> Any:

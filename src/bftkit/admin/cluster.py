@@ -201,7 +201,7 @@ class Cluster(Openable, TypedCalls, RowProofs):
 
     def _require_running(self) -> None:
         if self._home is None:
-            raise NotReady("the cluster is not running")
+            raise NotReady("the cluster is not running", is_final=True)
         self._home.require()
 
     async def start(self, name: str) -> Node:

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from bftkit import Rejected, Replicated, Table, caller, command, query
+from bftkit import Rejected, Replicated, Table, caller, command, genesis, query
 from bftkit.core.public_key import public_key_problem
 from bftkit.wire.auth import verify
 
@@ -49,9 +49,16 @@ class Ledger(Replicated):
 
     accounts: Table[str, Account]
     issuer: bytes = b""
-    """The client that may create money: the first one that did."""
+    """The client that may create money."""
     total: int = 0
     """The sum of all balances. Only `issue` changes it."""
+
+    @genesis
+    def name_issuer(self, issuer: bytes = b"") -> None:
+        """Take the issuer's public key from the genesis file. Without one, it is the first client that issues."""
+        if issuer and (problem := public_key_problem(issuer)):
+            raise Rejected(problem)
+        self.issuer = issuer
 
     @command
     def open(self, name: str, owners: list[bytes], threshold: int = 1) -> None:

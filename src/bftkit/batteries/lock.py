@@ -57,7 +57,10 @@ class Lock:
         self._entered: AbstractAsyncContextManager[Lease] | None = None
 
     async def __aenter__(self) -> Lease:
-        """Wait for the lock; return the lease as it was granted. Raises Rejected if the application has no `Locks`."""
+        """Wait for the lock; return the lease as it was granted.
+
+        Raises Rejected if the application has no `Locks` or no agreed time, and NotReady if the client is closed.
+        """
         if self._entered is not None:
             raise RuntimeError("this Lock is in use: make one for each `async with`")
         self._entered = self._hold()
@@ -114,17 +117,27 @@ class Lock:
                         _log.warning(
                             "the lease of %r ends too soon, at %s: compare the clocks", self._name, lease.until
                         )
-                        # If it was granted at an old time, its timer makes another member advance the time. A release
-                        # would cancel that timer. If this clock is ahead instead, other holders need their turn.
-                        await anyio.sleep(patience)
-                        await self._release(lease.token)
-                        await anyio.sleep(patience)
-                        holder, patience = secrets.token_hex(16), min(2 * patience, LONGEST_PATIENCE_S)
+                        await self._give_back(lease, patience)
+                        holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
+                        patience = min(2 * patience, LONGEST_PATIENCE_S)
             except _PASSING as error:
+                if isinstance(error, NotReady) and error.is_final:
+                    raise
                 _log.log(level, "the lock %r is not acquired yet: %s", self._name, error)
                 level = logging.DEBUG
             await anyio.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE_S)
+
+    async def _give_back(self, lease: Lease, patience: float) -> None:
+        """Wait `patience` seconds for the end of a lease that is too short; release it only if that does not come."""
+        # If it was granted at an old time, its timer makes another member advance the time. A release cancels that.
+        with anyio.move_on_after(patience):
+            while await self._client.call(Locks.lease, self._name) == lease:  # no event tells it
+                await anyio.sleep(patience / 16)
+            return
+        # This machine's clock seems to be ahead, so other holders need their turn.
+        await self._release(lease.token)
+        await anyio.sleep(patience)
 
     async def _renew(self, token: int, block: anyio.CancelScope) -> None:
         """Move the deadline of a block whenever a third of its time has passed; cancel it if the lease has ended."""

@@ -34,6 +34,8 @@ class UserLoad(msgspec.Struct, frozen=True):
     """What the commands are, for people."""
     afterwards: Sequence[bytes] = ()
     """Commands that undo the others in a running cluster."""
+    genesis_arguments: dict[str, Any] = {}
+    """Those of the application's `@genesis`, for a new cluster."""
 
     @property
     def payload_bytes(self) -> int:
@@ -42,7 +44,8 @@ class UserLoad(msgspec.Struct, frozen=True):
 
     def settings(self) -> dict[str, str]:
         """Return what must be equal for two runs to be comparable."""
-        digest = sha256(msgspec.msgpack.encode(self.commands)).hexdigest()[:12]
+        compared = [*self.commands, *sorted(self.genesis_arguments.items())]
+        digest = sha256(msgspec.msgpack.encode(compared)).hexdigest()[:12]
         return {"application": self.application, "commands_digest": digest}
 
 

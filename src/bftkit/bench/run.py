@@ -21,6 +21,7 @@ from bftkit.bench.network_limit import datapath_limit
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, latency_of, run_figures, share_of
 from bftkit.errors import NotReady
+from bftkit.execution.first_state import encode_arguments
 from bftkit.plugins import load_engine
 
 WARM_UP_S = 1.5
@@ -53,6 +54,11 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     def application(self) -> str:
         """What the nodes run, as "package.module:Class"."""
         return APPLICATION if self.load is None else self.load.application
+
+    @property
+    def genesis_arguments(self) -> dict[str, Any]:
+        """The arguments of the application's `@genesis`."""
+        return {} if self.load is None else self.load.genesis_arguments
 
     def settings(self) -> dict[str, Any]:
         """Return the settings, as they stand in the figures of a run."""
@@ -115,7 +121,12 @@ def run_once(
         net = Path(folder) / "net"
         options = long_timeouts(spec) if is_shared else {}
         cluster = NewCluster(
-            replicas=plan.replicas, engine=plan.engine, base_port=0, application=plan.application, options=options
+            replicas=plan.replicas,
+            engine=plan.engine,
+            base_port=0,
+            application=plan.application,
+            options=options,
+            genesis_arguments=plan.genesis_arguments,
         )
         setup.write(net, cluster, plan)
         with hosted_cluster(net, processes, setup.host) as hosts:
@@ -141,7 +152,9 @@ def run_once(
 def run_in_process(plan: RunPlan, on_event: Callable[[dict[str, Any]], None], _: Path | None = None) -> dict[str, Any]:
     """Measure nodes that run in the load generator's process, without sockets, TLS or disk."""
     with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as folder:
-        cluster = InMemory(plan.engine, plan.replicas, plan.application)
+        cluster = InMemory(
+            plan.engine, plan.replicas, plan.application, encode_arguments(plan.genesis_arguments) or b""
+        )
         events = run_load(load_config(plan, cluster, Path(folder)), on_event)
     settings = {"mode": "in-process", **plan.settings(), "processes": 1}
     return run_figures(settings, events, tls=False, fsync=False) | own_figures(plan.load, events)

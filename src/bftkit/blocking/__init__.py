@@ -12,7 +12,8 @@ call them at the same time. Each object has an event loop in a thread of its own
 """
 
 from bftkit.blocking.client import BlockingClient as Client
+from bftkit.blocking.lock import BlockingLock as Lock
 from bftkit.blocking.loop_thread import CallsWithin
 from bftkit.blocking.node import BlockingNode as Node
 
-__all__ = ["CallsWithin", "Client", "Node"]
+__all__ = ["CallsWithin", "Client", "Lock", "Node"]

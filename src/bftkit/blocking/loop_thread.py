@@ -3,12 +3,14 @@
 import os
 import threading
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, ExitStack
 from functools import cache
 from importlib.util import find_spec
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
+import anyio
 from anyio.from_thread import start_blocking_portal
 
 from bftkit.embedding.home import Home
@@ -38,6 +40,8 @@ class LoopThread(Generic[T]):
         self._closed = f"{name} is closed"
         self._is_closed = False
         self._lock = threading.Lock()
+        self._set_at_close: set[anyio.Event] = set()
+        """What lasting tasks wait for; the event loop ends only after its tasks. Only that loop uses this."""
 
         async def create() -> AbstractAsyncContextManager[T]:
             # Async, because a portal awaits what a plain function returns, and nodes and clients open when awaited.
@@ -46,6 +50,7 @@ class LoopThread(Generic[T]):
         with ExitStack() as stack:
             options = {"use_uvloop": find_spec("uvloop") is not None}
             self._portal = stack.enter_context(start_blocking_portal("asyncio", options, name=f"bftkit: {name}"))
+            stack.callback(self._portal.call, self._end_tasks)
             context = self._portal.call(create)
             self._opened: T = stack.enter_context(self._portal.wrap_async_context_manager(context))
             self._stack = stack.pop_all()
@@ -94,16 +99,21 @@ class LoopThread(Generic[T]):
         _open.discard(self)
         return is_first
 
-    def _call(self, function: Callable[[], Awaitable[R]]) -> R:
-        """Call an async function in the event loop, and return its result; Ctrl-C cancels it.
+    def _end_tasks(self) -> None:
+        for event in self._set_at_close:
+            event.set()
 
-        Raises NotReady after `close`, and in a forked child.
-        """
+    def _start(self, function: Callable[[], Awaitable[R]]) -> Future[R]:
+        """Start an async function in the event loop; raise NotReady after `close`, and in a forked child."""
         self._home.require_process()
         with self._lock:  # The event loop would never begin a call that comes while it ends.
             if self._is_closed:
-                raise NotReady(self._closed)
-            future = self._portal.start_task_soon(function)
+                raise NotReady(self._closed, is_final=True)
+            return self._portal.start_task_soon(function)
+
+    def _call(self, function: Callable[[], Awaitable[R]]) -> R:
+        """Call an async function in the event loop, and return its result; Ctrl-C cancels it. Raises as `_start`."""
+        future = self._start(function)
         try:
             return future.result()
         except BaseException:

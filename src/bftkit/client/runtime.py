@@ -172,7 +172,7 @@ class ClientRuntime:
     def require_open(self) -> None:
         """Raise NotReady unless the client is open, and the caller runs in its event loop."""
         if self._refusal:
-            raise NotReady(self._refusal)
+            raise NotReady(self._refusal, is_final=True)
         self.require_home()
 
     def require_home(self) -> None:

@@ -108,7 +108,7 @@ class SessionPool:
             Overloaded: all replicas that can be reached refuse more work.
         """
         if not self._sessions:
-            raise NotReady("this client was opened with sessions=0 and cannot submit commands")
+            raise NotReady("this client was opened with sessions=0 and cannot submit commands", is_final=True)
         if self._turn_bytes >= TURN_BYTES:
             self._take_turn()
         session = self._sessions[self._turn]

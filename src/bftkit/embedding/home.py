@@ -27,7 +27,9 @@ class Home:
     def require_process(self) -> None:
         """Raise NotReady, which says what to do, in a forked child."""
         if not self.is_this_process:
-            raise NotReady(f"{self._name} belongs to the parent process; open another one in this process")
+            raise NotReady(
+                f"{self._name} belongs to the parent process; open another one in this process", is_final=True
+            )
 
     def require(self) -> None:
         """Raise NotReady, which says what to do, unless the caller runs in this event loop."""
@@ -37,9 +39,13 @@ class Home:
             return
         self.require_process()
         if threading.get_ident() != self._thread:
-            raise NotReady(f"{self._name} belongs to the event loop of another thread; use bftkit.blocking in threads")
+            raise NotReady(
+                f"{self._name} belongs to the event loop of another thread; use bftkit.blocking in threads",
+                is_final=True,
+            )
         if self._loop is not running_loop():
             raise NotReady(
                 f"{self._name} belongs to another event loop; use it in the one that has opened it, or open another "
-                "one here (in pytest, the fixture and its tests need the same loop scope)"
+                "one here (in pytest, the fixture and its tests need the same loop scope)",
+                is_final=True,
             )

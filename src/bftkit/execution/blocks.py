@@ -10,7 +10,9 @@ from typing import Any, Self
 import msgspec
 
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
+from bftkit.errors import Rejected
 from bftkit.execution.requests import CommandFailure, Result
 
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -63,14 +65,14 @@ def milliseconds_of(moment: datetime) -> int:
     return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), _LAST_MS)
 
 
-current_block: ContextVar[tuple[BlockHeader, Any] | None] = ContextVar("bftkit_block", default=None)
-"""The block that is executed or read, and the timers of the application if it is typed."""
+current_block: ContextVar[tuple[BlockHeader, Any, Limits] | None] = ContextVar("bftkit_block", default=None)
+"""The block that is executed or read, the timers of the application if it is typed, and the limits in force."""
 
 
 @contextmanager
-def after_block(header: BlockHeader) -> Iterator[None]:
+def after_block(header: BlockHeader, limits: Limits) -> Iterator[None]:
     """Let the queries that run inside see a block as the last one."""
-    token = current_block.set((header, None))
+    token = current_block.set((header, None, limits))
     try:
         yield
     finally:
@@ -82,16 +84,29 @@ def block() -> BlockHeader:
 
     Raises RuntimeError in code that no node has called.
     """
+    return _current()[0]
+
+
+def _current() -> tuple[BlockHeader, Any, Limits]:
     current = current_block.get()
     if current is None:
         raise RuntimeError("there is no block: only code that a node calls has one, so test it in Cluster.in_memory")
-    return current[0]
+    return current
+
+
+def require_time(limits: Limits) -> None:
+    """Raise Rejected if a cluster with these limits has no agreed time."""
+    if not limits.clock_ms:
+        raise Rejected("this cluster has no agreed time, because its limit clock_ms is 0")
 
 
 def now() -> datetime:
     """Return the agreed time of the block, in UTC; in a query, that of the last block.
 
     It is equal on all replicas and in every replay, and never goes back. It is never ahead of the good clocks of the
-    members, but may be behind them: see `docs/explanation/agreed-time.md`. Raises RuntimeError as `block` does.
+    members, but may be behind them: see `docs/explanation/agreed-time.md`. Raises RuntimeError as `block` does, and
+    Rejected if the limit `clock_ms` is 0.
     """
-    return block().time
+    header, _, limits = _current()
+    require_time(limits)
+    return header.time

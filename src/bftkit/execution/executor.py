@@ -228,7 +228,7 @@ class Executor:
         if requests is None:
             return None
         reads = (request for request, _ in requests if isinstance(request, ReadRequest))
-        with after_block(self.last_block.header):
+        with after_block(self.last_block.header, self.limits):
             replies = self._reads.answer(reads, self.height, self.sessions.last_height, self.limits)
             return [Answer(public_key, reply, reply.nonce[-TAG_BYTES:]) for public_key, reply in replies]
 
@@ -428,7 +428,7 @@ class Executor:
 
     def query(self, request: bytes) -> Result:
         """Return the application's answer about its current state, or what its query raised."""
-        with after_block(self.last_block.header):
+        with after_block(self.last_block.header, self.limits):
             return b"" if request == READY_QUERY else self.runner.query(request, self.height)
 
 

@@ -146,7 +146,7 @@ class CommandRunner:
         `runs` is read one by one, so a generator finds the results of a run in the list before it yields the next.
         """
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
-        token = current_block.set((header, self._hooks.timers))
+        token = current_block.set((header, self._hooks.timers, limits))
         try:
             at_fixed_depth(partial(self._run, header, version, limits, runs), results)
         except StateFailure as failure:

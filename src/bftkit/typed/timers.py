@@ -6,7 +6,7 @@ from typing import Any, Concatenate, ParamSpec
 
 import msgspec
 
-from bftkit.execution.blocks import current_block, milliseconds_of
+from bftkit.execution.blocks import current_block, milliseconds_of, require_time
 from bftkit.execution.context import command_context
 from bftkit.typed.keys import KeyCodec, field_key
 from bftkit.typed.procedures import Procedure, procedure_of
@@ -82,6 +82,7 @@ class Timers:
         context, known = command_context(), self._find(call)[0]
         if procedure.is_query or known is None or known.since > context.application_version:
             raise TypeError(f"{procedure.name} is no command of the application in the version that is in force")
+        require_time(context.limits)
         number: int = self._state.load(field_key(_COUNT), _NUMBER, _ZERO) + 1
         self._looked_at = None
         # The largest row first: a command may catch the error of a limit, and must not keep half a timer then.
@@ -108,6 +109,7 @@ def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *arg
 
     Raises:
         TypeError: `when` has no time zone, `method` is no command of the application, or the arguments do not fit.
+        Rejected: the limit `clock_ms` is 0.
         RuntimeError: no command or hook of a typed class is being executed.
     """
     procedure = procedure_of(method)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import cache
 from itertools import count
+from math import inf
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -50,7 +51,7 @@ def run_seed(engine: str, seed: int) -> tuple[str | None, Counter[str]]:
         patch.object(lock, "secrets", SimpleNamespace(token_hex=lambda _: str(next(holders)))),
         patch.object(lock, "_log", logging.Logger("quiet", logging.ERROR)),  # not the program's
         # With the usual bound, timers would never be late.
-        patch.object(timers, "TIMERS_PER_BLOCK", 1 if seed % 2 else timers.TIMERS_PER_BLOCK),
+        patch.object(timers, "TIMERS_PER_BLOCK", 1 if seed % 3 == 1 else timers.TIMERS_PER_BLOCK),
     ):
         schedule, problem = Schedule(engine, seed), None
         try:
@@ -119,14 +120,15 @@ class Schedule:
             return
         self._idle_for_an_hour()
         before, stale = promises.bodies, promises.stale_grants
-        for machine in self._machines:
-            machine.origin = self._liars[0] if self._liars else None
+        self._lie_to_the_machines()
         self._start_machines()
         self._expect("no body runs after the hour", lambda: promises.bodies >= before + BODIES_AFTER_THE_HOUR)
         self._stop_machines()
         self.counts["leases granted an hour late"] += promises.stale_grants - stale
         self._machines[0].origin = None
         self._start(self._take_all_jobs(self._machines[0]))
+        if timers.TIMERS_PER_BLOCK == 1:
+            self._start(self._overtake_a_timer(self._machines[0]))
         self._expect("jobs are not delivered", lambda: not self._tasks)
         self.counts.update({"bodies after the hour": promises.bodies - before, "jobs": promises.last_job})
 
@@ -170,6 +172,15 @@ class Schedule:
         # Some batches may still have been under way.
         made = promises.blocks - blocks
         expect(self._liars or made <= len(world.nodes), f"an idle group has made {made} blocks")
+
+    def _lie_to_the_machines(self) -> None:
+        """Send their commands to a Byzantine member, if there is one, which leaves the time out of all its batches."""
+        for node in self.world.nodes:
+            if node.alive and not node.honest:
+                none = SimpleNamespace(refresh_at=inf, time_ms=0, agreed_ms=0, highest=())
+                node.replica.dissemination._readings = none
+                for machine in self._machines:
+                    machine.origin = node.index
 
     def _advance(self, duration_ms: int, until: Callable[[], bool] = lambda: False) -> bool:
         def stop() -> bool:
@@ -228,6 +239,21 @@ class Schedule:
             with suppress(NotReady):
                 if await worker.call(self._class.counted) >= blocks:
                     return
+
+    async def _overtake_a_timer(self, machine: Caller) -> None:
+        """Ask for a lock again and again while the timer of its lease waits behind others."""
+
+        async def call(*arguments: Any) -> Any:
+            with suppress(NotReady, OutcomeUnknown):
+                return await machine.call(*arguments)
+
+        async with anyio.create_task_group() as tasks:
+            for key in "abc":
+                tasks.start_soon(call, Dict.put_for, key, "", 0.01)
+            tasks.start_soon(call, Locks.acquire, "late", "a", 0.01)
+        for _ in range(5):
+            if await call(Locks.acquire, "late", "b", 0.01):
+                return
 
     def _any_command(self, random: Random) -> bytes:
         promises, ttl, holder = self.promises, random.choice((0.02, 0.02, 0.1, 0.5)), random.choice("ab")

@@ -42,6 +42,20 @@ class Deaf:
 class Wordy(Deaf):
     def make_command(self, random): return bytes(70_000 if random.random() < 0.01 else 1)
 """
+FOUNDED = """
+import bftkit
+
+class Founded(bftkit.Replicated):
+    left: int = 0
+
+    @bftkit.genesis
+    def start(self, supply: int) -> None: self.left = supply
+
+    @bftkit.command
+    def spend(self) -> None:
+        if not self.left: raise bftkit.Rejected("nothing is left")
+        self.left -= 1
+"""
 SMALL = ["--seconds", "1", "--outstanding", "20", "--envelope", "10"]
 ONE_NODE = ["--engine", "raft", "--replicas", "1", *SMALL]
 BANK = ["--application", "own_bank:Bank"]
@@ -88,6 +102,17 @@ def test_refused_commands_are_counted_and_are_no_throughput_by_themselves(capsys
     assert max(map(len, shown.splitlines())) <= 80
     arguments = [*BANK, *ONE_NODE, "--mode", "in-process", "--command", "deposit eve 0"]
     assert "Most often: an amount is positive" in measure(capsys, *arguments, code=CHECK_FAILED)[0]["error"]
+
+
+@pytest.mark.processes
+@pytest.mark.network
+@pytest.mark.parametrize("mode", ["in-process", pytest.param("clients", marks=pytest.mark.slow)])
+def test_a_genesis_gets_its_arguments(capsys, mode):
+    Path("own_bank.py").write_text(MODULE + FOUNDED)
+    mint = ["--application", "own_bank:Founded", "--command", "spend", *ONE_NODE, "--mode", mode]
+    assert "needs the genesis argument `supply: int`" in measure(capsys, *mint, code=USAGE)[0]["error"]
+    (found,) = measure(capsys, *mint, "--genesis-argument", "supply=1_000_000_000")[0]["runs"]
+    assert (found["refused"], found["changed_state"]) == (0, True)
 
 
 @pytest.mark.processes

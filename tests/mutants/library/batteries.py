@@ -1,9 +1,15 @@
 """The ready classes, broken on purpose: leases, times to live, and redelivery."""
 
 from inspect import unwrap
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.batteries.store import Store
+from bftkit.blocking import Node
 from tests.batteries import test_lock
+from tests.blocking import test_blocking_lock
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import Hunt, Mutant, fails, rewriting
 
@@ -15,6 +21,13 @@ def _mutant(name: str, breaks: str, target: str, old: str, new: str, *hunts: Hun
         return rewriting(old, new)(unwrap(original))  # the source has the decorator
 
     return Mutant(f"batteries: {name}", breaks, f"bftkit.batteries.{target}", make, hunts)
+
+
+def _with_a_node() -> None:
+    with TemporaryDirectory() as folder:
+        write_testnet(net := Path(folder) / "net", NewCluster(replicas=1, engine="raft", base_port=0))
+        with Node.open(str(net / "n0/bftkit.toml"), Store()) as node:
+            test_blocking_lock.test_a_block_is_told_to_stop_and_its_lease_stays_until_it_has(node)
 
 
 MUTANTS = (
@@ -109,10 +122,17 @@ MUTANTS = (
     _mutant(
         "a lease that is too short is given back at once",
         "Its timer is cancelled before it advances the time, so an origin that gives no time keeps a machine waiting.",
-        "lock:Lock._acquire",
-        "logging.WARNING, LONGEST_PAUSE_S",
-        "logging.WARNING, 0",
+        "lock:Lock._give_back",
+        "move_on_after(patience)",
+        "move_on_after(0)",
         *fails(test_lock.test_an_origin_that_gives_no_time_does_not_keep_a_machine_from_the_lock),
+    ),
+    Mutant(
+        "batteries: a lost lease is released under its thread",
+        "The next holder begins while a block in a thread has not yet seen that it must stop.",
+        "bftkit.blocking.lock:BlockingLock._hold",
+        rewriting("shield=True", "shield=False"),
+        fails(_with_a_node),
     ),
     _mutant(
         "only its timer ends a key",

@@ -28,6 +28,8 @@ class InMemory(msgspec.Struct, frozen=True):
     engine: str
     replicas: int
     application: str = APPLICATION
+    genesis_arguments: bytes = b""
+    """In MessagePack: this plan travels as JSON, which lacks some of their types."""
 
 
 class InProcessClient:
@@ -76,5 +78,7 @@ async def in_process_client(plan: InMemory) -> AsyncIterator[InProcessClient]:
         return msgspec.structs.replace(parts, may_block=True)  # As in a process of its own.
 
     make = partial(load_application, plan.application)
-    async with Cluster.in_memory(plan.replicas, make, engine=plan.engine, adapt=adapt) as cluster:
+    arguments = msgspec.msgpack.decode(plan.genesis_arguments) if plan.genesis_arguments else None
+    cluster = Cluster.in_memory(plan.replicas, make, engine=plan.engine, adapt=adapt, genesis_arguments=arguments)
+    async with cluster:
         yield InProcessClient(cluster)

@@ -8,7 +8,7 @@ import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
 
-from bftkit.cli.options import F, add_options, encode_lines, lines_of
+from bftkit.cli.options import F, add_options, encode_lines, genesis_argument_option, lines_of
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ _OPTIONS = (
         type=click.IntRange(1, 100_000),
         help="How many numbers, from 0 on, take the place of {n} in these commands.",
     ),
+    genesis_argument_option,
 )
 
 
@@ -66,6 +67,7 @@ class LoadChoice:
     file: Path | None
     keys: int
     payloads: list[int]
+    genesis_arguments: dict[str, Any]
 
     @property
     def has_commands(self) -> bool:
@@ -74,14 +76,25 @@ class LoadChoice:
 
     def for_new_cluster(self) -> "list[UserLoad]":
         """Return the loads to measure; none stands for the built-in one."""
-        from bftkit.bench.own_load import fillers, generated, puts, takes_puts
+        from msgspec.structs import replace
+
         from bftkit.core.epoch import Limits
-        from bftkit.node.load_application import DEFAULT_APPLICATION, load_application
+        from bftkit.execution.first_state import encode_arguments
+        from bftkit.node.load_application import DEFAULT_APPLICATION, try_genesis
 
         if self.application is None and not self.has_commands:
             refuse_options(("--keys",), "needs --application, --command or --cluster")
+            refuse_options(("--genesis-argument",), "needs --application")
             return []
         name = self.application or DEFAULT_APPLICATION
+        try_genesis(name, encode_arguments(self.genesis_arguments), Limits())
+        return [replace(load, genesis_arguments=self.genesis_arguments) for load in self._loads_of(name)]
+
+    def _loads_of(self, name: str) -> "list[UserLoad]":
+        from bftkit.bench.own_load import fillers, generated, puts, takes_puts
+        from bftkit.core.epoch import Limits
+        from bftkit.node.load_application import load_application
+
         machine = load_application(name)
         if self.has_commands:
             return [self._named(name, machine, Limits().max_command_bytes)]

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from bftkit.bench.sweep import Measurement
     from bftkit.testing.campaign.dask_executor import DaskExecutor
 
-FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", "--dask")
+FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", "--dask", "--genesis-argument")
 FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
 
 
@@ -124,6 +124,7 @@ def run(
     lines: tuple[str, ...],
     file: Path | None,
     keys: int,
+    genesis_arguments: dict[str, Any],
     cluster: ClusterLocation | None,
     directory: Path | None,
     scheduler: str | None,
@@ -142,7 +143,7 @@ def run(
     from bftkit.bench.running_cluster import RunningCluster
     from bftkit.bench.sweep import Measurement, environment_of_workers
 
-    choice, running = LoadChoice(application, lines, file, keys, payloads), None
+    choice, running = LoadChoice(application, lines, file, keys, payloads, genesis_arguments), None
     shapes: list[dict[str, Any]] = [{"outstanding": each} for each in loads]
     if callers:
         refuse_options(FOR_ONE_CLIENT, "does not apply with --callers: each caller sends one command at a time")

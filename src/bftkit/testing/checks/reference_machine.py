@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.epoch import Limits
 from bftkit.execution.blocks import BlockHeader, after_block
 from bftkit.execution.executor import state_root_of
 from bftkit.execution.requests import CommandFailure, Result
@@ -22,8 +23,13 @@ class ReferenceMachine:
         make_machine: Callable[[], StateMachine] | None = None,
         *,
         must_answer: bool = False,
+        limits: Limits | None = None,
     ) -> None:
-        """Start with a new machine. `make_machine` creates more of them, to answer queries at earlier heights."""
+        """Start with a new machine. `make_machine` creates more of them, to answer queries at earlier heights.
+
+        `limits` are those of the first epoch; queries need them to know whether there is a time.
+        """
+        self._limits = limits or Limits()
         self._machine = machine
         self._runner = CommandRunner(TaggedMachine(machine))
         self._make_machine = make_machine if hasattr(machine, "query") else None
@@ -73,7 +79,7 @@ class ReferenceMachine:
             return answer.startswith(expected) if hasattr(self._machine, "query") else answer == expected
         restored = self._make_machine()
         restored.restore(self._states[place])
-        with after_block(self._headers.get(height, BlockHeader())):
+        with after_block(self._headers.get(height, BlockHeader()), self._limits):
             return answer == expected + own_answer(restored, request[TAG_BYTES:], must_answer=self._must_answer)
 
     def _note_root(self) -> None:

@@ -97,7 +97,7 @@ def execute_run(run: ApplicationRun) -> Trace:
             results = tuple(CommandRunner(machine).run(batch))
             machine = _interrupted(machine, run, run.interruptions.get(place), trace)
             if run.queries:
-                with after_block(BlockHeader.of(batch)):
+                with after_block(BlockHeader.of(batch), batch.limits):
                     _query(machine, random.Random(height))
             trace.steps.append(BatchResult(results, state_root_of(machine, height)))
         trace.state = machine.snapshot()

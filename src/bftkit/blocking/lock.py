@@ -1,0 +1,116 @@
+"""The lock for programs without an event loop."""
+
+import threading
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import suppress
+from functools import partial
+from types import TracebackType
+from typing import Any
+
+import anyio
+
+from bftkit.batteries.lock import Lock, LockLost
+from bftkit.batteries.locks import Lease
+from bftkit.blocking.client import BlockingClient
+from bftkit.blocking.node import BlockingNode
+from bftkit.clock import Clock
+from bftkit.errors import NotReady
+
+
+class BlockingLock:
+    """Holds a lock around a block of code, as `bftkit.batteries.lock.Lock` does. Make one for each thread.
+
+    ::
+
+        lock = Lock(client, "leader", ttl=10)
+        with lock as lease:
+            while not lock.lost.wait(1):
+                write_the_report(fence=lease.token)
+
+    A thread cannot be cancelled. In place of that, `lost` is set `margin` seconds before a lease ends that could not be
+    renewed. The block must end within that time; leaving it raises `LockLost`.
+    """
+
+    def __init__(
+        self,
+        client: BlockingClient | BlockingNode,
+        name: str,
+        *,
+        ttl: float = 10.0,
+        margin: float = 0.5,
+        clock: Clock | None = None,
+    ) -> None:
+        """Raise ValueError unless `ttl` is at least twice the margin."""
+        self._client = client
+        self._name = name
+        self._lock = Lock(client._opened, name, ttl=ttl, margin=margin, clock=clock)
+        self._held: tuple[Future[None], anyio.Event] | None = None
+        self.lost: threading.Event = threading.Event()
+        """Set when the block must stop: its lease could not be renewed, or its client was closed."""
+
+    def __enter__(self) -> Lease:
+        """Wait for the lock, and return its lease; Ctrl-C gives up. Raises as the async `Lock`."""
+        if self._held is not None:
+            raise RuntimeError("this Lock is in use: make one for each `with`")
+        self.lost.clear()
+        granted, left = Future[Lease](), self._client._call(_new_event)
+        task = self._client._start(partial(self._hold, granted, left))
+        try:
+            either: list[Future[Any]] = [granted, task]
+            wait(either, return_when=FIRST_COMPLETED)
+            if not granted.done():
+                task.result()
+        except BaseException:
+            task.cancel()
+            self._leave(left)
+            raise
+        self._held = task, left
+        return granted.result()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Release the lock; raise LockLost if it was lost, unless the block has raised an exception of its own."""
+        held, self._held = self._held, None
+        if held is None or not self._client._home.is_this_process:
+            return
+        task, left = held
+        is_told = self._leave(left)
+        try:
+            task.result()
+            if not is_told:
+                raise LockLost(f"the client was closed while it held the lock {self._name!r}")
+        except LockLost:
+            if error is None:
+                raise
+
+    def _leave(self, left: anyio.Event) -> bool:
+        """Tell the task that the block has ended; return False if the client is closed, which does that too."""
+
+        async def tell() -> None:
+            left.set()
+
+        with suppress(NotReady):
+            self._client._call(tell)
+            return True
+        return False
+
+    async def _hold(self, granted: Future[Lease], left: anyio.Event) -> None:
+        self._client._set_at_close.add(left)
+        try:
+            async with self._lock as lease:
+                granted.set_result(lease)
+                try:
+                    await left.wait()
+                finally:
+                    if not left.is_set() or self._client._is_closed:
+                        self.lost.set()
+                    # The thread goes on for a while, and a release would let the next holder begin at once.
+                    with anyio.CancelScope(shield=True):
+                        await left.wait()
+        finally:
+            self._client._set_at_close.discard(left)
+
+
+async def _new_event() -> anyio.Event:
+    return anyio.Event()
