@@ -28,7 +28,7 @@ from bftkit.execution.user_code import FailedCall
 from bftkit.typed.machine import state_machine_of
 from bftkit.typed.procedures import procedure_of
 from bftkit.wire.auth import verify
-from tests.replica.parts import batch_of, envelope, genesis_of, open_session
+from tests.replica.parts import LIMITS, batch_of, envelope, genesis_of, open_session
 
 
 class Agenda(Replicated):
@@ -97,7 +97,7 @@ class Chain:
         self.application: Any = application or Agenda()
         self.failed: list[FailedCall] = []
         machine = state_machine_of(self.application)
-        self.executor = Executor(machine, genesis_of(), verify, report=self.failed.append, **options)
+        self.executor = Executor(machine, genesis_of(limits=replace(LIMITS, clock_ms=250)), verify, report=self.failed.append, **options)
         self._sequence = 0
         self.block(open_session())
 
