@@ -139,6 +139,32 @@ async def test_a_lease_that_has_ended_before_it_arrives_is_not_used():
 
 
 @in_virtual_time
+async def test_an_origin_that_gives_no_time_does_not_keep_a_machine_from_the_lock():
+    machine = Machine(Timed(Locks))
+    await anyio.sleep(600)
+    machine.time_age = 3_600
+
+    async def order_blocks_for_timers() -> None:
+        """As the fourth member does, when a timer has been due for three periods."""
+        while True:
+            due_ms = machine.locks.runner.next_due_ms()
+            for _ in range(75):
+                await anyio.sleep(0.01)
+                if due_ms is None or due_ms != machine.locks.runner.next_due_ms():
+                    break
+            else:
+                machine.locks.idle_until(anyio.current_time())
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(order_blocks_for_timers)
+        with anyio.move_on_after(20) as waiting:
+            async with machine.lock():
+                pass
+        tasks.cancel_scope.cancel()
+    assert not waiting.cancelled_caught
+
+
+@in_virtual_time
 async def test_a_release_that_arrives_late_does_not_end_the_next_lease():
     machine = Machine(Timed(Locks))
     lock = machine.lock()
@@ -218,6 +244,16 @@ async def test_a_block_is_cancelled_when_its_node_stops():
             async with Lock(cluster.nodes[0], "leader", ttl=1, margin=0.1):
                 cluster.nodes[0].stop()
                 await anyio.sleep_forever()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_a_lock_does_not_wait_for_a_node_or_cluster_that_is_closed():
+    async with Cluster.in_memory(1, Locks, engine="raft") as cluster:
+        (node,) = cluster.nodes
+    for closed in (node, cluster):
+        with anyio.fail_after(60), pytest.raises(NotReady, match="not running"):
+            await Lock(closed, "leader").__aenter__()
 
 
 @pytest.mark.anyio

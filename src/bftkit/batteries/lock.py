@@ -14,6 +14,8 @@ from bftkit.batteries.ttl import LONGEST_TTL_S
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
 """Between two looks at a lock that another holder has."""
+LONGEST_PATIENCE_S = 8.0
+"""How long a lease that is too short is kept at most, before it is given back."""
 RELEASE_S = 2.0
 """How long the end of a block waits for its release. Without one, the lease ends by itself."""
 
@@ -55,7 +57,10 @@ class Lock:
         self._entered: AbstractAsyncContextManager[Lease] | None = None
 
     async def __aenter__(self) -> Lease:
-        """Wait for the lock; return the lease as it was granted. Raises Rejected if the application has no `Locks`."""
+        """Wait for the lock; return the lease as it was granted.
+
+        Raises Rejected if the application has no `Locks` or no agreed time, and NotReady if the client is closed.
+        """
         if self._entered is not None:
             raise RuntimeError("this Lock is in use: make one for each `async with`")
         self._entered = self._hold()
@@ -98,7 +103,7 @@ class Lock:
         """Return a lease that is long enough to be renewed, and its deadline."""
         # A new holder gets a new token, so a release that is still under way cannot end its lease.
         holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
-        level = logging.WARNING
+        level, patience = logging.WARNING, LONGEST_PAUSE_S
         while True:
             try:
                 lease = await self._client.call(Locks.lease, self._name)
@@ -112,13 +117,27 @@ class Lock:
                         _log.warning(
                             "the lease of %r ends too soon, at %s: compare the clocks", self._name, lease.until
                         )
-                        await self._release(lease.token)
-                        holder = secrets.token_hex(16)
+                        await self._give_back(lease, patience)
+                        holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
+                        patience = min(2 * patience, LONGEST_PATIENCE_S)
             except _PASSING as error:
+                if isinstance(error, NotReady) and error.is_final:
+                    raise
                 _log.log(level, "the lock %r is not acquired yet: %s", self._name, error)
                 level = logging.DEBUG
             await anyio.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE_S)
+
+    async def _give_back(self, lease: Lease, patience: float) -> None:
+        """Wait `patience` seconds for the end of a lease that is too short; release it only if that does not come."""
+        # If it was granted at an old time, its timer makes another member advance the time. A release cancels that.
+        with anyio.move_on_after(patience):
+            while await self._client.call(Locks.lease, self._name) == lease:  # no event tells it
+                await anyio.sleep(patience / 16)
+            return
+        # This machine's clock seems to be ahead, so other holders need their turn.
+        await self._release(lease.token)
+        await anyio.sleep(patience)
 
     async def _renew(self, token: int, block: anyio.CancelScope) -> None:
         """Move the deadline of a block whenever a third of its time has passed; cancel it if the lease has ended."""

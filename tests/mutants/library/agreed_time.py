@@ -1,5 +1,6 @@
 """Agreed time, broken on purpose: clock readings, their checks, and the batches for timers."""
 
+from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replica.epochs import test_changes_at_a_time as changes
 from tests.replica.time import test_alarm as alarm
@@ -57,7 +58,7 @@ MUTANTS = (
         "After a pause, a correct origin gives its commands the time from before it.",
         "bftkit.replica.time.readings:ClockReadings.refresh",
         rewriting("since - FRESH_PERIODS * self.period", "0"),
-        (GroupTest(readings.test_old_readings_do_not_serve_after_a_pause),),
+        (BatterySchedules("pbft"),),
     ),
     Mutant(
         "time: a Byzantine member may pass on readings",
@@ -78,7 +79,7 @@ MUTANTS = (
         "A member whose clock is ahead orders empty batches for weeks.",
         _LOOK,
         rewriting("readings.reach(awaited_ms)", "True"),
-        (GroupTest(alarm.test_a_clock_that_is_weeks_ahead_causes_no_batch_and_few_requests),),
+        (BatterySchedules(),),
     ),
     Mutant(
         "time: any change of the timers begins the wait anew",
