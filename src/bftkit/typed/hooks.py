@@ -16,7 +16,7 @@ def end_of_block(method: H) -> H:
 
     It takes no arguments, has no `caller()`, and causes no block. It is a transaction like a command: if it raises, it
     has changed nothing, the nodes log the error, and the group goes on. Several such methods run in the order of their
-    names.
+    names, and then those of the parts, in the order of their fields' names.
     """
     setattr(method, _END_OF_BLOCK, True)
     return method
