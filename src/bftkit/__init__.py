@@ -58,8 +58,9 @@ if TYPE_CHECKING:
     from bftkit.state.database import Database
     from bftkit.storage.interface import AppendFile, FileLock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
+    from bftkit.typed.first_state import genesis
     from bftkit.typed.hooks import end_of_block
-    from bftkit.typed.procedures import command, encode_call, query, sample_command, sample_query
+    from bftkit.typed.procedures import CommandMethod, command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
     from bftkit.typed.row_proof import RowProof
     from bftkit.typed.table import Scan, Table
@@ -81,6 +82,7 @@ __all__ = [
     "Clock",
     "Cluster",
     "CommandFailed",
+    "CommandMethod",
     "Committed",
     "ConfigurationError",
     "ConsensusEngine",
@@ -134,6 +136,7 @@ __all__ = [
     "command",
     "encode_call",
     "end_of_block",
+    "genesis",
     "hookimpl",
     "installed_engines",
     "load_engine",

@@ -154,6 +154,15 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     max_answer_bytes: Annotated[
         int, key("Longest answer to a query, in bytes.", CLUSTER_CHANGE, ge=1024, le=HIGHEST["max_answer_bytes"])
     ] = _LIMITS.max_answer_bytes
+    clock_ms: Annotated[
+        int,
+        key(
+            "Step in which the agreed time advances, in milliseconds. With 0, applications have no time.",
+            CLUSTER_CHANGE,
+            ge=0,
+            le=HIGHEST["clock_ms"],
+        ),
+    ] = _LIMITS.clock_ms
 
     def limits(self) -> Limits:
         """Return these limits as the replica takes them."""
@@ -302,6 +311,9 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     cluster: ClusterSection
     engine_options: dict[str, Any] = {}
     """Options of the engine. Those that the file leaves out get their defaults."""
+    genesis_arguments: dict[str, Any] = {}
+    """Arguments of the application's `@genesis` by name, with bytes in hexadecimal digits; at most 64 KiB. All members
+    must share them, and they never change."""
     limits: LimitsSection = LimitsSection()
     operators: OperatorsSection = OperatorsSection()
     members: tuple[MemberSection, ...]

@@ -2,7 +2,7 @@
 
 The driver performs the effects of a turn in order, and then writes to each peer once. Some effects are outputs of the
 replica, which have waited for the log as long as they must: `Append`, `DeleteBodies`, `Execute`, `SaveSnapshot`,
-`StoreChunk`, `InstallSnapshot`, `LoadEngine`, `AwaitTime`, `EnterEpoch` and the reports.
+`StoreChunk`, `InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports.
 """
 
 from collections.abc import Hashable
@@ -183,6 +183,18 @@ class Queried(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
+class RunChecks(msgspec.Struct, frozen=True):
+    """Call `check_requests` where queries run. `Checked` follows, and no other `RunChecks` before it."""
+
+    requests: list[bytes]
+
+
+class Checked(msgspec.Struct, frozen=True):
+    """For each request of `RunChecks`: why it is refused, or None."""
+
+    refusals: list[Reason | None]
+
+
 class BatchAnswers(msgspec.Struct, frozen=True):
     """The replies to the requests of one batch."""
 
@@ -213,5 +225,5 @@ class HandedOver(msgspec.Struct, frozen=True, gc=False):
     """The member may stop: it has handed over, or has tried for long enough."""
 
 
-Result = Synced | ChunkRead | ChunkStored | Verified | Queried | Applied | Sampled
+Result = Synced | ChunkRead | ChunkStored | Verified | Queried | Checked | Applied | Sampled
 """Everything that `Member.done` takes, besides inputs of the replica."""

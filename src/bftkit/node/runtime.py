@@ -16,10 +16,13 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse, AnyQuery
+from bftkit.client.reconfigure import milliseconds
 from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
+from bftkit.execution.checks import check_requests
 from bftkit.execution.executor import Executor
+from bftkit.execution.first_state import begin
 from bftkit.execution.requests import Reason
-from bftkit.execution.state_machine import StateMachine, describe_commands
+from bftkit.execution.state_machine import DurableStateMachine, StateMachine, describe_commands
 from bftkit.member import effects
 from bftkit.member.context import Environment
 from bftkit.member.handover import STOPPING
@@ -60,7 +63,7 @@ from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import NodeStatus
 from bftkit.replica import reports
-from bftkit.replica.outputs import AwaitTime, EnterEpoch, LoadEngine
+from bftkit.replica.outputs import EnterEpoch, LoadEngine
 from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import RUN_BYTES
@@ -92,6 +95,7 @@ class NodeRuntime:
         self._tasks: TaskGroup | None = None
         self._state: StateKeeper | None = None
         self._stopped, self._handed_over = anyio.Event(), anyio.Event()
+        self._has_begun = False
         self._reason = "its program has stopped it"
         """Why the node stops, unless it fails."""
         self.ended: anyio.Event = anyio.Event()
@@ -116,6 +120,12 @@ class NodeRuntime:
             raise self.failure
 
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
+        # A log binds its folder to the genesis file. So the first start builds the first state before the log, and a
+        # mistake in the arguments can still be corrected. An own database is not ready for that yet.
+        first = self._parts.first_start
+        if first is not None and first.is_allowed() and not isinstance(self._application, DurableStateMachine):
+            begin(self._application, self._parts.settings.genesis)
+            self._has_begun = True
         with closing(self._open_log()) as log:
             try:
                 self._build(log)
@@ -175,7 +185,15 @@ class NodeRuntime:
         payloads = BodyCache(log)
         records = (LoggedRecord(record.index, record.kind, record.epoch, record.payload) for record in log.records())
         self.replica: Replica = recover_replica(
-            settings, executor, state, records, log.next_index, parts.find_engine, parts.links, parts.start_file
+            settings,
+            executor,
+            state,
+            records,
+            log.next_index,
+            parts.find_engine,
+            parts.links,
+            parts.start_file,
+            has_begun=self._has_begun,
         )
         refuse_rolled_back(self.replica)
         for digest, index in self.replica.bodies.indices():
@@ -216,12 +234,12 @@ class NodeRuntime:
             effects.RunQueries: self.reads.on_due,
             effects.RefuseRead: self.reads.on_refused,
             effects.StillReading: self.reads.on_still_reading,
+            effects.RunChecks: partial(self._start_task, self._run_checks),
             effects.Verify: self.workers.verify,
             effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
             effects.AnnounceLead: lambda effect: self._announce(LEADERSHIP, "" if effect.leads else "it does not lead"),
             effects.HandedOver: lambda effect: self._handed_over.set(),
             LoadEngine: lambda output: self.changes.load(output.name),
-            AwaitTime: lambda output: self.changes.time_of_day.wait_for(output.time_ms),
             EnterEpoch: self._on_epoch,
         }
         fields = () if (typed := typed_machine_in(self._application)) is None else typed.interface.fields
@@ -269,7 +287,6 @@ class NodeRuntime:
             self.prover.run,
             self.reads.run,
             changes.run,
-            changes.time_of_day.run,
             self.local.run,
             self.workers.run,
             health.run,
@@ -307,6 +324,10 @@ class NodeRuntime:
             task_status.started()
             await self.freezer.begun.wait()
             tasks.cancel_scope.cancel()  # A frozen node disconnects from its peers.
+
+    async def _run_checks(self, job: effects.RunChecks) -> None:
+        loop = self.apply_loop
+        self.driver.done(effects.Checked(await loop.call(check_requests, loop.executor, job.requests)))
 
     def _start_task(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
         if self._tasks is not None:
@@ -469,4 +490,5 @@ def _environment(parts: NodeComponents, verifier: SignatureVerifier) -> Environm
         signer_in=lambda settings: parts.key_in(settings).sign,
         draw_delay=lambda delay_ms, jitter_ms: delay_ms + jitter(0, jitter_ms) if jitter_ms else delay_ms,
         first_read_token=secrets.randbits(TOKEN_BITS),
+        read_clock=lambda: milliseconds(parts.clock.wall_time()),
     )

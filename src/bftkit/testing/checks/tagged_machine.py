@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from hashlib import sha256
 
 from bftkit.errors import ApplicationError
+from bftkit.execution.checks import state_check_of
 from bftkit.execution.executor import state_root_of
 from bftkit.execution.requests import CommandFailure
 from bftkit.execution.state_machine import LargeStateMachine, StateMachine
@@ -35,12 +36,14 @@ class TaggedMachine:
         if isinstance(machine, LargeStateMachine):
             self.snapshot_parts: Callable[[], Iterable[bytes]] = machine.snapshot_parts
             self.restore_parts: Callable[[Iterable[bytes]], None] = machine.restore_parts
-        hooks = "__bftkit_hooks__", "next_due", "on_time", "end_of_block"
+        hooks = "__bftkit_hooks__", "genesis", "next_due", "on_time", "end_of_block"
         for optional in ("state_root", "application_version", "__bftkit_rows__", *hooks):
             if hasattr(machine, optional):
                 setattr(self, optional, getattr(machine, optional))
         if hasattr(machine, "check"):
             self.check: Callable[[bytes], object] = lambda command: machine.check(command[TAG_BYTES:])
+        if (state_check := state_check_of(machine)) is not None:
+            self.__bftkit_check__: Callable[[bytes], None] = lambda command: state_check(command[TAG_BYTES:])
         if hasattr(machine, "apply_batch"):
             self.apply_batch: Callable[[Iterable[bytes]], Iterable[bytes]] = lambda commands: machine.apply_batch(
                 [command[TAG_BYTES:] for command in commands]

@@ -16,6 +16,7 @@ from typing import Any
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import ConfigurationError
+from bftkit.execution.first_state import begin
 from bftkit.execution.state_machine import supported_version
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.byzantine.members import (
@@ -54,7 +55,7 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import RealSignatures, SignatureRegistry, Signatures, SimulatedKey
 from bftkit.testing.sim.watchers import Watchers
-from bftkit.testing.sim.workload import RequestSource, Workload
+from bftkit.testing.sim.workload import LateSum, RequestSource, Workload
 
 
 class World:
@@ -109,7 +110,7 @@ class World:
         options = usual_options(spec, settings) if options is None else options
         choices = Choices(seed, record=record, decisions=decisions)
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
-        workload = workload or Workload()
+        workload = workload or (Workload(LateSum) if profile.clock_ms else Workload())
         member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures)
         self.settings: ReplicaSettings = member_settings[0]
         self.tolerated: int = tolerated_byzantine(self.settings)
@@ -140,8 +141,17 @@ class World:
         self.nodes += [SimulatedNode(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():
             make_byzantine(context, self.members, index, how)
+        self._make_wrong_clocks(profile)
         self._make_clients(workload, profile)
         self._make_faults(workload, engine)
+
+    def _make_wrong_clocks(self, profile: Profile) -> None:
+        room = min(profile.wrong_clocks, self.settings.membership.quorum.faults - len(self.checkers.suspects))
+        if room > 0:
+            random = self.choices.random("wrong clocks")
+            for node in random.sample([node for node in self.nodes if node.honest], room):
+                node.wall_clock.go_wrong(random)
+                self.hits["wrong_clocks"] += 1
 
     def _make_clients(self, workload: Workload, profile: Profile) -> None:
         self._requests = RequestSource(workload, self.choices.random("commands"))
@@ -172,10 +182,9 @@ class World:
     def _make_checkers(self, workload: Workload, seed: int) -> Checkers:
         settings = self.settings
         invariants = load_invariants(settings.spec.name, len(settings.membership))
-        must_answer = workload.make_query is not None
-        self.reference: ReferenceMachine = ReferenceMachine(
-            workload.new_machine(), workload.new_machine, must_answer=must_answer
-        )
+        must_answer, machine = workload.make_query is not None, workload.new_machine()
+        begin(machine, settings.genesis)
+        self.reference: ReferenceMachine = ReferenceMachine(machine, workload.new_machine, must_answer=must_answer)
         # Recording a trace for the reference model is slow, so only some seeds do it.
         kind = TracingCheckers if seed % EVERY == 0 else Checkers
         changes = ChangeWatch(self._observe_log, self._is_time_reached)
