@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from bftkit.admin.cluster import Cluster
     from bftkit.client.client import Client
     from bftkit.client.config import ClientSettings
+    from bftkit.client.following.subscriptions import Block, Subscriptions
     from bftkit.client.ordered_reads import QueryResult
     from bftkit.client.receipt import Receipt
     from bftkit.client.repeated import RepeatedCommand
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
         ClientError,
         CommandFailed,
         ConfigurationError,
+        HistoryTrimmed,
         NotReady,
         OutcomeUnknown,
         Overloaded,
@@ -36,6 +38,8 @@ if TYPE_CHECKING:
     from bftkit.execution.blocks import BlockHeader, block, now
     from bftkit.execution.command_proof import NotProved
     from bftkit.execution.context import application_version, caller
+    from bftkit.execution.events import BlockEvent
+    from bftkit.execution.requests import CommandFailure
     from bftkit.execution.state_machine import StateMachine
     from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
     from bftkit.node.components import CustomizeComponents, NodeComponents
@@ -58,6 +62,7 @@ if TYPE_CHECKING:
     from bftkit.state.database import Database
     from bftkit.storage.interface import AppendFile, FileLock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
+    from bftkit.typed.events import emit
     from bftkit.typed.first_state import genesis
     from bftkit.typed.hooks import end_of_block
     from bftkit.typed.procedures import CommandMethod, command, encode_call, query, sample_command, sample_query
@@ -75,6 +80,8 @@ __all__ = [
     "ActivityCode",
     "AppendFile",
     "BftkitError",
+    "Block",
+    "BlockEvent",
     "BlockHeader",
     "Client",
     "ClientError",
@@ -82,6 +89,7 @@ __all__ = [
     "Clock",
     "Cluster",
     "CommandFailed",
+    "CommandFailure",
     "CommandMethod",
     "Committed",
     "ConfigurationError",
@@ -96,6 +104,7 @@ __all__ = [
     "FrameType",
     "Frozen",
     "HasResult",
+    "HistoryTrimmed",
     "LeaderChanged",
     "LinkStatistics",
     "Member",
@@ -126,6 +135,7 @@ __all__ = [
     "Stopped",
     "Storage",
     "StorageError",
+    "Subscriptions",
     "SystemClock",
     "Table",
     "Transport",
@@ -134,6 +144,7 @@ __all__ = [
     "block",
     "caller",
     "command",
+    "emit",
     "encode_call",
     "end_of_block",
     "genesis",

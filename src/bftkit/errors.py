@@ -175,6 +175,23 @@ class NotReady(ClientError):
         """What the node does, if the call went to a `Node` and that knows a reason."""
 
 
+class HistoryTrimmed(ClientError):
+    """Too few members have a block that a reader has asked for."""
+
+    def __init__(self, height: int, oldest: int) -> None:
+        super().__init__(height, oldest)
+        self.height: int = height
+        """The height of that block."""
+        self.oldest: int = oldest
+        """The oldest height after it that they have, or will have: ``after=oldest - 1`` continues there."""
+
+    def __str__(self) -> str:
+        return (
+            f"the block at height {self.height} is no longer kept, and the oldest one after it is {self.oldest}: "
+            "`max_bytes` in [history] says how much a member keeps"
+        )
+
+
 class Overloaded(ClientError):
     """The cluster has more work than it accepts. The command was not accepted, and may be submitted again."""
 

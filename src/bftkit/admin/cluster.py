@@ -9,6 +9,8 @@ from typing import Any, Self
 import anyio
 import msgspec
 
+from bftkit.client.following.feed import Feed
+from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.reconfigure import date_of
 from bftkit.clock import Clock
@@ -26,6 +28,7 @@ from bftkit.execution.first_state import encode_arguments
 from bftkit.execution.state_machine import StateMachine, supported_version
 from bftkit.network.memory import MemoryNetwork
 from bftkit.node.components import CustomizeComponents, NodeComponents
+from bftkit.node.history.own_feed import own_feed
 from bftkit.node.node import Node
 from bftkit.plugins import load_engine
 from bftkit.replica.inputs import TimeWanted
@@ -57,12 +60,12 @@ class _AdvancedClock:
         return self._clock.wall_time() + self._ahead()
 
 
-class Cluster(Openable, TypedCalls, RowProofs):
+class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
     """Nodes connected through memory; everything else is as in separate processes.
 
     ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
 
-    `call`, `submit`, `query` and `prove` are those of the first running node.
+    `call`, `submit`, `query` and `prove` are those of the first running node. Subscriptions use all nodes.
     """
 
     def __init__(
@@ -280,6 +283,14 @@ class Cluster(Openable, TypedCalls, RowProofs):
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
         """Query the first running node, as `Node.query`."""
         return await self._first_node().query(request, timeout=timeout)
+
+    def _feed(self) -> Feed:
+        self._require_running()
+        return own_feed(
+            list(self._keys),
+            lambda name: next((node.runtime for node in self.nodes if node.name == name), None),
+            self._require_running,
+        )
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         return await self._first_node()._prove_row(row, timeout)

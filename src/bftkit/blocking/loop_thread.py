@@ -2,7 +2,7 @@
 
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack
 from functools import cache
 from importlib.util import find_spec
@@ -18,6 +18,7 @@ from bftkit.typed.table import Table
 
 if TYPE_CHECKING:
     from bftkit.client.client import Client
+    from bftkit.client.following.subscriptions import Block
     from bftkit.node.node import Node
 
 P = ParamSpec("P")
@@ -82,6 +83,29 @@ class LoopThread(Generic[T]):
     def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
         """Return a proof of the row of a key, or of its absence; see `bftkit.Client.prove`, also for the errors."""
         return self._call(lambda: self._opened.prove(table, key, timeout=timeout))
+
+    def blocks(self, *, after: int = 0) -> "Iterator[Block]":
+        """Yield every block after a height, and wait for further ones; see `bftkit.Client.blocks`."""
+        return self._iterate(self._opened.blocks(after=after))
+
+    def emitted(self, kind: type[R], *, after: int = 0) -> Iterator[R]:
+        """Yield the events of a class in the blocks after a height; see `bftkit.Client.emitted`."""
+        return self._iterate(self._opened.emitted(kind, after=after))
+
+    def watch(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
+        """Yield the answer of a query now, and whenever it has changed; see `bftkit.Client.watch`."""
+        return self._iterate(self._opened.watch(method, *args, **kwargs))
+
+    def watch_query(self, request: bytes) -> Iterator[bytes]:
+        """Yield the answers to a query of bytes, as `watch` does."""
+        return self._iterate(self._opened.watch_query(request))
+
+    def _iterate(self, endless: AsyncIterator[R]) -> Iterator[R]:
+        async def take() -> R:
+            return await anext(endless)
+
+        while True:
+            yield self._call(take)
 
     def within(self, seconds: float) -> "CallsWithin":
         """Return an object whose `call` has another timeout: ``client.within(2).call(Bank.deposit, "eve", 5)``."""

@@ -113,6 +113,7 @@ class Bftkit(LazyGroup):
         "submit": "submit:submit",
         "query": "query:query",
         "watch": "watch:watch",
+        "blocks": "blocks:blocks",
         "prove": "prove:prove",
         "prove-row": "prove:prove_row",
         "cluster": "cluster:cluster",

@@ -6,6 +6,7 @@ from typing import Annotated
 import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.execution.blocks import BlockSummary
 from bftkit.execution.requests import Reason
 from bftkit.execution.sessions import TAG_BYTES
 from bftkit.reconfig.change import Change
@@ -31,6 +32,11 @@ OperatorsCommand = ProposeChange | CancelChange
 
 MAX_NUMBER = 2**62
 """Greatest epoch or height that a request may name."""
+
+MAX_SUMMARIES = 256
+"""Most blocks in one `BlockList`."""
+BODIES_BYTES = 512 * 1024
+"""Most bytes in the response to one `GetBodies`."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
@@ -129,6 +135,31 @@ class Listen(_Operation, frozen=True, tag=12):
     then answers it."""
 
 
+class GetBlocks(_Operation, frozen=True, tag=13):
+    """Return a `BlockList` of the blocks after a height, as soon as the node has executed one."""
+
+    after: _Number
+
+
+class GetBodies(_Operation, frozen=True, tag=14):
+    """Return a part of the encoded bodies of the blocks from a height on, which follow each other without a frame."""
+
+    first: _Number
+    offset: _Number
+    length: _Number
+
+
+class AwaitChange(_Operation, frozen=True, tag=15):
+    """Return nothing, as soon as the node's answer to a query is another one."""
+
+    query: bytes
+    digest: Annotated[bytes, msgspec.Meta(max_length=32)]
+    """SHA-256 of the answer that the client has."""
+
+
+Subscription = GetBlocks | AwaitChange
+"""The operations that wait. After some time the node refuses them as unavailable, and the client repeats them."""
+
 NodeOperation = (
     GetStatus
     | GetMachine
@@ -140,13 +171,14 @@ NodeOperation = (
     | TryChange
     | IsChangeClosed
     | GetSnapshot
+    | GetBodies
 )
 """The operations that do not query the application."""
 
 AnyQuery = StaleQuery | LinearizableQuery
 """The operations that do. Responses with the code `STILL_READING` may come before the answer."""
 
-AdminOperation = NodeOperation | AnyQuery | Listen
+AdminOperation = NodeOperation | AnyQuery | Subscription | Listen
 """Everything that a node does for one client, outside its sessions."""
 
 
@@ -226,6 +258,16 @@ class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     steps: tuple[bytes, ...]
 
 
+class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The blocks of a node after a height."""
+
+    oldest: _Number
+    """The first height after it that the node has, or will have."""
+    blocks: Annotated[tuple[BlockSummary, ...], msgspec.Meta(max_length=MAX_SUMMARIES)]
+    """Some successive blocks; none unless the node has the very next one."""
+
+
+BLOCK_LISTS: Codec[BlockList] = Codec(BlockList)
 ADMIN_REQUESTS: Codec[AdminRequest] = Codec(AdminRequest)
 ROW_ANSWERS: Codec[RowAnswer] = Codec(RowAnswer)
 EPOCH_HISTORIES: Codec[EpochHistory] = Codec(EpochHistory)

@@ -1,5 +1,6 @@
 """Admin requests of a client: send them to replicas, outside the log, and wait for enough responses."""
 
+import math
 import secrets
 from collections.abc import Callable, Container, Sequence
 from functools import partial
@@ -27,6 +28,12 @@ NEXT_REPLICA_S = 0.5
 
 LAST_REPLIES_S = 0.25
 """How long at least to wait for the last replicas after a quorum has responded."""
+
+AGAIN_S = 0.2
+"""Pause before a subscription is repeated at replicas that were unreachable, or have refused it for now."""
+
+OTHERS_S = 3.0
+"""How long a subscription waits for the other replicas, after a correct one has said that it cannot serve it."""
 
 SendQuery = Callable[[int, AdminRequest], bool]
 """Sends a request to one replica; returns False if the replica is unreachable."""
@@ -159,6 +166,42 @@ class AdminQueries:
         if has_quorum:
             self._silent |= query.missing
         return [query.responses.get(replica) for replica in range(self.quorum.members)]
+
+    async def gather(
+        self,
+        operation: AdminOperation,
+        send: SendQuery,
+        require_open: Callable[[], object],
+        is_enough: Callable[[dict[int, AdminResponse]], bool],
+        is_doubtful: Callable[[dict[int, AdminResponse]], bool] = lambda responses: False,
+    ) -> dict[int, AdminResponse]:
+        """Keep a request open at all replicas; return the final responses once they are enough.
+
+        Once they are doubtful, it waits `OTHERS_S` at most. `require_open` raises to end the wait.
+        """
+        number, query = self._open()
+        send_at, end_at = anyio.current_time(), math.inf
+        try:
+            while True:
+                require_open()
+                now, members = anyio.current_time(), range(self.quorum.members)
+                query.responses = {
+                    replica: each
+                    for replica, each in query.responses.items()
+                    if each.is_final and replica in members and replica not in self._outdated
+                }
+                if is_enough(query.responses) or now >= end_at:
+                    return query.responses
+                if is_doubtful(query.responses):
+                    end_at = min(end_at, now + OTHERS_S)
+                idle = [each for each in members if each not in query.missing and each not in query.responses]
+                if idle and now >= send_at:
+                    query.missing.update(each for each in idle if send(each, AdminRequest(number, operation)))
+                    send_at = now + AGAIN_S
+                with anyio.CancelScope(deadline=min(end_at, send_at if idle else math.inf)):
+                    await query.changed.wait()
+        finally:
+            del self._pending[number]
 
     async def equal_reply(
         self, operation: AnyQuery, send: SendQuery, on_refusal: Callable[[Reason], None]

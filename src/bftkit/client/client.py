@@ -20,6 +20,8 @@ import msgspec
 from bftkit.client.admin import ClientAdmin
 from bftkit.client.config import ClientSettings, client_parts
 from bftkit.client.connector import Connector
+from bftkit.client.following.feed import Feed
+from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.repeated import RepeatedCommand
@@ -33,7 +35,7 @@ from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
 
-class Client(Openable, TypedCalls, RowProofs):
+class Client(Openable, TypedCalls, RowProofs, Subscriptions):
     """A client of a cluster.
 
     Any task may enter and leave its context. All calls belong into the event loop that has entered it: elsewhere, and
@@ -156,6 +158,10 @@ class Client(Openable, TypedCalls, RowProofs):
         """Query the state machine as `query` does; return the answer with the height of the state."""
         self._runtime.require_open()
         return await self._runtime.read(request, timeout, stale_ok)
+
+    def _feed(self) -> Feed:
+        self._runtime.require_open()
+        return self._runtime.feed
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         self._runtime.require_open()

@@ -26,6 +26,7 @@ from bftkit.client.commands import TICK_S, ClientCommands
 from bftkit.client.config import ClientSettings, check_query
 from bftkit.client.connector import Connector, Reachability
 from bftkit.client.epoch_tracker import EpochTracker
+from bftkit.client.following.feed import Feed
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.ordered_reads import ClientReads, OrderedReads, QueryResult
 from bftkit.client.proofs import ClientProofs
@@ -86,6 +87,8 @@ class ClientRuntime:
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self._reads, self.require_open
         )
         """Sends the requests of tools."""
+        self.feed: Feed = Feed(self._queries, self._send_query, self.require_open)
+        """Serves the subscriptions."""
         self.failure: Exception | None = None
         """The defect that has ended the client, if there was one."""
         self._outgoing: dict[int, list[bytes]] = {}

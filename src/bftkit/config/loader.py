@@ -31,6 +31,7 @@ from bftkit.config.genesis_schema import (
 from bftkit.config.node_schema import (
     DATA_FOLDER,
     AuditSection,
+    HistorySection,
     KeysSection,
     MetricsSection,
     NodeFile,
@@ -59,6 +60,7 @@ __all__ = [
     "ClusterSection",
     "EpochSection",
     "GenesisConfig",
+    "HistorySection",
     "KeysSection",
     "LimitsSection",
     "MemberSection",

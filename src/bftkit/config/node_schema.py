@@ -227,6 +227,40 @@ class StorageSection(msgspec.Struct, frozen=True, kw_only=True):
         return None if self.max_log_bytes == "auto" else self.max_log_bytes
 
 
+def _history_rule(value: int | str) -> str | None:
+    return None if isinstance(value, str) or value >= 0 else 'write a number of bytes, or "all"'
+
+
+class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[history]`: the blocks that this node keeps for subscribers."""
+
+    max_bytes: Annotated[
+        int | Literal["all"],
+        key(
+            "Bytes of blocks that stay on the disk, apart from the log, or all. With 0, only the last 4 to 8 MiB stay, "
+            "in memory.",
+            RESTART,
+            _history_rule,
+        ),
+    ] = 0
+    readers: Annotated[
+        str,
+        key(
+            "Names of the clients that may read blocks, which show the commands of all clients; with commas between "
+            "them, or * for all. Operators always may.",
+            RESTART,
+        ),
+    ] = "client"
+
+    def limit(self) -> int | None:
+        """Return `max_bytes`; None for all."""
+        return None if self.max_bytes == "all" else self.max_bytes
+
+    def reader_names(self) -> tuple[str, ...]:
+        """Return the names in `readers`."""
+        return tuple(self.readers.replace(",", " ").split())
+
+
 class PolicySection(msgspec.Struct, frozen=True, kw_only=True):
     """`[policy]`: changes that this node proposes by itself."""
 
@@ -254,4 +288,5 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     metrics: MetricsSection = MetricsSection()
     audit: AuditSection = AuditSection()
     storage: StorageSection = StorageSection()
+    history: HistorySection = HistorySection()
     policy: PolicySection = PolicySection()

@@ -1,6 +1,6 @@
 """Blocks: each height is one, with an agreed time, and a hash that covers all blocks up to it (decision 0074)."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
@@ -11,6 +11,7 @@ import msgspec
 
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.ids import canonical
+from bftkit.execution.events import BlockEvent
 from bftkit.execution.requests import CommandFailure, Result
 
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -48,12 +49,47 @@ class LastBlock(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     hash: bytes = b""
 
 
-def block_hash(batch: CommittedBatch, results: Sequence[Result], hook_failures: Sequence[CommandFailure]) -> bytes:
-    """Return the hash of an executed block: it covers its header, its clients' commands, and their results."""
-    # A hook that succeeds leaves no trace here, so a new program may add one that waits for its version.
-    body = sha256(canonical((batch.clients, batch.commands, results, hook_failures))).digest()
-    header = batch.height, batch.time_ms, batch.parent, batch.origin
-    return sha256(b"bftkit/block\x00" + canonical((*header, body))).digest()
+class BlockBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """What has happened in a block."""
+
+    clients: Sequence[tuple[bytes, int]]
+    """Public key of each client, with the number of its successive commands."""
+    commands: Sequence[bytes]
+    results: Sequence[Result]
+    hook_failures: Sequence[CommandFailure]
+    """A hook that succeeds leaves no trace here, so a new program may add one that waits for its version."""
+    events: Sequence[BlockEvent]
+
+
+class BlockSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """An executed block without its body."""
+
+    header: BlockHeader
+    body_digest: bytes
+    """SHA-256 of the encoded `BlockBody`."""
+    body_bytes: int
+
+    @property
+    def hash(self) -> bytes:
+        """Return the hash of the block."""
+        return block_hash(self.header, self.body_digest)
+
+
+KeepBlock = Callable[[BlockSummary, bytes], None]
+"""Is called with each executed block and its encoded body, on the thread that executes commands."""
+
+
+def block_body(
+    batch: CommittedBatch, results: Sequence[Result], failures: Sequence[CommandFailure], events: Sequence[BlockEvent]
+) -> bytes:
+    """Return the encoded body of an executed block; `failures` are those of its hooks."""
+    return canonical(BlockBody(batch.clients, batch.commands, results, failures, events))
+
+
+def block_hash(header: BlockHeader, body_digest: bytes) -> bytes:
+    """Return the hash of an executed block: it covers its header, and its commands, results and events."""
+    fields = header.height, header.time_ms, header.parent, header.origin
+    return sha256(b"bftkit/block\x00" + canonical((*fields, body_digest))).digest()
 
 
 def milliseconds_of(moment: datetime) -> int:
@@ -63,14 +99,20 @@ def milliseconds_of(moment: datetime) -> int:
     return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), _LAST_MS)
 
 
+class BlockUse:
+    """Records whether a query has asked for the block or its time, so that each block may change its answer."""
+
+    is_used: bool = False
+
+
 current_block: ContextVar[tuple[BlockHeader, Any] | None] = ContextVar("bftkit_block", default=None)
-"""The block that is executed or read, and the timers of the application if it is typed."""
+"""The block that is executed or read, with the timers of a typed application, or with a `BlockUse`."""
 
 
 @contextmanager
-def after_block(header: BlockHeader) -> Iterator[None]:
+def after_block(header: BlockHeader, use: BlockUse | None = None) -> Iterator[None]:
     """Let the queries that run inside see a block as the last one."""
-    token = current_block.set((header, None))
+    token = current_block.set((header, use))
     try:
         yield
     finally:
@@ -85,6 +127,8 @@ def block() -> BlockHeader:
     current = current_block.get()
     if current is None:
         raise RuntimeError("there is no block: only code that a node calls has one, so test it in Cluster.in_memory")
+    if type(current[1]) is BlockUse:
+        current[1].is_used = True
     return current[0]
 
 

@@ -18,7 +18,7 @@ from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
-from bftkit.execution.blocks import BlockHeader, LastBlock, after_block, block_hash
+from bftkit.execution.blocks import BlockHeader, BlockSummary, KeepBlock, LastBlock, after_block, block_body
 from bftkit.execution.external_state import DurableState
 from bftkit.execution.library_rows import LibraryRows, library_changes
 from bftkit.execution.ordered_queries import OrderedQueries
@@ -112,6 +112,7 @@ class Executor:
         skip: frozenset[tuple[int, int]] = frozenset(),
         report: ReportFailure = lambda failed: None,
         observer: Observer | None = None,
+        keep: KeepBlock = lambda summary, body: None,
     ) -> None:
         """`skip` and `report` are those of `CommandRunner`.
 
@@ -128,6 +129,7 @@ class Executor:
         """Executes the commands."""
         self._reads = OrderedQueries(self.runner)
         self._observer = observer
+        self._keep = keep
         self.domain: bytes = client_domain(first or genesis)
         """What the signatures of clients are bound to."""
         self._verify = verify
@@ -353,7 +355,10 @@ class Executor:
         batch = CommittedBatch(
             state.epoch, height, executed, tuple(clients), version, self._limits, header.time_ms, last.hash, origin
         )
-        self.last_block = LastBlock(header, block_hash(batch, results, self.runner.hook_failures))
+        body = block_body(batch, results, self.runner.hook_failures, self.runner.emitted.events)
+        summary = BlockSummary(header, sha256(body).digest(), len(body))
+        self.last_block = LastBlock(header, summary.hash)
+        self._keep(summary, body)
         if self._observer is not None:
             self._observer.executed(batch, results)
 

@@ -19,6 +19,7 @@ from bftkit.core.limits import excess
 from bftkit.errors import ApplicationError, Rejected
 from bftkit.execution.blocks import BlockHeader, current_block
 from bftkit.execution.context import CommandContext, executing, set_context
+from bftkit.execution.events import BlockEvents, current_events
 from bftkit.execution.hooks import BlockHooks, BytesHooks, Hook
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.sessions import RESULT_OVERHEAD_BYTES
@@ -111,6 +112,11 @@ class CommandRunner:
         """What those of them have raised that failed."""
         self._hook: int | None = None
         """Index of the hook that is being executed."""
+        self.emitted: BlockEvents = BlockEvents(self._running_index)
+        """The events of the last block."""
+
+    def _running_index(self) -> int:
+        return (self.running or (0, 0))[1]
 
     def next_due_ms(self) -> int | None:
         """Return when the state machine wants its next block, or None; raises only errors of the database."""
@@ -146,7 +152,9 @@ class CommandRunner:
         `runs` is read one by one, so a generator finds the results of a run in the list before it yields the next.
         """
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
-        token = current_block.set((header, self._hooks.timers))
+        if self.emitted.events:
+            self.emitted = BlockEvents(self._running_index)
+        token, events_token = current_block.set((header, self._hooks.timers)), current_events.set(self.emitted)
         try:
             at_fixed_depth(partial(self._run, header, version, limits, runs), results)
         except StateFailure as failure:
@@ -154,6 +162,7 @@ class CommandRunner:
         finally:
             self._progress = None
             current_block.reset(token)
+            current_events.reset(events_token)
 
     def _run(
         self, header: BlockHeader, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]
@@ -260,6 +269,7 @@ class CommandRunner:
                 f"the state machine has raised {shown(error)} at command {place}. If every member stops there, set "
                 f'skip = "{place}" in the section [node] of every member\'s file, and start them again'
             ) from error
+        self.emitted.undo(index)
         # No client hears of a hook's refusal, so the log must.
         if index < 0 or not isinstance(error, Rejected):
             self._report(FailedCall(height, index, error))

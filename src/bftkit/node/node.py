@@ -5,6 +5,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from bftkit.client.following.feed import Feed
+from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.clock import Clock
 from bftkit.embedding.background import BackgroundTask
@@ -14,6 +16,7 @@ from bftkit.errors import NotReady
 from bftkit.execution.machine_check import require_machine
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.from_files import node_parts
+from bftkit.node.history.own_feed import own_feed
 from bftkit.node.monitoring.event_stream import EventStream
 from bftkit.node.runtime import NodeRuntime
 from bftkit.node.setup import NodeSetup
@@ -23,7 +26,7 @@ from bftkit.typed.machine import Application, state_machine_of
 from bftkit.typed.row_proof import RowEvidence
 
 
-class Node(Openable, TypedCalls, RowProofs):
+class Node(Openable, TypedCalls, RowProofs, Subscriptions):
     """One member of a group; create it with `open`, and enter its context to run it.
 
     Any task may enter and leave the context. All calls belong into the event loop that has entered it; elsewhere they
@@ -124,6 +127,10 @@ class Node(Openable, TypedCalls, RowProofs):
         machine raises, `NotReady` if there is no answer within `timeout` seconds.
         """
         return await self.runtime.parts().local.query(request, timeout, stale_ok=stale_ok)
+
+    def _feed(self) -> Feed:
+        self.runtime.parts()
+        return own_feed([self.name], lambda name: self._runtime, self._runtime.parts)
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         return await self.runtime.parts().prover.own_proof(self._first_genesis, row, timeout)

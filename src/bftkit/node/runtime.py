@@ -43,6 +43,9 @@ from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.health.monitor import HealthMonitor
+from bftkit.node.history.block_server import BlockServer
+from bftkit.node.history.store import History
+from bftkit.node.history.watches import Watches
 from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.monitoring.certificate_events import watch_certificate
@@ -94,6 +97,8 @@ class NodeRuntime:
         self._reports = ReportEvents(parts.clock)
         self._tasks: TaskGroup | None = None
         self._state: StateKeeper | None = None
+        self._asked: dict[object, tuple[int, Reply]] = {}
+        """The requests of `ask` that have no response yet."""
         self._stopped, self._handed_over = anyio.Event(), anyio.Event()
         self._has_begun = False
         self._reason = "its program has stopped it"
@@ -114,6 +119,8 @@ class NodeRuntime:
             await self._guarded(self._run_on_disk, task_status)
         finally:
             self._stopped.set()
+            for number, reply in list(self._asked.values()):
+                reply(AdminResponse(number, refusal=Reason.unavailable("the node is not running")))
             self._events.stopped(str(self.failure or self._reason), self.failure)
             self.ended.set()
         if self.failure is not None:
@@ -126,7 +133,8 @@ class NodeRuntime:
         if first is not None and first.is_allowed() and not isinstance(self._application, DurableStateMachine):
             begin(self._application, self._parts.settings.genesis)
             self._has_begun = True
-        with closing(self._open_log()) as log:
+        parts = self._parts
+        with closing(self._open_log()) as log, closing(History(parts.storage, parts.history_bytes)) as self._history:
             try:
                 self._build(log)
                 try:
@@ -173,6 +181,7 @@ class NodeRuntime:
             first=parts.first,
             skip=parts.skip,
             report=failures.note,
+            keep=self._history.append,
         )
         if (typed := typed_machine_in(self._application)) is not None:
             typed.report_large_fields(failures.note_large_field)
@@ -262,6 +271,8 @@ class NodeRuntime:
             reads=self.reads,
             local=self.local,
             prover=self.prover,
+            blocks=BlockServer(self._history, self.apply_loop.executor, self._parts.block_readers),
+            watches=Watches(self.apply_loop),
             backups=BackupServer(self._parts, self.driver, disk.state, self.audit),
             workers=self.workers,
             changes=self.changes,
@@ -280,12 +291,18 @@ class NodeRuntime:
     async def _start(self, tasks: TaskGroup) -> None:
         """Start all tasks, then execute the log again; the node serves members and clients meanwhile."""
         parts, loop, changes, health = self._parts, self.apply_loop, self.changes, self._view.health
+        blocks, watches = self._view.blocks, self._view.watches
         for run in (
             self.audit.run,
             loop.save_states,
             loop.keep_up,
             self.prover.run,
             self.reads.run,
+            blocks.run,
+            blocks.keep_up,
+            blocks.waiting.run,
+            watches.run,
+            watches.waiting.run,
             changes.run,
             self.local.run,
             self.workers.run,
@@ -371,6 +388,8 @@ class NodeRuntime:
     def _refuse_work(self, reason: str) -> None:
         self.member.requests.closed = reason
         self.reads.close(reason)
+        self._view.blocks.waiting.refuse_all(Reason.unavailable(reason))
+        self._view.watches.waiting.refuse_all(Reason.unavailable(reason))
         self.changes.close()
 
     @property
@@ -427,6 +446,8 @@ class NodeRuntime:
     def _on_applied(self, result: ApplyResult) -> None:
         """Reply to clients and inform the replica after batches were executed."""
         self.audit.executed(result)
+        self._view.blocks.on_applied()
+        self._view.watches.on_applied()
         for height, body in result.invalid:
             if body.ref.epoch == self.settings.epoch:
                 self._on_report(reports.RejectedReport(f"its batch at height {height} is invalid", body.ref.origin))
@@ -470,6 +491,20 @@ class NodeRuntime:
     def read(self, number: int, query: AnyQuery, reply: Reply, asker: ClientConnection) -> None:
         """Begin a read; see `AdminHandler.read`."""
         self._admin.read(number, query, reply, asker)
+
+    def ask(self, request: AdminRequest, reply: Reply) -> bool:
+        """Begin a request of the node's own program, whose response comes later; return False if it does not run."""
+        if not self.is_running or self._tasks is None:
+            return False
+        key = object()
+
+        def respond(response: AdminResponse) -> None:
+            if self._asked.pop(key, None) is not None:
+                reply(response)
+
+        self._asked[key] = request.id, respond
+        self._start_task(self.take_admin, request, respond)
+        return True
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle an administrative request; see `AdminHandler.take`."""

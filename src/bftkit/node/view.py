@@ -16,6 +16,8 @@ from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.health.monitor import HealthMonitor
+from bftkit.node.history.block_server import BlockServer
+from bftkit.node.history.watches import Watches
 from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
@@ -34,6 +36,8 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     reads: LocalReads
     local: LocalClient
     prover: Prover
+    blocks: BlockServer
+    watches: Watches
     backups: BackupServer
     workers: LaneWorkers
     changes: Changes

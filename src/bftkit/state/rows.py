@@ -1,5 +1,6 @@
 """The present state of a typed application: its rows by key and in the order of their keys, and its roots."""
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from threading import RLock
 
@@ -37,6 +38,10 @@ class Rows:
         """Rises whenever `keys` may return something else than before."""
         self.generation: int = 0
         """Rises whenever another state takes the place of the present one."""
+        self.read: set[bytes | None] | None = None
+        """While it is set, it gets the key of each row that is read, and None for a scan."""
+        self.written: deque[tuple[bytes, ...]] | None = None
+        """While it is set, it gets the keys of each change; another thread may take them out."""
         self.clear()
 
     def fail(self, error: BftkitError) -> BftkitError:
@@ -74,6 +79,8 @@ class Rows:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a row of the application, or None."""
+        if (read := self.read) is not None:
+            read.add(key)
         if key in self.changed:
             return self.changed[key]
         return tree.read(self.nodes, self.trees.application, key)
@@ -81,6 +88,8 @@ class Rows:
     def put(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Change rows of the application. The caller passes new and deleted keys to `index` as well."""
         self.changed.update(rows)
+        if (written := self.written) is not None:
+            written.append(tuple(rows))
         self.changed_bytes += sum(map(len, filter(None, rows.values())))
 
     def index(self, key: bytes, is_present: bool) -> None:
@@ -90,6 +99,8 @@ class Rows:
 
     def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
         """Return keys of the application in order, as `Database.keys` does; the caller checks that they have rows."""
+        if (read := self.read) is not None:
+            read.add(None)
         self.write_keys()
         keys = self.nodes.database.keys(start, stop, limit, reverse)
         in_order = sorted(dict.fromkeys(keys), reverse=reverse)

@@ -139,7 +139,7 @@ class ObjectState:
 
     def _from_database(self, function: Callable[..., R], *arguments: Any) -> R:
         # A replica with a warm cache nests fewer calls. A recursion must end at the same place on all of them.
-        _nest(DATABASE_CALLS)
+        nest(DATABASE_CALLS)
         try:
             return function(*arguments)
         except BftkitError as error:
@@ -219,7 +219,7 @@ def large_field_warning(field: str, size: int) -> str:
     )
 
 
-def _nest(calls: int) -> None:
+def nest(calls: int) -> None:
     """Raise RecursionError unless so many calls may be nested."""
     if calls:
-        _nest(calls - 1)
+        nest(calls - 1)

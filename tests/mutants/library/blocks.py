@@ -19,14 +19,14 @@ MUTANTS = (
         "blocks: the hash leaves out the parent",
         "The hash of the last block stands for all earlier ones (decision 0074).",
         "bftkit.execution.blocks:block_hash",
-        rewriting("batch.parent, ", ""),
+        rewriting("header.parent, ", ""),
         _COVERS,
     ),
     Mutant(
         "blocks: the hash leaves out the results",
         "The hash of a block covers what its commands have returned (decision 0074).",
-        "bftkit.execution.blocks:block_hash",
-        rewriting("batch.commands, results, ", "batch.commands, "),
+        "bftkit.execution.blocks:block_body",
+        rewriting("batch.commands, results, ", "batch.commands, (), "),
         _COVERS,
     ),
     Mutant(

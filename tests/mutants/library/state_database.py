@@ -239,8 +239,8 @@ MUTANTS = (
     Mutant(
         "state database: results are not compared",
         "A changed program that gives other results for the log does not start (decision 0066).",
-        "bftkit.execution.blocks:block_hash",
-        lambda original: lambda batch, results, failures: original(batch, [], failures),
+        "bftkit.execution.blocks:block_body",
+        lambda original: lambda batch, results, *others: original(batch, [], *others),
         (
             _in_cluster(
                 test_program_file.test_a_body_with_other_results_stops_the_start,

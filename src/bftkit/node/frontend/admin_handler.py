@@ -16,6 +16,7 @@ from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, RemoteReader
 from bftkit.node.health.monitor import CHECK_S
+from bftkit.node.history.waiting import Waiter
 from bftkit.node.monitoring.metrics import NodeMetrics, counters_of
 from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
@@ -43,13 +44,37 @@ class AdminHandler:
     async def take(self, ask: admin_messages.AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle a request; `asker` is None if it comes from the program that the node runs in.
 
-        The reply to a read comes after this has returned.
+        The reply to a read or a subscription may come after this has returned.
         """
         operation = ask.operation
         if isinstance(operation, admin_messages.AnyQuery):
             self.read(ask.id, operation, reply, asker)
+        elif isinstance(operation, admin_messages.Subscription):
+            try:
+                await self._subscribe(operation, Waiter(ask.id, reply, b"" if asker is None else asker.holder), asker)
+            except NotReady as error:
+                reply(admin_messages.AdminResponse(ask.id, refusal=Reason.unavailable(str(error))))
+            except Rejected as error:
+                reply(admin_messages.AdminResponse(ask.id, refusal=Reason.invalid(str(error))))
         elif not isinstance(operation, admin_messages.Listen):
             reply(await self._answer_now(ask.id, operation, asker))
+
+    async def _subscribe(
+        self, operation: admin_messages.Subscription, waiter: Waiter, asker: ClientConnection | None
+    ) -> None:
+        node = self._node
+        if node.member.requests.closed:
+            raise NotReady(node.member.requests.closed)
+        if isinstance(operation, admin_messages.GetBlocks):
+            node.blocks.require_right(asker)
+            await node.blocks.list_after(operation.after, waiter)
+        elif node.apply_loop.is_replaying:
+            raise NotReady(REPLAYING)
+        elif len(operation.query) > node.replica.settings.limits.max_command_bytes:
+            raise NotReady("the query is longer than the limits of its epoch allow")
+        else:
+            waiter.weight += len(operation.query) // 1024
+            node.watches.add(operation, waiter)
 
     def read(
         self, number: int, operation: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None
@@ -116,6 +141,9 @@ class AdminHandler:
                 return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
+            case admin_messages.GetBodies():
+                node.blocks.require_right(asker)
+                return await node.blocks.bodies(operation)
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
 

@@ -1,0 +1,93 @@
+"""`bftkit blocks`: print the blocks of a cluster."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import anyio
+import rich_click as click
+
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.options import Integer, emit, json_option, print_progress, timeout_option
+from bftkit.cli.signals import ends_on_signals
+from bftkit.errors import HistoryTrimmed, NotReady
+
+if TYPE_CHECKING:
+    from bftkit.client.client import Client
+    from bftkit.client.following.subscriptions import Block
+
+HASH_DIGITS = 12
+"""How many digits of a hash a line shows."""
+
+
+@click.command()
+@click.option("--after", type=Integer(0), show_default="from the oldest block", help="Begin after this height.")
+@click.option("--follow", is_flag=True, help="Wait for further blocks, until Ctrl-C.")
+@cluster_option
+@timeout_option
+@json_option
+def blocks(*, after: int | None, follow: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
+    """Print the verified blocks, up to the last one with a command."""
+    if as_json and follow:
+        raise click.UsageError("--json prints one document at the end, and --follow has no end")
+    documents: list[dict[str, Any]] = []
+
+    async def read() -> None:
+        async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
+            last = None if follow else await client.admin.changed_height(timeout=timeout)
+            await _read(client, after, last, timeout, keep if as_json else lambda block: click.echo(_line(block)))
+
+    def keep(block: "Block") -> None:
+        documents.append(_document(block))
+
+    with ends_on_signals():
+        try:
+            anyio.run(read)
+        except KeyboardInterrupt:
+            print_progress("stopped")
+    if as_json:
+        emit({"blocks": documents}, "", as_json=True)
+
+
+async def _read(
+    client: "Client", after: int | None, last: int | None, timeout: float, show: Callable[["Block"], None]
+) -> None:
+    height = after or 0
+    stream = client.blocks(after=height)
+    while last is None or height < last:
+        try:
+            with anyio.fail_after(None if last is None else timeout):
+                block = await anext(stream)
+        except TimeoutError:
+            raise NotReady(f"too few members have sent the block at height {height + 1} in time") from None
+        except HistoryTrimmed as error:
+            if after is not None:
+                raise
+            height = error.oldest - 1
+            stream = client.blocks(after=height)
+        else:
+            show(block)
+            after = height = block.height
+
+
+def _line(block: "Block") -> str:
+    time, digits = block.time.isoformat(timespec="milliseconds"), block.hash.hex()[:HASH_DIGITS]
+    return (
+        f"{block.height}  {time}  {digits}  {block.origin}  commands {len(block.commands)}  events {len(block.events)}"
+    )
+
+
+def _document(block: "Block") -> dict[str, Any]:
+    commands = [
+        {"caller": caller.hex(), "command_hex": command.hex()}
+        | ({"result_hex": result.hex()} if isinstance(result, bytes) else {"raised": result.exception})
+        for caller, command, result in zip(block.callers, block.commands, block.results, strict=True)
+    ]
+    return {
+        "height": block.height,
+        "time": block.time.isoformat(),
+        "hash": block.hash.hex(),
+        "parent": block.parent.hex(),
+        "origin": block.origin,
+        "commands": commands,
+        "events": [{"command": each.command, "kind": each.kind, "data_hex": each.data.hex()} for each in block.events],
+    }

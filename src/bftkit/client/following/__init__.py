@@ -1,0 +1,1 @@
+"""Subscriptions of clients and nodes: blocks, events and the answers to queries."""

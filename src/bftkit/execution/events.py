@@ -1,0 +1,66 @@
+"""The events of the block that is executed. They are part of its hash, and no part of the state."""
+
+from collections.abc import Callable
+from contextvars import ContextVar
+
+import msgspec
+
+from bftkit.errors import Rejected
+
+CALL_EVENT_BYTES = 1024 * 1024
+"""Most bytes of events that one command or hook may emit."""
+BLOCK_EVENT_BYTES = 16 * 1024 * 1024
+"""Most bytes of events in one block."""
+EVENT_OVERHEAD_BYTES = 32
+"""What each event counts beside its kind and its data."""
+
+
+class BlockEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """What a command or hook has passed to `emit`."""
+
+    command: int
+    """Index of the command in its block; hooks and scheduled commands count from -1 downwards."""
+    kind: str
+    """Name of the event's class; empty for bytes."""
+    data: bytes
+    """The event in msgpack, or the bytes themselves."""
+
+
+class BlockEvents:
+    """Collects the events of one block."""
+
+    def __init__(self, running: Callable[[], int]) -> None:
+        """`running` returns the index of the call that is being executed."""
+        self._running = running
+        self.events: list[BlockEvent] = []
+        self._bytes = 0
+        self._call, self._bytes_before_call = 0, 0
+
+    def add(self, kind: str, data: bytes) -> None:
+        """Append an event of the running call; raise Rejected beyond a limit."""
+        event = BlockEvent(self._running(), kind, data)
+        if event.command != self._call:
+            self._call, self._bytes_before_call = event.command, self._bytes
+        total = self._bytes + _size_of(event)
+        if total - self._bytes_before_call > CALL_EVENT_BYTES:
+            raise Rejected(f"the events of one call may have {CALL_EVENT_BYTES:,} bytes")
+        if total > BLOCK_EVENT_BYTES:
+            raise Rejected(f"the events of one block may have {BLOCK_EVENT_BYTES:,} bytes: submit the command again")
+        self.events.append(event)
+        self._bytes = total
+
+    def undo(self, index: int) -> None:
+        """Remove the events of the last call, which has raised."""
+        events = self.events
+        # `apply_batch` may raise behind its last result, which then counts for the command before.
+        while events and (events[-1].command == index or events[-1].command > index >= 0):
+            self._bytes -= _size_of(events.pop())
+        self._bytes_before_call = self._bytes
+
+
+def _size_of(event: BlockEvent) -> int:
+    return len(event.kind) + len(event.data) + EVENT_OVERHEAD_BYTES
+
+
+current_events: ContextVar[BlockEvents | None] = ContextVar("bftkit_events", default=None)
+"""Where `emit` puts events; None unless a block is executed."""

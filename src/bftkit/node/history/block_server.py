@@ -1,0 +1,104 @@
+"""Serve the history of a node. A reader has one request at a time, so a slow one costs nothing while it is away."""
+
+from collections.abc import Collection
+
+import anyio
+import anyio.to_thread
+
+from bftkit.client.admin_messages import BLOCK_LISTS, BODIES_BYTES, MAX_SUMMARIES, AdminResponse, BlockList, GetBodies
+from bftkit.errors import NotReady, Rejected, StorageError
+from bftkit.execution.executor import Executor
+from bftkit.execution.requests import Reason
+from bftkit.node.frontend.client_listener import ClientConnection
+from bftkit.node.history.store import History, StoredBlock
+from bftkit.node.history.waiting import Waiter, Waiting
+
+EVERY_CLIENT = "*"
+UPKEEP_S = 1.0
+"""Pause between two syncs of the history."""
+
+
+class BlockServer:
+    """Answers `GetBlocks` and `GetBodies`."""
+
+    def __init__(self, history: History, executor: Executor, readers: Collection[str]) -> None:
+        """`readers` are the names of the clients that may read blocks."""
+        self._history = history
+        self._executor = executor
+        self._readers = readers
+        self._after: dict[Waiter, int] = {}
+        self.waiting: Waiting = Waiting(self._forget)
+        self._wake = anyio.Event()
+        self._reading = anyio.CapacityLimiter(1)
+        """Readers of old blocks take one thread together, and none that the log or the application needs."""
+
+    def _forget(self, waiter: Waiter) -> None:
+        del self._after[waiter]
+
+    def require_right(self, asker: ClientConnection | None) -> None:
+        """Raise Rejected unless a client may read blocks; operators and the node's own program may."""
+        if asker is None or asker.role == "admin" or asker.name in self._readers or EVERY_CLIENT in self._readers:
+            return
+        raise Rejected(f"{asker.name} may not read blocks: add this name to `readers` in [history] of the members")
+
+    async def list_after(self, after: int, waiter: Waiter) -> None:
+        """Respond with the summaries of the blocks after a height: now, or once there is one. Raises NotReady."""
+        if after < self._executor.height:
+            waiter.reply(AdminResponse(waiter.number, await self._list(after)))
+        elif self.waiting.add(waiter):
+            self._after[waiter] = after
+
+    async def _list(self, after: int) -> bytes:
+        height = self._executor.height
+        blocks = [summary for summary, _ in await self._read(after + 1) if summary.header.height <= height]
+        oldest = blocks[0].header.height if blocks else height + 1
+        return BLOCK_LISTS.encode(BlockList(oldest, tuple(blocks) if oldest == after + 1 else ()))
+
+    async def bodies(self, request: GetBodies) -> bytes:
+        """Return a part of the bodies of successive blocks; raises NotReady if it does not have them."""
+        parts, offset, missing, height = list[bytes](), request.offset, min(request.length, BODIES_BYTES), request.first
+        while missing:
+            blocks = await self._read(height)
+            if not blocks or blocks[0][0].header.height != height or height - request.first >= MAX_SUMMARIES:
+                raise NotReady(f"it does not have the block at height {height}")
+            for _, body in blocks:
+                parts.append(body[offset : offset + missing])
+                offset, missing = max(0, offset - len(body)), missing - len(parts[-1])
+            height += len(blocks)
+        return b"".join(parts)
+
+    async def _read(self, height: int) -> list[StoredBlock]:
+        if self._executor.is_unverified:
+            raise NotReady("it installs a snapshot")
+        history = self._history
+        try:
+            return history.in_memory(height, MAX_SUMMARIES) or await anyio.to_thread.run_sync(
+                history.read, height, MAX_SUMMARIES, limiter=self._reading
+            )
+        except StorageError as error:
+            raise NotReady(f"its history cannot be read: {error}") from error
+
+    def on_applied(self) -> None:
+        """Handle that the height may have risen."""
+        if self._after:
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Respond to the readers that wait, until cancelled."""
+        while True:
+            await self._wake.wait()
+            self._wake, lists = anyio.Event(), dict[int, bytes]()
+            for waiter, after in [each for each in self._after.items() if each[1] < self._executor.height]:
+                try:
+                    lists[after] = lists.get(after) or await self._list(after)
+                    self.waiting.answer(waiter, lists[after])
+                except NotReady as error:
+                    self.waiting.answer(waiter, refusal=Reason.unavailable(str(error)))
+
+    async def keep_up(self) -> None:
+        """Sync and trim the files of the history beside the execution, until cancelled."""
+        limiter = anyio.CapacityLimiter(1)
+        while self._history.has_files:
+            await anyio.sleep(UPKEEP_S)
+            if self._history.has_upkeep:
+                await anyio.to_thread.run_sync(self._history.upkeep, limiter=limiter)

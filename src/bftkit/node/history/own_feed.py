@@ -1,0 +1,23 @@
+"""Subscriptions to nodes in the same process. A program trusts the nodes that it runs, so one of them suffices."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from bftkit.client.admin_messages import AdminRequest
+from bftkit.client.admin_queries import AdminQueries
+from bftkit.client.following.feed import Feed
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.node.runtime import NodeRuntime
+
+
+def own_feed(
+    names: Sequence[str], find: Callable[[str], NodeRuntime | None], require_open: Callable[[], object]
+) -> Feed:
+    """Return a feed from the nodes with these names; `find` returns None for one that is not there."""
+    queries = AdminQueries(Quorum.of(FaultModel.CRASH, len(names)), names)
+
+    def send(index: int, request: AdminRequest) -> bool:
+        runtime = find(names[index])
+        return runtime is not None and runtime.ask(request, partial(queries.on_answer, index))
+
+    return Feed(queries, send, require_open)

@@ -1,0 +1,226 @@
+"""The blocks that a node has executed: the newest in memory, and as many as it is told to keep in files.
+
+A *segment* is a run of successive blocks; its file is named by the first height. A block is written before the state
+after it is committed, and synced later. Whenever the node does not continue its last segment (after a restart, a
+fetched snapshot, a failed write), it begins another one. So no file is ever repaired: a segment ends at its first
+damaged record or where the next one begins, and readers are told of each gap (decision 0075).
+"""
+
+import logging
+import re
+import struct
+import zlib
+from bisect import bisect_left, bisect_right
+from collections import deque
+from contextlib import closing
+from threading import Lock
+from typing import NamedTuple
+
+import msgspec
+
+from bftkit.core.ids import canonical
+from bftkit.errors import StorageError
+from bftkit.execution.blocks import BlockSummary
+from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
+from bftkit.storage.interface import AppendFile, Storage
+
+DIRECTORY = "history"
+MAGIC, VERSION = b"bfthist\0", 1
+
+SEGMENT_BYTES = 4 * 1024 * 1024
+"""Size from which on a segment takes no further block."""
+BLOCK_OVERHEAD_BYTES = 512
+"""What a block takes in memory beside its body."""
+SEGMENTS_IN_MEMORY = 2
+"""The newest segments stay in memory, and so many that were read from their files."""
+
+_RECORD = struct.Struct(">IIQ")
+"""CRC-32 of summary and body, and the lengths of the two."""
+_NAME = re.compile(r"(\d{20})\.blocks")
+_decode_summary = msgspec.msgpack.Decoder(BlockSummary).decode
+_log = logging.getLogger("bftkit")
+
+StoredBlock = tuple[BlockSummary, bytes]
+"""A block with its encoded body."""
+
+
+class _Segment(NamedTuple):
+    first: int
+    blocks: list[StoredBlock]
+
+    def starting_at(self, height: int, most: int) -> list[StoredBlock]:
+        """Return blocks from a height on; none unless it has that height."""
+        return self.blocks[height - self.first : height - self.first + most] if height >= self.first else []
+
+
+class History:
+    """The blocks of one node. One thread appends, one does the upkeep, and any may read."""
+
+    def __init__(self, storage: Storage, max_bytes: int | None, segment_bytes: int = SEGMENT_BYTES) -> None:
+        """Keep about `max_bytes` in files: none with 0, all with None. Raises StorageError."""
+        self._storage = storage
+        self._max_bytes = max_bytes
+        self._segment_bytes = segment_bytes
+        self._lock = Lock()
+        """Guards the lists; nothing holds it while it uses the disk."""
+        self._newest: list[_Segment] = []
+        self._loaded: deque[_Segment] = deque(maxlen=SEGMENTS_IN_MEMORY)
+        self._next, self._room = 0, 0
+        """The height that continues the last segment, and the bytes that this still takes."""
+        self._file: AppendFile | None = None
+        self._unsynced: set[int] = set()
+        self._sizes: dict[int, int] = {}
+        """The length of each file, by its first height."""
+        # With 0, files of an earlier setting are neither read nor removed: a mistake must not cost an archive.
+        if max_bytes != 0:
+            storage.make_directory(DIRECTORY)
+            storage.sync_directory("")
+            firsts = (int(found[1]) for found in map(_NAME.fullmatch, storage.list(DIRECTORY)) if found)
+            self._sizes = {first: storage.size(_path(first)) for first in firsts}
+        self._firsts = sorted(self._sizes)
+
+    @property
+    def has_files(self) -> bool:
+        """Return whether blocks are written to files."""
+        return self._max_bytes != 0
+
+    def append(self, summary: BlockSummary, body: bytes) -> None:
+        """Keep a block that was just executed, in place of any from its height on. An error of the disk is logged."""
+        height = summary.header.height
+        if height != self._next or self._room <= 0:
+            self._begin(height)
+        self._newest[-1].blocks.append((summary, body))
+        self._next, self._room = height + 1, self._room - len(body) - BLOCK_OVERHEAD_BYTES
+        if self._file is not None:
+            head = canonical(summary)
+            self._write(
+                self._file, [_RECORD.pack(zlib.crc32(body, zlib.crc32(head)), len(head), len(body)), head, body]
+            )
+
+    def _begin(self, height: int) -> None:
+        self.close()
+        self._room = self._segment_bytes
+        with self._lock:
+            earlier = [segment for segment in self._newest if segment.first + len(segment.blocks) <= height]
+            self._newest = [*earlier, _Segment(height, [])][-SEGMENTS_IN_MEMORY:]
+            self._loaded.clear()
+            replaced = self._firsts[bisect_left(self._firsts, height) :]
+        if not self.has_files:
+            return
+        try:
+            for first in reversed(replaced):
+                self._remove(first)
+            self._file = self._storage.open_append(_path(height))
+            self._file.truncate(0)
+        except StorageError as error:
+            self._give_up(error)
+            return
+        with self._lock:
+            self._firsts.append(height)
+            self._sizes[height] = 0
+        self._write(self._file, [encode_preamble(MAGIC, VERSION)])
+
+    def _write(self, file: AppendFile, buffers: list[bytes]) -> None:
+        try:
+            file.write(buffers)
+        except StorageError as error:
+            self._give_up(error)
+            return
+        first = self._newest[-1].first
+        with self._lock:
+            self._sizes[first] += sum(map(len, buffers))
+            self._unsynced.add(first)
+
+    def _give_up(self, error: StorageError) -> None:
+        """Leave the rest of the segment out of the files: the group needs this member more than its history."""
+        _log.error("the history on the disk will have a gap after height %d: %s", self._next - 1, error)
+        self.close()
+
+    def _remove(self, first: int) -> None:
+        with self._lock:
+            if self._sizes.pop(first, None) is None:
+                return
+            self._firsts.remove(first)
+            self._unsynced.discard(first)
+        self._storage.remove(_path(first))
+
+    @property
+    def has_upkeep(self) -> bool:
+        """Return whether something was written since the last `upkeep`."""
+        return bool(self._unsynced)
+
+    def upkeep(self) -> None:
+        """Sync what was written, and remove the oldest files beyond the limit. An error of the disk is logged."""
+        with self._lock:
+            unsynced, self._unsynced = sorted(self._unsynced), set()
+            excess = 0 if self._max_bytes is None else sum(self._sizes.values()) - self._max_bytes
+            oldest = [(first, self._sizes[first]) for first in self._firsts[:-1]] if excess > 0 else []
+        try:
+            for first in unsynced:
+                with closing(self._storage.open_append(_path(first))) as file:
+                    file.sync()
+            for first, size in oldest:
+                if (excess := excess - size) < 0:
+                    break
+                self._remove(first)
+            self._storage.sync_directory(DIRECTORY)
+        except StorageError as error:
+            _log.error("the history may not survive a loss of power: %s", error)
+
+    def in_memory(self, height: int, most: int) -> list[StoredBlock]:
+        """Return some successive blocks from a height on, if that needs no file."""
+        with self._lock:
+            segments = [*self._newest, *self._loaded]
+        return next(filter(None, (segment.starting_at(height, most) for segment in segments)), [])
+
+    def read(self, height: int, most: int) -> list[StoredBlock]:
+        """Return some successive blocks from a height on, or else from the next height that is kept; or none.
+
+        Raises StorageError if a file cannot be read.
+        """
+        if blocks := self.in_memory(height, most):
+            return blocks
+        with self._lock:
+            newest = {segment.first: segment for segment in self._newest}
+            firsts = sorted({*self._firsts, *newest})
+        for place in range(max(0, bisect_right(firsts, height) - 1), len(firsts)):
+            first, end = firsts[place], firsts[place + 1] if place + 1 < len(firsts) else None
+            segment = newest[first] if first in newest else self._load(first, end)
+            if blocks := segment.starting_at(max(height, first), most):
+                return blocks
+        return []
+
+    def _load(self, first: int, end: int | None) -> _Segment:
+        """Read a file up to the first height of the next one, or up to its first damaged record."""
+        path, segment = _path(first), _Segment(first, [])
+        data = self._storage.read(path, 0, self._storage.size(path))
+        offset = PREAMBLE_BYTES if check_preamble(data, MAGIC, VERSION, path) else len(data)
+        while offset + _RECORD.size < len(data) and first + len(segment.blocks) != end:
+            checksum, head_bytes, body_bytes = _RECORD.unpack_from(data, offset)
+            start = offset + _RECORD.size
+            offset = start + head_bytes + body_bytes
+            head, body = data[start : start + head_bytes], data[start + head_bytes : offset]
+            if zlib.crc32(body, zlib.crc32(head)) != checksum:
+                break
+            try:
+                summary = _decode_summary(head)
+            except msgspec.DecodeError:  # zeros have a valid checksum
+                break
+            if summary.header.height != first + len(segment.blocks):
+                break
+            segment.blocks.append((summary, body))
+        # The last file may end with blocks of an earlier run, which this one is about to execute again.
+        if end is not None:
+            with self._lock:
+                self._loaded.append(segment)
+        return segment
+
+    def close(self) -> None:
+        """Release the file that is being written."""
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+
+def _path(first: int) -> str:
+    return f"{DIRECTORY}/{first:020}.blocks"

@@ -1,0 +1,140 @@
+"""Tell clients when the answer to a query has changed. They then read it as usual, so nothing here needs trust.
+
+A query runs again only after something that it has read has changed: a row, the set of keys, or the block.
+"""
+
+from collections import deque
+from hashlib import sha256
+from itertools import islice
+from time import perf_counter
+
+import anyio
+
+from bftkit.client.admin_messages import AwaitChange
+from bftkit.execution.blocks import BlockUse, after_block
+from bftkit.execution.executor import Executor
+from bftkit.node.apply_loop import ApplyLoop
+from bftkit.node.history.waiting import Waiter, Waiting
+
+MAX_ROWS = 64
+"""A query that reads more rows runs again after every block."""
+ROUND_S = 0.005
+"""Shortest pause between two rounds, and the time after which a round begins no further query."""
+PAUSE_FACTOR = 9
+"""Pause after a round, in multiples of its duration: watches take a tenth of the application's thread at most."""
+AT_ONCE = 256
+"""Most queries in one round."""
+
+Source = bytes | str
+"""What an answer depends on: the key of a row, or one of the following."""
+_BLOCK, _KEYS, _STATE = "the block", "the set of keys", "the state as a whole"
+
+
+class Watches:
+    """Answers `AwaitChange`."""
+
+    def __init__(self, application: ApplyLoop) -> None:
+        self._application = application
+        self._executor = application.executor
+        self.waiting: Waiting = Waiting(self._forget)
+        self._requests: dict[Waiter, AwaitChange] = {}
+        self._due: dict[Waiter, None] = {}
+        self._sources: dict[Waiter, list[Source]] = {}
+        self._readers: dict[Source, dict[Waiter, None]] = {}
+        self._versions: dict[Source, int] = {}
+        self._wake = anyio.Event()
+        self.queries: int = 0
+        """Queries that have run since the start."""
+
+    def add(self, request: AwaitChange, waiter: Waiter) -> None:
+        """Respond to a request once its query has another answer."""
+        if self.waiting.add(waiter):
+            self._requests[waiter], self._due[waiter] = request, None
+            self._wake.set()
+
+    def _forget(self, waiter: Waiter) -> None:
+        del self._requests[waiter]
+        self._due.pop(waiter, None)
+        self._unlink(waiter)
+
+    def _unlink(self, waiter: Waiter) -> None:
+        for source in self._sources.pop(waiter, ()):
+            del self._readers[source][waiter]
+            if not self._readers[source]:
+                del self._readers[source]
+
+    def on_applied(self) -> None:
+        """Handle that the state may have changed."""
+        rows = self._executor.rows
+        if self._requests or (rows is not None and rows.written is not None):
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Run the queries whose sources have changed, until cancelled."""
+        while True:
+            if not self._due:
+                await self._wake.wait()
+            self._wake, took_s = anyio.Event(), 0.0
+            # Before the queries: what changes while they run is then found in the next round.
+            for source in self._take_changes():
+                self._due |= self._readers.get(source, {})
+            if waiters := list(islice(self._due, AT_ONCE)):
+                requests = [self._requests[waiter] for waiter in waiters]
+                outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
+                self.queries += len(outcomes)
+                for waiter, sources in zip(waiters, outcomes, strict=False):
+                    self._settle(waiter, sources)
+            await anyio.sleep(max(ROUND_S, PAUSE_FACTOR * took_s))
+
+    def _take_changes(self) -> list[Source]:
+        rows, versions = self._executor.rows, dict[Source, int]({_BLOCK: self._executor.height})
+        changed: list[Source] = []
+        if rows is not None:
+            versions |= {_KEYS: rows.key_changes, _STATE: rows.generation}
+            if not self._requests:
+                rows.written = None
+            elif rows.written is None:
+                rows.written = deque()
+            else:
+                changed = [key for _ in range(len(rows.written)) for key in rows.written.popleft()]
+        changed += [source for source, version in versions.items() if self._versions.get(source) != version]
+        self._versions = versions
+        return changed
+
+    def _settle(self, waiter: Waiter, sources: list[Source] | None) -> None:
+        if sources is None:
+            self.waiting.answer(waiter)
+        elif waiter in self._requests:
+            del self._due[waiter]
+            self._unlink(waiter)
+            self._sources[waiter] = sources
+            for source in sources:
+                self._readers.setdefault(source, {})[waiter] = None
+
+
+def _run_queries(executor: Executor, requests: list[AwaitChange]) -> tuple[list[list[Source] | None], float]:
+    """Return the outcomes of the first requests as `_sources_of` does, and the seconds that this has taken."""
+    began, outcomes = perf_counter(), []
+    for request in requests:
+        outcomes.append(_sources_of(executor, request))
+        if perf_counter() - began >= ROUND_S:
+            break
+    return outcomes, perf_counter() - began
+
+
+def _sources_of(executor: Executor, request: AwaitChange) -> list[Source] | None:
+    """Run a query; return what it has read, or None if it has another answer than the client."""
+    rows, use, read = executor.rows, BlockUse(), set[bytes | None]()
+    if rows is not None:
+        rows.read = read
+    try:
+        with after_block(executor.last_block.header, use):
+            answer = executor.runner.query(request.query, executor.height)
+    finally:
+        if rows is not None:
+            rows.read = None
+    if not isinstance(answer, bytes) or sha256(answer).digest() != request.digest:
+        return None
+    if rows is None or use.is_used or len(read) > MAX_ROWS:
+        return [_BLOCK]
+    return [_STATE, *(_KEYS if key is None else key for key in list(read))]
