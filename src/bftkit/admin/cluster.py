@@ -284,6 +284,10 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         """Query the first running node, as `Node.query`."""
         return await self._first_node().query(request, timeout=timeout)
 
+    async def newest_height(self, *, timeout: float = 5.0) -> int:
+        """Return the height of the first running node, as `Node.newest_height`."""
+        return await self._first_node().newest_height(timeout=timeout)
+
     def _feed(self) -> Feed:
         self._require_running()
         return own_feed(

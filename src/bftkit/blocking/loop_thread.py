@@ -84,6 +84,14 @@ class LoopThread(Generic[T]):
         """Return a proof of the row of a key, or of its absence; see `bftkit.Client.prove`, also for the errors."""
         return self._call(lambda: self._opened.prove(table, key, timeout=timeout))
 
+    def newest_height(self, *, timeout: float = 5.0) -> int:
+        """Return a height that covers every command acknowledged before; see `bftkit.Client.newest_height`."""
+        return self._call(lambda: self._opened.newest_height(timeout=timeout))
+
+    def block_at(self, height: int, *, timeout: float = 5.0) -> "Block":
+        """Return one block; see `bftkit.Client.block_at`, also for the errors."""
+        return self._call(lambda: self._opened.block_at(height, timeout=timeout))
+
     def blocks(self, *, after: int = 0) -> "Iterator[Block]":
         """Yield every block after a height, and wait for further ones; see `bftkit.Client.blocks`."""
         return self._iterate(self._opened.blocks(after=after))

@@ -159,6 +159,13 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         self._runtime.require_open()
         return await self._runtime.read(request, timeout, stale_ok)
 
+    async def newest_height(self, *, timeout: float = 5.0) -> int:
+        """Return a height that covers every command acknowledged before; NotReady after `timeout` seconds.
+
+        This orders a read, which makes no block. To learn of each further height, follow `blocks` from there.
+        """
+        return await self.admin.barrier(timeout=timeout)
+
     def _feed(self) -> Feed:
         self._runtime.require_open()
         return self._runtime.feed

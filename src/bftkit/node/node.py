@@ -13,6 +13,7 @@ from bftkit.embedding.background import BackgroundTask
 from bftkit.embedding.home import Home
 from bftkit.embedding.lifetime import Openable
 from bftkit.errors import NotReady
+from bftkit.execution.executor import READY_QUERY
 from bftkit.execution.machine_check import require_machine
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.from_files import node_parts
@@ -127,6 +128,11 @@ class Node(Openable, TypedCalls, RowProofs, Subscriptions):
         machine raises, `NotReady` if there is no answer within `timeout` seconds.
         """
         return await self.runtime.parts().local.query(request, timeout, stale_ok=stale_ok)
+
+    async def newest_height(self, *, timeout: float = 5.0) -> int:
+        """Return a height that covers every command acknowledged before; NotReady after `timeout` seconds."""
+        await self.query(READY_QUERY, timeout=timeout)
+        return self.runtime.apply_loop.executor.height
 
     def _feed(self) -> Feed:
         self.runtime.parts()

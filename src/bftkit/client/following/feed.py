@@ -13,6 +13,7 @@ import anyio
 from bftkit.client.admin_messages import (
     BLOCK_LISTS,
     BODIES_BYTES,
+    MAX_SUMMARIES,
     AdminResponse,
     AwaitChange,
     BlockList,
@@ -41,12 +42,12 @@ class Feed:
         self._failures: dict[int, int] = {}
         """How often each member has not sent the bodies that it has listed."""
 
-    async def blocks_after(self, after: int) -> list[tuple[BlockSummary, bytes]]:
+    async def blocks_after(self, after: int, most: int = MAX_SUMMARIES) -> list[tuple[BlockSummary, bytes]]:
         """Wait for the next blocks, and return at least one, with their bodies; raises as `Subscriptions.blocks`."""
         timeout = BODIES_S
         while True:
             summaries, members = await self._agreed_after(after)
-            ends = accumulate(summary.body_bytes for summary in summaries)
+            ends = accumulate(summary.body_bytes for summary in summaries[:most])
             summaries = summaries[: max(1, sum(end <= BODIES_BYTES for end in ends))]
             for member in sorted(members, key=lambda member: self._failures.get(member, 0)):
                 if bodies := await self._bodies(member, summaries, timeout):

@@ -64,8 +64,8 @@ class Block(msgspec.Struct, frozen=True):
 class Subscriptions(ABC):
     """The methods `blocks`, `emitted` and `watch`, for nodes and clients.
 
-    Each waits without a limit, also while the cluster is unreachable; leave the loop or cancel it to end it. Each raises
-    NotReady once its client or node is closed.
+    Each waits without a limit, also while the cluster is unreachable; leave the loop or cancel it to end it. Each
+    raises NotReady once its client or node is closed.
     """
 
     @abstractmethod
@@ -75,6 +75,20 @@ class Subscriptions(ABC):
     @abstractmethod
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
         """Return the answer of the state machine."""
+
+    @abstractmethod
+    async def newest_height(self, *, timeout: float = 5.0) -> int:
+        """Return a height that covers every command acknowledged before; NotReady after `timeout` seconds."""
+
+    async def block_at(self, height: int, *, timeout: float = 5.0) -> Block:
+        """Return one block; raise NotReady if it does not come within `timeout` seconds, and else as `blocks`."""
+        if type(height) is not int or not 1 <= height <= MAX_NUMBER:
+            raise ValueError(f"a block has a height from 1, not {height!r}")
+        with anyio.move_on_after(timeout):
+            return Block._of(*(await self._feed().blocks_after(height - 1, most=1))[0])
+        raise NotReady(
+            f"no block at height {height} within {timeout:g} s: it is not decided, or too few members answer"
+        )
 
     async def blocks(self, *, after: int = 0) -> AsyncGenerator[Block, None]:
         """Yield every block after a height, once and in order, and wait for further ones.
@@ -97,7 +111,7 @@ class Subscriptions(ABC):
                 yield block
 
     async def emitted(self, kind: type[R], *, after: int = 0) -> AsyncGenerator[R, None]:
-        """Yield the events of a class, or `bytes`, in the blocks after a height; raises as `blocks` and `Block.emitted`.
+        """Yield the events of a class, or `bytes`, in the blocks after a height; raises as `blocks`.
 
         A program that resumes after its own restart needs heights: it reads `blocks`, and calls `Block.emitted`.
         """
