@@ -12,7 +12,7 @@ from cryptography import x509
 from bftkit.admin.node_folder import read_node_file
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders
-from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME, CLIENTS_FOLDER, record_issued
+from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_FOLDER, read_client_file
 from bftkit.clock import SystemClock
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
@@ -30,6 +30,7 @@ from bftkit.network.credentials import (
     Credentials,
     certificate_file_digest,
     certificate_owner,
+    is_reader_certificate,
     issue,
     read_authority,
     write_private_file,
@@ -88,7 +89,10 @@ def renew(
     owners = _without_revoked(
         _chosen(_owners(cluster, epochs), names, role, cluster), names, newest_config(cluster, epochs)
     )
-    issued = [(owner, issue(issuer, owner.role, owner.name, valid_days=days)) for owner in owners]
+    issued = [
+        (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, folder)))
+        for owner in owners
+    ]
     for owner, credentials in issued:
         trusted = owner.files[-1] if owner.files else None
         if trusted and trusted.is_file() and not is_issued_by(credentials.certificate_pem, trusted.read_bytes()):
@@ -103,6 +107,13 @@ def renew(
         expires_at = x509.load_pem_x509_certificate(credentials.certificate_pem).not_valid_after_utc
         renewed.append(Renewed(owner.name, owner.role, str(files[1].parent), own is not None, expires_at))
     return renewed
+
+
+def _is_reader(owner: _Owner, authority: Path) -> bool:
+    """Return whether a client's present certificate grants the right to read, or else all that are on record do."""
+    own = [owner.files[1]] if owner.files and owner.files[1].is_file() else []
+    files = own or sorted((authority / ISSUED_FOLDER / owner.name).glob("*.pem"))
+    return owner.role == "client" and (all(map(is_reader_certificate, files)) if files else owner.name == CLIENT_NAME)
 
 
 def valid_authority(folder: Path) -> Authority:

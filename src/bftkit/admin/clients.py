@@ -19,6 +19,7 @@ from bftkit.network.credentials import (
     certificate_expiry,
     certificate_file_digest,
     certificate_owner,
+    is_reader_certificate,
     issue,
     read_signing_key,
 )
@@ -33,6 +34,8 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """SHA-256 of its signed part, in hexadecimal digits."""
     expires_at: datetime | None
     """None if only its revocation is known here."""
+    is_reader: bool = False
+    """Whether it grants a client the right to read blocks and proofs, which operators always have."""
     revoked_in: int | None = None
     """The first epoch that refuses it."""
 
@@ -54,14 +57,16 @@ def add_client(
     out: Path | None = None,
     days: int = CERTIFICATE_DAYS,
     address: str = "",
+    is_reader: bool = False,
 ) -> AddedClient:
     """Write the folder of a new client, by default `clients/NAME` in the cluster's. The members need not be told.
 
+    With `is_reader` it may read blocks and proofs, which show the data of all clients.
     Raises ConfigurationError if the name has a certificate that is not revoked, or the folder exists.
     """
     model, authority = find_client_file(cluster), authority or cluster / AUTHORITY_FOLDER
     file = read_client_file(model)
-    credentials = issue(valid_authority(authority), "client", name, valid_days=days)
+    credentials = issue(valid_authority(authority), "client", name, valid_days=days, is_reader=is_reader)
     if _issued(authority, name):
         known = list_clients(authority, newest_config(cluster, running_epochs(cluster, address)))
         if any(each.name == name and each.revoked_in is None for each in known):
@@ -139,4 +144,10 @@ def _issued(authority: Path, name: str | None = None) -> list[IssuedCertificate]
 def _described(file: Path) -> IssuedCertificate:
     role, name = certificate_owner(file)
     digest = certificate_file_digest(file).hex()
-    return IssuedCertificate(name=name, role=role, certificate=digest, expires_at=certificate_expiry(file))
+    return IssuedCertificate(
+        name=name,
+        role=role,
+        certificate=digest,
+        expires_at=certificate_expiry(file),
+        is_reader=is_reader_certificate(file),
+    )

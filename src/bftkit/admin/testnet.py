@@ -158,7 +158,7 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     for name, address in machines.items():
         write_identity(directory / name, name, keys[name], authority)
         write_node(directory / name, name, text, insecure=cluster.insecure, listen=listen_for(address))
-    credentials = issue(authority, "client", CLIENT_NAME)
+    credentials = issue(authority, "client", CLIENT_NAME, is_reader=True)
     record_issued(directory / AUTHORITY_FOLDER, CLIENT_NAME, credentials)
     write_client(directory / "client", CLIENT_NAME, credentials, text, insecure=cluster.insecure)
     write_instructions(directory, checked)

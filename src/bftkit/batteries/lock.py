@@ -3,17 +3,17 @@
 import logging
 import secrets
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from types import TracebackType
 
 import anyio
 
-from bftkit import BftkitError, Clock, NotReady, OutcomeUnknown, Overloaded, SystemClock, TypedCalls
+from bftkit import BftkitError, Clock, NotReady, OutcomeUnknown, Overloaded, Subscriptions, SystemClock, TypedCalls
 from bftkit.batteries.locks import Lease, Locks
 from bftkit.batteries.ttl import LONGEST_TTL_S
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
-"""Between two looks at a lock that another holder has."""
+"""Between two attempts to get a lock."""
 RELEASE_S = 2.0
 """How long the end of a block waits for its release. Without one, the lease ends by itself."""
 
@@ -101,7 +101,7 @@ class Lock:
         level = logging.WARNING
         while True:
             try:
-                lease = await self._client.call(Locks.lease, self._name)
+                lease = await self._look(holder)
                 if lease is None or lease.holder == holder:
                     sent = anyio.current_time()
                     lease = await self._client.call(Locks.acquire, self._name, holder, self._ttl)
@@ -119,6 +119,15 @@ class Lock:
                 level = logging.DEBUG
             await anyio.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE_S)
+
+    async def _look(self, holder: str) -> Lease | None:
+        """Return the present lease; if the client can watch it, not before no other holder has it."""
+        if not isinstance(self._client, Subscriptions):
+            return await self._client.call(Locks.lease, self._name)
+        async with aclosing(self._client.watch(Locks.lease, self._name)) as leases:
+            while (lease := await anext(leases)) is not None and lease.holder != holder:
+                pass
+        return lease
 
     async def _renew(self, token: int, block: anyio.CancelScope) -> None:
         """Move the deadline of a block whenever a third of its time has passed; cancel it if the lease has ended."""

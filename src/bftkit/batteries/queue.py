@@ -1,11 +1,31 @@
 """Queues of jobs, each of which is delivered again and again until a worker acknowledges it."""
 
+import logging
+from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 
+import anyio
 import msgspec
 
-from bftkit import Replicated, Table, command, now, query
+from bftkit import (
+    Client,
+    Cluster,
+    Node,
+    NotReady,
+    OutcomeUnknown,
+    Overloaded,
+    Replicated,
+    Table,
+    command,
+    now,
+    query,
+    schedule,
+    unschedule,
+)
 from bftkit.batteries.ttl import end_of
+
+AGAIN_S = 0.5
+"""Pause of `pop` after a command that the cluster has not answered."""
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -26,6 +46,8 @@ class Queue(Replicated):
     jobs: Table[int, Job]
     order: Table[tuple[str, int, int], int]
     """The number of each job, by queue, time and number."""
+    timers: Table[int, int]
+    """The scheduled command at the end of each worker's time, by the number of its job."""
     last_number: int = 0
 
     @command
@@ -40,7 +62,8 @@ class Queue(Replicated):
         until, job = end_of(ttl), self.peek(queue)
         if job is None or now() < job.due:
             return None
-        del self.order[_place_of(job)]
+        self._unlist(job)
+        self.timers[job.number] = schedule(until, Queue.expire_job, job.number)
         return self._store(Job(job.number, queue, job.payload, until, job.deliveries + 1))
 
     @command
@@ -48,8 +71,19 @@ class Queue(Replicated):
         """Remove a job that is done, also after its worker's time has ended; return False if it is gone already."""
         job = self.jobs.pop(number, None)
         if job is not None:
-            del self.order[_place_of(job)]
+            self._unlist(job)
         return job is not None
+
+    @command(internal=True)
+    def expire_job(self, number: int) -> None:
+        """End the time of a job's worker. In an idle cluster, this is what moves the time that `due_job` sees."""
+        del self.timers[number]
+
+    @query
+    def due_job(self, queue: str) -> Job | None:
+        """Return the job that `take` would deliver now."""
+        job = self.peek(queue)
+        return job if job is not None and job.due <= now() else None
 
     @query
     def peek(self, queue: str) -> Job | None:
@@ -62,10 +96,32 @@ class Queue(Replicated):
         """Return the number of jobs in all queues, with those that workers have taken."""
         return len(self.jobs)
 
+    def _unlist(self, job: Job) -> None:
+        del self.order[_place_of(job)]
+        if job.number in self.timers:
+            unschedule(self.timers.pop(job.number))
+
     def _store(self, job: Job) -> Job:
         self.jobs[job.number] = job
         self.order[_place_of(job)] = job.number
         return job
+
+
+async def pop(client: Client | Node | Cluster, queue: str, *, ttl: float) -> Job:
+    """Wait without a limit until a job is due, and take it as `Queue.take` does. Waiting causes no command.
+
+    If this is cancelled just when it takes a job, that one is due again after `ttl` seconds.
+    """
+    while True:
+        async with aclosing(client.watch(Queue.due_job, queue)) as jobs:
+            while await anext(jobs) is None:
+                pass
+        try:
+            if (job := await client.call(Queue.take, queue, ttl)) is not None:
+                return job
+        except (NotReady, OutcomeUnknown, Overloaded) as error:  # the next watch raises if the client is closed
+            logging.getLogger("bftkit").debug("no job of %r is taken yet: %s", queue, error)
+            await anyio.sleep(AGAIN_S)
 
 
 def _place_of(job: Job) -> tuple[str, int, int]:

@@ -16,6 +16,7 @@ NUMBERS = 10
 """How many numbers take the place of {n} in a file of commands, as in `bench run`."""
 EFFECTS = {
     "result": "has different results",
+    "event": "emits different events",
     "state": "leads to different states",
     "exception": "stops its node in some runs only",
     "raises": "stops its node: any client can submit it, and every member that executes it stops",

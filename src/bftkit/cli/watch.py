@@ -1,7 +1,8 @@
-"""`bftkit watch`: follow the events of a running cluster."""
+"""`bftkit watch`: follow the answer to a query, or the members of a running cluster."""
 
 import time
 from collections.abc import Sequence
+from contextlib import aclosing
 from typing import Any
 
 import anyio
@@ -10,7 +11,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
-from bftkit.cli.options import Integer, Number, emit, json_option, print_progress
+from bftkit.cli.options import Integer, Number, WordsCommand, emit, json_option, print_progress, to_query, to_text
 from bftkit.cli.signals import ends_on_signals
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
@@ -20,15 +21,23 @@ ROOT_DIGITS = 12
 """How many digits of a state root are shown."""
 
 
-@click.command()
+@click.command(cls=WordsCommand)
+@click.argument("words", metavar="[METHOD [ARGUMENT]...]", nargs=-1)
 @cluster_option
 @click.option("--seconds", default=None, type=Number(0, min_open=True), help="Stop after so many seconds.")
 @click.option("--events", default=None, type=Integer(1), help="Stop after so many events.")
 @json_option
-def watch(*, cluster: ClusterLocation, seconds: float | None, events: int | None, as_json: bool) -> int:
-    """Print new heights, view changes, and replicas that stop or return, until Ctrl-C."""
+def watch(
+    *, words: tuple[str, ...], cluster: ClusterLocation, seconds: float | None, events: int | None, as_json: bool
+) -> int:
+    """Print the answer to a query whenever it changes, such as: get colour.
+
+    Without a query, print new heights, view changes, and replicas that stop or return. Ctrl-C ends both.
+    """
     if as_json and seconds is None and events is None:
         raise click.UsageError("--json prints one document at the end: set the end with --seconds or --events")
+    if words:
+        return _watch_query(words, cluster, seconds, events, as_json=as_json)
     watcher = Watcher(quiet=as_json)
     with ends_on_signals():
         try:
@@ -39,6 +48,34 @@ def watch(*, cluster: ClusterLocation, seconds: float | None, events: int | None
         replicas = msgspec.to_builtins(list(watcher.known.values()))
         emit({"events": watcher.events, "replicas": replicas}, "", as_json=True)
     return FINE if watcher.has_replies else UNREACHABLE
+
+
+def _watch_query(
+    words: Sequence[str], cluster: ClusterLocation, seconds: float | None, most: int | None, *, as_json: bool
+) -> int:
+    application = cluster.application()
+    request, answers, count = to_query(application, words), list[dict[str, str]](), 0
+
+    async def follow() -> None:
+        nonlocal count
+        async with cluster.client(sessions=0) as client, aclosing(client.watch_query(request)) as stream:
+            with anyio.move_on_after(seconds):
+                while count != most:
+                    answer, count = await anext(stream), count + 1
+                    text = to_text(application, answer, request)
+                    if as_json:
+                        answers.append({"result": text, "result_hex": answer.hex()})
+                    else:
+                        click.echo(text)
+
+    with ends_on_signals(), cluster.pointing_to_explain():
+        try:
+            anyio.run(follow)
+        except KeyboardInterrupt:
+            print_progress("stopped")
+    if as_json:
+        emit({"answers": answers}, "", as_json=True)
+    return FINE if count else UNREACHABLE
 
 
 class Watcher:

@@ -29,11 +29,8 @@ NEXT_REPLICA_S = 0.5
 LAST_REPLIES_S = 0.25
 """How long at least to wait for the last replicas after a quorum has responded."""
 
-AGAIN_S = 0.2
-"""Pause before a subscription is repeated at replicas that were unreachable, or have refused it for now."""
-
-OTHERS_S = 3.0
-"""How long a subscription waits for the other replicas, after a correct one has said that it cannot serve it."""
+LONGEST_AGAIN_S = 1.0
+"""Longest pause before a subscription is repeated at a replica that is unreachable, or refuses it for now."""
 
 SendQuery = Callable[[int, AdminRequest], bool]
 """Sends a request to one replica; returns False if the replica is unreachable."""
@@ -172,15 +169,14 @@ class AdminQueries:
         operation: AdminOperation,
         send: SendQuery,
         require_open: Callable[[], object],
-        is_enough: Callable[[dict[int, AdminResponse]], bool],
-        is_doubtful: Callable[[dict[int, AdminResponse]], bool] = lambda responses: False,
+        patience_s: Callable[[dict[int, AdminResponse]], float],
     ) -> dict[int, AdminResponse]:
-        """Keep a request open at all replicas; return the final responses once they are enough.
+        """Keep a request open at all replicas, and return their final responses.
 
-        Once they are doubtful, it waits `OTHERS_S` at most. `require_open` raises to end the wait.
+        `patience_s` says how long those so far let it wait for further ones. `require_open` raises to end the wait.
         """
         number, query = self._open()
-        send_at, end_at = anyio.current_time(), math.inf
+        began, end_at, send_at = anyio.current_time(), math.inf, dict[int, float]()
         try:
             while True:
                 require_open()
@@ -190,15 +186,17 @@ class AdminQueries:
                     for replica, each in query.responses.items()
                     if each.is_final and replica in members and replica not in self._outdated
                 }
-                if is_enough(query.responses) or now >= end_at:
+                if now >= (end_at := min(end_at, now + patience_s(query.responses))):
                     return query.responses
-                if is_doubtful(query.responses):
-                    end_at = min(end_at, now + OTHERS_S)
-                idle = [each for each in members if each not in query.missing and each not in query.responses]
-                if idle and now >= send_at:
-                    query.missing.update(each for each in idle if send(each, AdminRequest(number, operation)))
-                    send_at = now + AGAIN_S
-                with anyio.CancelScope(deadline=min(end_at, send_at if idle else math.inf)):
+                wake_at = end_at
+                for replica in (each for each in members if each not in query.missing and each not in query.responses):
+                    if now >= send_at.get(replica, now):
+                        send_at[replica] = now + min(RETRY_S + now - began, LONGEST_AGAIN_S)
+                        if send(replica, AdminRequest(number, operation)):
+                            query.missing.add(replica)
+                            continue
+                    wake_at = min(wake_at, send_at[replica])
+                with anyio.CancelScope(deadline=wake_at):
                     await query.changed.wait()
         finally:
             del self._pending[number]

@@ -243,22 +243,10 @@ class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
             _history_rule,
         ),
     ] = 0
-    readers: Annotated[
-        str,
-        key(
-            "Names of the clients that may read blocks, which show the commands of all clients; with commas between "
-            "them, or * for all. Operators always may.",
-            RESTART,
-        ),
-    ] = "client"
 
     def limit(self) -> int | None:
         """Return `max_bytes`; None for all."""
         return None if self.max_bytes == "all" else self.max_bytes
-
-    def reader_names(self) -> tuple[str, ...]:
-        """Return the names in `readers`."""
-        return tuple(self.readers.replace(",", " ").split())
 
 
 class PolicySection(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ correct replicas return the same results and reach the same state roots.
 """
 
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from itertools import starmap
 from typing import Protocol
@@ -113,6 +113,7 @@ class Executor:
         report: ReportFailure = lambda failed: None,
         observer: Observer | None = None,
         keep: KeepBlock = lambda summary, body: None,
+        sync_blocks: Callable[[], None] = lambda: None,
     ) -> None:
         """`skip` and `report` are those of `CommandRunner`.
 
@@ -130,6 +131,8 @@ class Executor:
         self._reads = OrderedQueries(self.runner)
         self._observer = observer
         self._keep = keep
+        self.sync_blocks: Callable[[], None] = sync_blocks
+        """Makes the blocks that `keep` has got durable. Call it before the state is: they are not executed again."""
         self.domain: bytes = client_domain(first or genesis)
         """What the signatures of clients are bound to."""
         self._verify = verify

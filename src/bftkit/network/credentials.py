@@ -48,6 +48,8 @@ LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 """The addresses in every certificate, for tools that require one."""
 
 _URI_SCHEME: Final = "bftkit://"
+_READER: Final = x509.UniformResourceIdentifier("urn:bftkit:reader")
+"""The further name in the certificate of a client that may read blocks and proofs."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _SEED_LINE: Final = re.compile(r"ed25519:([0-9a-f]{64})\n?")
 
@@ -143,8 +145,12 @@ def issue(
     hosts: Sequence[str] = (),
     now: datetime | None = None,
     valid_days: int = CERTIFICATE_DAYS,
+    is_reader: bool = False,
 ) -> Credentials:
-    """Issue a certificate with a new key; `hosts` are additional addresses in it, `now` is for tests."""
+    """Issue a certificate with a new key; `hosts` are additional addresses in it, `now` is for tests.
+
+    With `is_reader`, a client may read blocks and proofs.
+    """
     if role not in ROLES:
         raise ConfigurationError(f"no certificate role {role!r}; there are {', '.join(ROLES)}")
     _check_name(role, name)
@@ -154,7 +160,7 @@ def issue(
         # Only nodes may be TLS servers, so that a client's certificate cannot be used to impersonate one.
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     uri = x509.UniformResourceIdentifier(f"{_URI_SCHEME}{authority.cluster_id}/{role}/{name}")
-    names = [uri, *map(_host_name, dict.fromkeys((*LOOPBACK_HOSTS, *hosts)))]
+    names = [uri, *([_READER] if is_reader else []), *map(_host_name, dict.fromkeys((*LOOPBACK_HOSTS, *hosts)))]
     builder = (
         _dated(x509.CertificateBuilder(), now, valid_days)
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
@@ -253,6 +259,11 @@ def certificate_owner(path: Path) -> tuple[str, str]:
         raise ConfigurationError(f"{path}: {refusal.reason}") from None
 
 
+def is_reader_certificate(path: Path) -> bool:
+    """Return whether a certificate file grants the right to read blocks and proofs; raises `ConfigurationError`."""
+    return _is_reader(_read_certificate(path))
+
+
 def certificate_expiry(path: Path) -> datetime:
     """Return when the certificate in a file expires, or has expired; raises `ConfigurationError`."""
     return _read_certificate(path).not_valid_after_utc
@@ -323,7 +334,7 @@ def peer_identity(tls: TLSObject, cluster_id: str) -> ChannelIdentity:
         raise HandshakeRefused("the other side's certificate cannot be read") from None
     if cluster != cluster_id:
         raise HandshakeRefused(f"the certificate is of cluster {cluster!r}; this is cluster {cluster_id!r}")
-    return ChannelIdentity(role, name, _digest(certificate))
+    return ChannelIdentity(role, name, _digest(certificate), _is_reader(certificate))
 
 
 def certificate_digest(certificate_pem: bytes) -> bytes:
@@ -417,6 +428,11 @@ def _identity(certificate: x509.Certificate) -> tuple[str, str, str]:
     if len(parts) != 3 or parts[1] not in ROLES or not all(map(_NAME.fullmatch, parts)):
         raise HandshakeRefused(f"the certificate does not say {_URI_SCHEME}<cluster>/<role>/<name> exactly once")
     return parts[0], parts[1], parts[2]
+
+
+def _is_reader(certificate: x509.Certificate) -> bool:
+    names = (each.value for each in certificate.extensions if isinstance(each.value, x509.SubjectAlternativeName))
+    return any(_READER in each for each in names)
 
 
 def _check_name(what: str, name: str) -> None:

@@ -374,6 +374,7 @@ class ApplyLoop:
 
     def _write(self, job: SaveSnapshot) -> _SnapshotWritten | None:
         """Make the state of a certified checkpoint a durable snapshot; None if it is no longer kept."""
+        self.executor.sync_blocks()
         head = self.state.save(job)
         return None if head is None else _SnapshotWritten(job.certificate, head)
 
@@ -386,6 +387,7 @@ class ApplyLoop:
         if certificate.checkpoint.height < self.executor.height and not job.replaces_log:
             snapshots.refuse(incoming)
             return SnapshotInstalled(now, certificate, head, "this replica is further already", is_outdated=True)
+        self.executor.sync_blocks()
         self._hit("application.before_install")
         try:
             problem = self.state.install(job, incoming)

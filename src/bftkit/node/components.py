@@ -80,8 +80,6 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Whether a typed application executes the log behind the stable checkpoint again, and may get other results."""
     history_bytes: int | None = 0
     """How much of the history of blocks the node keeps in its storage; None for all. The newest are in memory."""
-    block_readers: tuple[str, ...] = ()
-    """Names of the clients that may read blocks, or "*"; operators always may."""
     workers: int = 0
     """Number of processes that verify signatures ahead of the event loop; each is a lane."""
     uses_tls: bool | None = None

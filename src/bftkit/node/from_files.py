@@ -191,7 +191,6 @@ def connected_parts(
         skip=config.node.skipped_commands(),
         accept_other_results=config.node.accept_other_results,
         history_bytes=config.history.limit(),
-        block_readers=config.history.reader_names(),
         certificate=None if credentials is None else CertificateWatch(credentials, users, clock),
         failure_domain=config.node.failure_domain,
         metrics_address=config.metrics.address,

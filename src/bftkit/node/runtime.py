@@ -182,6 +182,7 @@ class NodeRuntime:
             skip=parts.skip,
             report=failures.note,
             keep=self._history.append,
+            sync_blocks=self._history.sync,
         )
         if (typed := typed_machine_in(self._application)) is not None:
             typed.report_large_fields(failures.note_large_field)
@@ -271,7 +272,7 @@ class NodeRuntime:
             reads=self.reads,
             local=self.local,
             prover=self.prover,
-            blocks=BlockServer(self._history, self.apply_loop.executor, self._parts.block_readers),
+            blocks=BlockServer(self._history, self.apply_loop.executor),
             watches=Watches(self.apply_loop),
             backups=BackupServer(self._parts, self.driver, disk.state, self.audit),
             workers=self.workers,
@@ -299,7 +300,6 @@ class NodeRuntime:
             self.prover.run,
             self.reads.run,
             blocks.run,
-            blocks.keep_up,
             blocks.waiting.run,
             watches.run,
             watches.waiting.run,

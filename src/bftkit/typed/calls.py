@@ -70,7 +70,8 @@ class RowProofs(ABC):
 
         Raises:
             TypeError: `table` is no table of a class, or the key has another type; nothing was sent.
-            Rejected: the application is not typed, or has the table in a part: write `App.bank.accounts` then.
+            Rejected: the application is not typed, or has the table in a part: write `App.bank.accounts` then. Or this
+                client is no reader.
             NotReady: there was no proof within `timeout` seconds.
         """
         field = table_field(table)

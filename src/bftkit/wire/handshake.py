@@ -74,6 +74,8 @@ class ChannelIdentity(msgspec.Struct, frozen=True):
     """The name of the certificate's owner."""
     certificate_digest: bytes
     """SHA-256 of the certificate's signed part."""
+    is_reader: bool = False
+    """Whether the certificate grants the right to read blocks and proofs."""
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
@@ -91,6 +93,8 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """The highest protocol version that both sides speak: that of all further messages on this connection."""
     certificate_digest: bytes = b""
     """SHA-256 of its certificate's signed part; empty on an insecure channel."""
+    is_reader: bool = False
+    """As in `ChannelIdentity`."""
 
 
 class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -303,7 +307,13 @@ class Handshake:
         if not verify(remote.public_key, self._statement(initiator=not self._initiator), proof.signature):
             raise HandshakeRefused(f"the proof of {remote.name!r} is not signed by its key")
         self._result = PeerIdentity(
-            remote.role, remote.name, remote.public_key, remote.epoch, self._protocol, remote.certificate_digest
+            remote.role,
+            remote.name,
+            remote.public_key,
+            remote.epoch,
+            self._protocol,
+            remote.certificate_digest,
+            self._channel is not None and self._channel.is_reader,
         )
         # The initiator proves its identity only after it has verified the responder's.
         return [self._proof()] if self._initiator else []

@@ -37,9 +37,17 @@ def clients() -> None:
 @_authority_option
 @click.option("--out", type=click.Path(path_type=Path), help="The new folder, in place of clients/NAME.")
 @click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="How long the certificate is valid.")
+@click.option("--reader", is_flag=True, help="Let it read blocks and proofs, which show the data of all clients.")
 @json_option
 def add(
-    *, name: str, cluster: ClusterLocation, authority: Path | None, out: Path | None, days: int | None, as_json: bool
+    *,
+    name: str,
+    cluster: ClusterLocation,
+    authority: Path | None,
+    out: Path | None,
+    days: int | None,
+    reader: bool,
+    as_json: bool,
 ) -> int:
     """Write the folder of the client NAME, with a key and a certificate of its own.
 
@@ -49,7 +57,9 @@ def add(
     from bftkit.network.credentials import CERTIFICATE_DAYS
 
     days = days or CERTIFICATE_DAYS
-    added = add_client(cluster.folder, name, authority=authority, out=out, days=days, address=cluster.address)
+    added = add_client(
+        cluster.folder, name, authority=authority, out=out, days=days, address=cluster.address, is_reader=reader
+    )
     emit(msgspec.to_builtins(added), f"{_line(added)}, in {added.folder}", as_json=as_json)
     return FINE
 
@@ -76,7 +86,9 @@ def list_all(*, cluster: ClusterLocation, authority: Path | None, as_json: bool)
 
 def _line(each: "IssuedCertificate") -> str:
     state = f"revoked in epoch {each.revoked_in}" if each.revoked_in else f"valid until {each.expires_at:%Y-%m-%d}"
-    return f"{each.role} {each.name}: certificate {each.certificate[:16]}, {state}"
+    return f"{each.role} {each.name}: certificate {each.certificate[:16]}, {state}" + (
+        ", reader" if each.is_reader else ""
+    )
 
 
 class _Revoking(EpochChange):

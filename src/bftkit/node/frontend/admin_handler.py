@@ -66,12 +66,12 @@ class AdminHandler:
         if node.member.requests.closed:
             raise NotReady(node.member.requests.closed)
         if isinstance(operation, admin_messages.GetBlocks):
-            node.blocks.require_right(asker)
+            _require_reader(asker)
             await node.blocks.list_after(operation.after, waiter)
         elif node.apply_loop.is_replaying:
             raise NotReady(REPLAYING)
         elif len(operation.query) > node.replica.settings.limits.max_command_bytes:
-            raise NotReady("the query is longer than the limits of its epoch allow")
+            raise NotReady("the query is longer than the limits of this member's epoch allow")
         else:
             waiter.weight += len(operation.query) // 1024
             node.watches.add(operation, waiter)
@@ -130,8 +130,10 @@ class AdminHandler:
             case admin_messages.GetEpochs():
                 return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
             case admin_messages.ProveBatch():
+                _require_reader(asker)
                 return admin_messages.PROOFS.encode(node.prover.prove(operation.height))
             case admin_messages.ProveRow():
+                _require_reader(asker)
                 return admin_messages.ROW_ANSWERS.encode(await node.prover.prove_row(operation))
             case admin_messages.SubmitChange():
                 node.changes.order(operation.command, asker)
@@ -142,10 +144,16 @@ class AdminHandler:
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
             case admin_messages.GetBodies():
-                node.blocks.require_right(asker)
+                _require_reader(asker)
                 return await node.blocks.bodies(operation)
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
+
+
+def _require_reader(asker: ClientConnection | None) -> None:
+    """Raise Rejected unless a client may read blocks and proofs, which show the data of other clients."""
+    if asker is not None and not asker.is_reader:
+        raise Rejected(f"{asker.name} may not read blocks and proofs: `bftkit clients add --reader` grants that")
 
 
 def _with_named_leader(node: NodeView) -> EngineStatus:

@@ -37,7 +37,17 @@ CLIENT_OUTBOX_BYTES: Final = 1024 * 1024 * 1024
 class ClientConnection:
     """One connection of a client or operator, compared by identity: a client may have several."""
 
-    __slots__ = ("__weakref__", "_connection", "address", "certificate_digest", "holder", "name", "public_key", "role")
+    __slots__ = (
+        "__weakref__",
+        "_connection",
+        "address",
+        "certificate_digest",
+        "holder",
+        "is_reader",
+        "name",
+        "public_key",
+        "role",
+    )
 
     def __init__(self, connection: FramedConnection) -> None:
         self._connection = connection
@@ -49,6 +59,8 @@ class ClientConnection:
         """The same, as the member takes it."""
         self.certificate_digest: bytes = connection.peer.certificate_digest
         """SHA-256 of the certificate's signed part; empty on an insecure port."""
+        self.is_reader: bool = self.role == "admin" or connection.peer.is_reader or not self.certificate_digest
+        """Whether it may read blocks and proofs. On an insecure port every client may: it could claim any role."""
         self.public_key: bytes = connection.peer.public_key
         """The key that the client has proved to hold."""
         self.address: str = connection.address

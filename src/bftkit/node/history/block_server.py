@@ -1,31 +1,22 @@
 """Serve the history of a node. A reader has one request at a time, so a slow one costs nothing while it is away."""
 
-from collections.abc import Collection
-
 import anyio
 import anyio.to_thread
 
 from bftkit.client.admin_messages import BLOCK_LISTS, BODIES_BYTES, MAX_SUMMARIES, AdminResponse, BlockList, GetBodies
-from bftkit.errors import NotReady, Rejected, StorageError
+from bftkit.errors import NotReady, StorageError
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
-from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.history.store import History, StoredBlock
 from bftkit.node.history.waiting import Waiter, Waiting
-
-EVERY_CLIENT = "*"
-UPKEEP_S = 1.0
-"""Pause between two syncs of the history."""
 
 
 class BlockServer:
     """Answers `GetBlocks` and `GetBodies`."""
 
-    def __init__(self, history: History, executor: Executor, readers: Collection[str]) -> None:
-        """`readers` are the names of the clients that may read blocks."""
+    def __init__(self, history: History, executor: Executor) -> None:
         self._history = history
         self._executor = executor
-        self._readers = readers
         self._after: dict[Waiter, int] = {}
         self.waiting: Waiting = Waiting(self._forget)
         self._wake = anyio.Event()
@@ -34,12 +25,6 @@ class BlockServer:
 
     def _forget(self, waiter: Waiter) -> None:
         del self._after[waiter]
-
-    def require_right(self, asker: ClientConnection | None) -> None:
-        """Raise Rejected unless a client may read blocks; operators and the node's own program may."""
-        if asker is None or asker.role == "admin" or asker.name in self._readers or EVERY_CLIENT in self._readers:
-            return
-        raise Rejected(f"{asker.name} may not read blocks: add this name to `readers` in [history] of the members")
 
     async def list_after(self, after: int, waiter: Waiter) -> None:
         """Respond with the summaries of the blocks after a height: now, or once there is one. Raises NotReady."""
@@ -94,11 +79,3 @@ class BlockServer:
                     self.waiting.answer(waiter, lists[after])
                 except NotReady as error:
                     self.waiting.answer(waiter, refusal=Reason.unavailable(str(error)))
-
-    async def keep_up(self) -> None:
-        """Sync and trim the files of the history beside the execution, until cancelled."""
-        limiter = anyio.CapacityLimiter(1)
-        while self._history.has_files:
-            await anyio.sleep(UPKEEP_S)
-            if self._history.has_upkeep:
-                await anyio.to_thread.run_sync(self._history.upkeep, limiter=limiter)

@@ -1,7 +1,7 @@
 """The blocks that a node has executed: the newest in memory, and as many as it is told to keep in files.
 
-A *segment* is a run of successive blocks; its file is named by the first height. A block is written before the state
-after it is committed, and synced later. Whenever the node does not continue its last segment (after a restart, a
+A *segment* is a run of successive blocks; its file is named by the first height. A block is synced before the state
+after it is committed. Whenever the node does not continue its last segment (after a restart, a
 fetched snapshot, a failed write), it begins another one. So no file is ever repaired: a segment ends at its first
 damaged record or where the next one begins, and readers are told of each gap (decision 0075).
 """
@@ -13,6 +13,7 @@ import zlib
 from bisect import bisect_left, bisect_right
 from collections import deque
 from contextlib import closing
+from itertools import accumulate
 from threading import Lock
 from typing import NamedTuple
 
@@ -54,7 +55,7 @@ class _Segment(NamedTuple):
 
 
 class History:
-    """The blocks of one node. One thread appends, one does the upkeep, and any may read."""
+    """The blocks of one node. One thread appends, and any may sync or read."""
 
     def __init__(self, storage: Storage, max_bytes: int | None, segment_bytes: int = SEGMENT_BYTES) -> None:
         """Keep about `max_bytes` in files: none with 0, all with None. Raises StorageError."""
@@ -63,6 +64,10 @@ class History:
         self._segment_bytes = segment_bytes
         self._lock = Lock()
         """Guards the lists; nothing holds it while it uses the disk."""
+        self._syncing = Lock()
+        """Held while files are synced or removed."""
+        self._listed = 0
+        """First height of the newest file whose name is durable."""
         self._newest: list[_Segment] = []
         self._loaded: deque[_Segment] = deque(maxlen=SEGMENTS_IN_MEMORY)
         self._next, self._room = 0, 0
@@ -78,11 +83,6 @@ class History:
             firsts = (int(found[1]) for found in map(_NAME.fullmatch, storage.list(DIRECTORY)) if found)
             self._sizes = {first: storage.size(_path(first)) for first in firsts}
         self._firsts = sorted(self._sizes)
-
-    @property
-    def has_files(self) -> bool:
-        """Return whether blocks are written to files."""
-        return self._max_bytes != 0
 
     def append(self, summary: BlockSummary, body: bytes) -> None:
         """Keep a block that was just executed, in place of any from its height on. An error of the disk is logged."""
@@ -105,10 +105,12 @@ class History:
             self._newest = [*earlier, _Segment(height, [])][-SEGMENTS_IN_MEMORY:]
             self._loaded.clear()
             replaced = self._firsts[bisect_left(self._firsts, height) :]
-        if not self.has_files:
+        if self._max_bytes == 0:
             return
         try:
             for first in reversed(replaced):
+                self._remove(first)
+            for first in self._beyond_limit():
                 self._remove(first)
             self._file = self._storage.open_append(_path(height))
             self._file.truncate(0)
@@ -137,35 +139,34 @@ class History:
         self.close()
 
     def _remove(self, first: int) -> None:
-        with self._lock:
-            if self._sizes.pop(first, None) is None:
-                return
-            self._firsts.remove(first)
-            self._unsynced.discard(first)
-        self._storage.remove(_path(first))
+        with self._syncing:
+            with self._lock:
+                del self._sizes[first]
+                self._firsts.remove(first)
+                self._unsynced.discard(first)
+            self._listed = 0
+            self._storage.remove(_path(first))
 
-    @property
-    def has_upkeep(self) -> bool:
-        """Return whether something was written since the last `upkeep`."""
-        return bool(self._unsynced)
+    def _beyond_limit(self) -> list[int]:
+        """Return the oldest files, without which the others still have `max_bytes`."""
+        excess = 0 if self._max_bytes is None else sum(self._sizes.values()) - self._max_bytes
+        ends = accumulate(self._sizes[first] for first in self._firsts)
+        return self._firsts[: sum(end <= excess for end in ends)]
 
-    def upkeep(self) -> None:
-        """Sync what was written, and remove the oldest files beyond the limit. An error of the disk is logged."""
-        with self._lock:
-            unsynced, self._unsynced = sorted(self._unsynced), set()
-            excess = 0 if self._max_bytes is None else sum(self._sizes.values()) - self._max_bytes
-            oldest = [(first, self._sizes[first]) for first in self._firsts[:-1]] if excess > 0 else []
-        try:
-            for first in unsynced:
-                with closing(self._storage.open_append(_path(first))) as file:
-                    file.sync()
-            for first, size in oldest:
-                if (excess := excess - size) < 0:
-                    break
-                self._remove(first)
-            self._storage.sync_directory(DIRECTORY)
-        except StorageError as error:
-            _log.error("the history may not survive a loss of power: %s", error)
+    def sync(self) -> None:
+        """Make the appended blocks durable. An error of the disk is logged."""
+        with self._syncing:
+            with self._lock:
+                unsynced, self._unsynced = sorted(self._unsynced), set()
+            try:
+                for first in unsynced:
+                    with closing(self._storage.open_append(_path(first))) as file:
+                        file.sync()
+                if unsynced and unsynced != [self._listed]:
+                    self._storage.sync_directory(DIRECTORY)
+                    self._listed = unsynced[-1]
+            except StorageError as error:
+                _log.error("the history may not survive a loss of power: %s", error)
 
     def in_memory(self, height: int, most: int) -> list[StoredBlock]:
         """Return some successive blocks from a height on, if that needs no file."""

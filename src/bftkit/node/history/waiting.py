@@ -1,4 +1,4 @@
-"""Requests that a node answers when something has happened. Each waits for a limited time, and each client has a limit."""
+"""Requests that a node answers when something has happened. Their time is limited, and so is their number."""
 
 from collections import Counter
 from collections.abc import Callable

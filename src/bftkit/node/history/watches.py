@@ -30,6 +30,14 @@ Source = bytes | str
 _BLOCK, _KEYS, _STATE = "the block", "the set of keys", "the state as a whole"
 
 
+class _RowsRead(set[bytes | None]):
+    """The keys that a query has read, as far as they matter: it may read more of them than fit into the memory."""
+
+    def add(self, key: bytes | None, /) -> None:
+        if len(self) <= MAX_ROWS:
+            super().add(key)
+
+
 class Watches:
     """Answers `AwaitChange`."""
 
@@ -66,25 +74,31 @@ class Watches:
     def on_applied(self) -> None:
         """Handle that the state may have changed."""
         rows = self._executor.rows
-        if self._requests or (rows is not None and rows.written is not None):
-            self._wake.set()
+        # While queries are due, one may be running whose sources are not known yet. `run` looks again after it.
+        if not self._due and (self._requests or (rows is not None and rows.written is not None)):
+            self._find_due()
+            if self._due:
+                self._wake.set()
 
     async def run(self) -> None:
         """Run the queries whose sources have changed, until cancelled."""
         while True:
+            self._find_due()
             if not self._due:
+                self._wake = anyio.Event()
                 await self._wake.wait()
-            self._wake, took_s = anyio.Event(), 0.0
-            # Before the queries: what changes while they run is then found in the next round.
-            for source in self._take_changes():
-                self._due |= self._readers.get(source, {})
-            if waiters := list(islice(self._due, AT_ONCE)):
-                requests = [self._requests[waiter] for waiter in waiters]
-                outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
-                self.queries += len(outcomes)
-                for waiter, sources in zip(waiters, outcomes, strict=False):
-                    self._settle(waiter, sources)
+                continue
+            waiters = list(islice(self._due, AT_ONCE))
+            requests = [self._requests[waiter] for waiter in waiters]
+            outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
+            self.queries += len(outcomes)
+            for waiter, sources in zip(waiters, outcomes, strict=False):
+                self._settle(waiter, sources)
             await anyio.sleep(max(ROUND_S, PAUSE_FACTOR * took_s))
+
+    def _find_due(self) -> None:
+        for source in self._take_changes():
+            self._due |= self._readers.get(source, {})
 
     def _take_changes(self) -> list[Source]:
         rows, versions = self._executor.rows, dict[Source, int]({_BLOCK: self._executor.height})
@@ -124,7 +138,7 @@ def _run_queries(executor: Executor, requests: list[AwaitChange]) -> tuple[list[
 
 def _sources_of(executor: Executor, request: AwaitChange) -> list[Source] | None:
     """Run a query; return what it has read, or None if it has another answer than the client."""
-    rows, use, read = executor.rows, BlockUse(), set[bytes | None]()
+    rows, use, read = executor.rows, BlockUse(), _RowsRead()
     if rows is not None:
         rows.read = read
     try:

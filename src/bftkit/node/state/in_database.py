@@ -237,6 +237,7 @@ class StateInDatabase:
         # Not earlier: the program before a refused one must be able to start again.
         if all(expected.height <= executor.height for expected in versions.expected):
             self._program.record()
+        executor.sync_blocks()
         self._hit("application.before_commit")
         with self._rows.lock:
             versions.commit(executor.height, self._needed(versions), position)

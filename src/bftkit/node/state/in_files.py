@@ -115,6 +115,7 @@ class StateInFiles:
             sync_log()
         except StorageFull:
             return  # a later call commits
+        self._executor.sync_blocks()
         durable.commit()
         self._hit("application.after_commit")
 

@@ -6,6 +6,7 @@ snapshots and restarts in between. If a result differs, each condition is change
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import zip_longest
 from random import Random
 from typing import Any
 
@@ -39,7 +40,7 @@ class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
     """The first command with different effects in two executions, or which always stops its node."""
 
     effect: str
-    """What differs: "result", "state" or "exception", which stops some nodes; or "raises" if it stops all of them."""
+    """What differs: "result", "event", "state" or "exception", which stops some nodes; or "raises" if it stops all of them."""
     number: int
     """The number of the command, from 1."""
     command: bytes
@@ -192,7 +193,7 @@ def _show(
 def _parting(one: Trace, other: Trace) -> int | None:
     """Return the index of the first batch with another effect, or None."""
     for place, (here, there) in enumerate(zip(one.steps, other.steps, strict=False)):
-        if (here.results, here.root, here.error) != (there.results, there.root, there.error):
+        if (here.results, here.events, here.root, here.error) != (there.results, there.events, there.root, there.error):
             return place
     return None
 
@@ -214,6 +215,14 @@ def _describe(
     elif here.results != there.results:
         first = next(number for number, result in enumerate(here.results) if result != there.results[number])
         effect, together, detail = "result", 1, f"{_shown(here.results[first])} / {_shown(there.results[first])}"
+    elif here.events != there.events:
+        pair = next(pair for pair in zip_longest(here.events, there.events) if pair[0] != pair[1])
+        effect, detail = (
+            "event",
+            " / ".join("no event" if each is None else f"{each.kind} {each.data!r}" for each in pair),
+        )
+        if (index := min(each.command for each in pair if each is not None)) >= 0:  # else a hook has emitted it
+            first, together = index, 1
     else:
         effect, detail = "state", f"state root {here.root.hex()[:12]} / {there.root.hex()[:12]}"
     if usual.start is not None and other.start is not None and usual.start.root != other.start.root:

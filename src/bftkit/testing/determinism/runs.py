@@ -20,6 +20,7 @@ import msgspec
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
 from bftkit.execution.blocks import BlockHeader, after_block
+from bftkit.execution.events import BlockEvent
 from bftkit.execution.executor import state_root_of
 from bftkit.execution.first_state import EncodedArguments, run_genesis
 from bftkit.execution.requests import Result
@@ -65,6 +66,7 @@ class BatchResult(msgspec.Struct, frozen=True):
     """Type of the exception that ended the run, if any."""
     detail: str = ""
     """Text of the exception, which may differ between runs."""
+    events: tuple[BlockEvent, ...] = ()
 
 
 class Trace(msgspec.Struct):
@@ -94,12 +96,15 @@ def execute_run(run: ApplicationRun) -> Trace:
         for place, commands in enumerate(run.batches):
             height = run.height + place + 1
             batch = _block(height, commands, supported_version(machine))
-            results = tuple(CommandRunner(machine).run(batch))
+            runner = CommandRunner(machine)
+            results = tuple(runner.run(batch))
             machine = _interrupted(machine, run, run.interruptions.get(place), trace)
             if run.queries:
                 with after_block(BlockHeader.of(batch)):
                     _query(machine, random.Random(height))
-            trace.steps.append(BatchResult(results, state_root_of(machine, height)))
+            trace.steps.append(
+                BatchResult(results, state_root_of(machine, height), events=tuple(runner.emitted.events))
+            )
         trace.state = machine.snapshot()
         digests = getattr(machine, "digests", None)
         trace.digests = None if digests is None else dict(digests())

@@ -1,0 +1,74 @@
+"""Which blocks a subscriber accepts, and when it stops waiting for them (decision 0075). Sans-I/O.
+
+A summary counts once f + 1 members list it at its height: one of them is correct. So f members can forge no block. Nor
+can they hide one, because the subscriber takes only the very next heights, and asks all members for them.
+"""
+
+import math
+from collections.abc import Mapping
+
+import msgspec
+
+from bftkit.client.admin_messages import BLOCK_LISTS, AdminResponse, BlockList
+from bftkit.core.quorum import Quorum
+from bftkit.errors import MalformedMessage
+from bftkit.execution.blocks import BlockSummary
+
+LAST_MEMBERS_S = 1.0
+"""How long the other members are waited for once a quorum lacks the next block."""
+DOUBT_S = 10.0
+"""The same once f + 1 lack it. Only one of those need be correct, and it may have skipped the block alone."""
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """What the responses to one `GetBlocks` show."""
+
+    blocks: list[tuple[BlockSummary, list[int]]]
+    """The next blocks, each with the members that list it."""
+    patience_s: float = 0.0
+    """How long further responses are waited for."""
+    oldest: int | None = None
+    """Without blocks: the height at which the history goes on, if a correct member lacks the next block."""
+    refusal: str = ""
+    """Without blocks: why the members refuse, if a correct one does."""
+
+
+def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) -> Verdict:
+    """Judge the final responses of some members, by index, to a request for the blocks after a height."""
+    lists, weak = _lists_in(responses), quorum.weak
+    if blocks := _agreed(lists, after, weak):
+        return Verdict(blocks)
+    having = sum(bool(each.blocks) for each in lists.values())
+    lacking = len(responses) - having
+    if len(responses) >= quorum.members:
+        patience_s = 0.0
+    else:
+        patience_s = LAST_MEMBERS_S if lacking >= quorum.quorum else DOUBT_S if lacking >= weak else math.inf
+    starts = sorted(each.oldest for each in lists.values() if not each.blocks and each.oldest > after + 1)
+    # From where f + 1 members have blocks; but the f highest may be lies, which would make the reader skip too much.
+    oldest = starts[min(max(0, weak - 1 - having), len(starts) - weak)] if len(starts) >= weak else None
+    refusals = [each.refusal.text for each in responses.values() if each.refusal]
+    return Verdict([], patience_s, oldest, max(refusals, key=refusals.count) if len(refusals) >= weak else "")
+
+
+def _lists_in(responses: Mapping[int, AdminResponse]) -> dict[int, BlockList]:
+    lists = {}
+    for member, response in responses.items():
+        try:
+            lists[member] = BLOCK_LISTS.decode(response.body)
+        except MalformedMessage:  # a refusal, or a faulty member: it counts as one that lacks the block
+            continue
+    return lists
+
+
+def _agreed(lists: Mapping[int, BlockList], after: int, needed: int) -> list[tuple[BlockSummary, list[int]]]:
+    blocks: list[tuple[BlockSummary, list[int]]] = []
+    while True:
+        place, voters = len(blocks), dict[BlockSummary, list[int]]()
+        for member, listed in lists.items():
+            if place < len(listed.blocks) and listed.blocks[place].header.height == after + 1 + place:
+                voters.setdefault(listed.blocks[place], []).append(member)
+        block = next((each for each in voters.items() if len(each[1]) >= needed), None)
+        if block is None:
+            return blocks
+        blocks.append(block)
