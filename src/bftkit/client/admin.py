@@ -122,7 +122,7 @@ class ClientAdmin:
         `command` is its receipt, or its height and bytes.
 
         Raises:
-            Rejected: the command is not at that height, the height is trimmed from the log, or this client is no reader.
+            Rejected: the command is not at that height, that is trimmed from the log, or this client is no reader.
             NotReady: no certified checkpoint covered the height within `timeout` seconds.
         """
         self._require_open()

@@ -1,11 +1,11 @@
 """Blocks: each height is one, with an agreed time, and a hash that covers all blocks up to it (decision 0074)."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
-from typing import Any, Self
+from typing import Any, Protocol, Self
 
 import msgspec
 
@@ -75,8 +75,14 @@ class BlockSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         return block_hash(self.header, self.body_digest)
 
 
-KeepBlock = Callable[[BlockSummary, bytes], None]
-"""Is called with each executed block and its encoded body, on the thread that executes commands."""
+class BlockKeeper(Protocol):
+    """Keeps the executed blocks for readers."""
+
+    def append(self, summary: BlockSummary, body: bytes) -> None:
+        """Keep a block with its encoded body; is called on the thread that executes commands."""
+
+    def sync(self) -> None:
+        """Make the blocks so far durable, if they are kept on a disk; any thread may call this."""
 
 
 def block_body(

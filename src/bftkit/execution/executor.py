@@ -5,7 +5,7 @@ correct replicas return the same results and reach the same state roots.
 """
 
 from bisect import bisect_right, insort
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from itertools import starmap
 from typing import Protocol
@@ -18,7 +18,7 @@ from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
-from bftkit.execution.blocks import BlockHeader, BlockSummary, KeepBlock, LastBlock, after_block, block_body
+from bftkit.execution.blocks import BlockHeader, BlockKeeper, BlockSummary, LastBlock, after_block, block_body
 from bftkit.execution.external_state import DurableState
 from bftkit.execution.library_rows import LibraryRows, library_changes
 from bftkit.execution.ordered_queries import OrderedQueries
@@ -112,8 +112,7 @@ class Executor:
         skip: frozenset[tuple[int, int]] = frozenset(),
         report: ReportFailure = lambda failed: None,
         observer: Observer | None = None,
-        keep: KeepBlock = lambda summary, body: None,
-        sync_blocks: Callable[[], None] = lambda: None,
+        history: BlockKeeper | None = None,
     ) -> None:
         """`skip` and `report` are those of `CommandRunner`.
 
@@ -130,9 +129,7 @@ class Executor:
         """Executes the commands."""
         self._reads = OrderedQueries(self.runner)
         self._observer = observer
-        self._keep = keep
-        self.sync_blocks: Callable[[], None] = sync_blocks
-        """Makes the blocks that `keep` has got durable. Call it before the state is: they are not executed again."""
+        self._history = history
         self.domain: bytes = client_domain(first or genesis)
         """What the signatures of clients are bound to."""
         self._verify = verify
@@ -361,9 +358,15 @@ class Executor:
         body = block_body(batch, results, self.runner.hook_failures, self.runner.emitted.events)
         summary = BlockSummary(header, sha256(body).digest(), len(body))
         self.last_block = LastBlock(header, summary.hash)
-        self._keep(summary, body)
+        if self._history is not None:
+            self._history.append(summary, body)
         if self._observer is not None:
             self._observer.executed(batch, results)
+
+    def sync_blocks(self) -> None:
+        """Make the history durable. Call this before the state is, because its blocks are then not executed again."""
+        if self._history is not None:
+            self._history.sync()
 
     def roots(self) -> tuple[bytes, bytes]:
         """Return the state root at the current height, and the root of the library's own state."""

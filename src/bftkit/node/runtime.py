@@ -181,8 +181,7 @@ class NodeRuntime:
             first=parts.first,
             skip=parts.skip,
             report=failures.note,
-            keep=self._history.append,
-            sync_blocks=self._history.sync,
+            history=self._history,
         )
         if (typed := typed_machine_in(self._application)) is not None:
             typed.report_large_fields(failures.note_large_field)

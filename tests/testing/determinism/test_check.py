@@ -23,6 +23,7 @@ def test_what_is_a_function_of_its_log_passes(machine):
         (wrong.SetOrder, "result", "hash seed"),
         (wrong.Floats, "result", "snapshot"),
         (wrong.Clock, "result", "clock"),
+        (wrong.ClockInEvents, "event", "clock"),
         (wrong.OneSided, "result", "snapshot"),
         (wrong.CountingQueries, "state", "query"),
         pytest.param(wrong.BuiltinHash, "state", "hash seed", marks=pytest.mark.slow),

@@ -13,6 +13,8 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from bftkit import emit
+
 
 class Words:
     """Counts words; each subclass adds one mistake."""
@@ -72,6 +74,12 @@ class Clock(Words):
     def execute(self, word: str) -> bytes:
         super().execute(word)
         return b"%d" % (time.time() // 3600)
+
+
+class ClockInEvents(Words):
+    def execute(self, word: str) -> bytes:
+        emit(b"%d" % (time.time() // 3600))
+        return super().execute(word)
 
 
 class LocalTime(Words):

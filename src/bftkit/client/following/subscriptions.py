@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
@@ -95,7 +96,7 @@ class Subscriptions(ABC):
 
         Raises:
             HistoryTrimmed: the members no longer have the next block; `oldest` says where their history goes on.
-            Rejected: this client may not read blocks.
+            Rejected: this client is no reader: see `bftkit clients add --reader`.
             NotProved: a block does not follow the one before, so the members' states have differed.
             ValueError: `after` is no height.
         """
@@ -116,9 +117,10 @@ class Subscriptions(ABC):
         A program that resumes after its own restart needs heights: it reads `blocks`, and calls `Block.emitted`.
         """
         require_event_class(kind)
-        async for block in self.blocks(after=after):
-            for event in block.emitted(kind):
-                yield event
+        async with aclosing(self.blocks(after=after)) as blocks:
+            async for block in blocks:
+                for event in block.emitted(kind):
+                    yield event
 
     async def watch(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
@@ -134,8 +136,9 @@ class Subscriptions(ABC):
         procedure = procedure_of(method)
         if not procedure.is_query:
             raise TypeError(f"{procedure.name} is a command: only a query can be watched")
-        async for answer in self.watch_query(procedure.encode(args, kwargs)):
-            yield value_in(procedure, answer)
+        async with aclosing(self.watch_query(procedure.encode(args, kwargs))) as answers:
+            async for answer in answers:
+                yield value_in(procedure, answer)
 
     async def watch_query(self, request: bytes) -> AsyncGenerator[bytes, None]:
         """Yield the answers to a query of bytes, as `watch` does."""

@@ -135,7 +135,7 @@ class History:
 
     def _give_up(self, error: StorageError) -> None:
         """Leave the rest of the segment out of the files: the group needs this member more than its history."""
-        _log.error("the history on the disk will have a gap after height %d: %s", self._next - 1, error)
+        _log.error("the history on the disk will have a gap, for the rest of one file: %s", error)
         self.close()
 
     def _remove(self, first: int) -> None:

@@ -40,7 +40,7 @@ class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
     """The first command with different effects in two executions, or which always stops its node."""
 
     effect: str
-    """What differs: "result", "event", "state" or "exception", which stops some nodes; or "raises" if it stops all of them."""
+    """What differs: "result", "event", "state" or "exception", which stops some nodes; "raises" stops all."""
     number: int
     """The number of the command, from 1."""
     command: bytes

@@ -1,0 +1,68 @@
+"""The history of one node: how much it keeps, and what a crash or a bad disk leaves of it."""
+
+from random import Random
+
+import pytest
+
+from bftkit.node.history.store import History
+from bftkit.testing.faults.disk import SimulatedDisk
+from tests.history.diary import chain_of
+
+SEGMENT = 8_000
+CHAIN = chain_of(100, padding=1_000)
+
+
+def filled(disk: SimulatedDisk, max_bytes: int | None, blocks=CHAIN) -> History:
+    history = History(disk, max_bytes, SEGMENT)
+    for block in blocks:
+        history.append(*block)
+    return history
+
+
+def kept(history: History) -> list[int]:
+    heights = [0]
+    while blocks := history.read(heights[-1] + 1, 7):
+        assert all(block == CHAIN[block[0].header.height - 1] for block in blocks)
+        heights += [summary.header.height for summary, _ in blocks]
+    return heights[1:]
+
+
+@pytest.mark.parametrize(("max_bytes", "least", "most"), [(0, 6, 12), (30_000, 27, 40), (None, 100, 100)])
+def test_the_newest_blocks_stay_as_the_setting_says(max_bytes, least, most):
+    disk = SimulatedDisk(Random(0))
+    heights = kept(filled(disk, max_bytes))
+    assert least <= len(heights) <= most
+    assert heights == list(range(heights[0], 101))
+    assert max_bytes is None or disk.used_bytes() <= (max_bytes and max_bytes + 2 * SEGMENT)
+
+
+def test_what_was_synced_survives_a_loss_of_power_and_blocks_may_be_executed_again():
+    disk = SimulatedDisk(Random(0))
+    history = filled(disk, None, CHAIN[:40])
+    history.sync()
+    for block in CHAIN[40:60]:
+        history.append(*block)
+    disk.crash()
+    assert kept(History(disk, None, SEGMENT))[:40] == list(range(1, 41))
+    assert kept(filled(disk, None, CHAIN[20:])) == list(range(1, 101))
+
+
+def test_a_fetched_state_leaves_a_gap_and_the_blocks_before_it():
+    assert kept(filled(SimulatedDisk(Random(0)), None, CHAIN[:20] + CHAIN[70:])) == [*range(1, 21), *range(71, 101)]
+
+
+def test_a_damaged_block_is_not_served():
+    disk = SimulatedDisk(Random(0))
+    history = filled(disk, None)
+    disk.overwrite("history/00000000000000000001.blocks", 3_000, b"x")
+    assert kept(history) == [1, 2, *range(7, 101)]
+
+
+def test_an_error_of_the_disk_costs_some_blocks_and_not_the_node(caplog):
+    disk = SimulatedDisk(Random(0))
+    history = filled(disk, None, CHAIN[:2])
+    disk.fail("write")
+    for block in CHAIN[2:]:
+        history.append(*block)
+    assert kept(history) == [1, 2, *range(7, 101)]
+    assert "will have a gap" in caplog.text

@@ -1,0 +1,96 @@
+"""Events, history and subscriptions, broken on purpose (decision 0075)."""
+
+from collections.abc import Callable
+from typing import Any
+
+from tests.history import test_feed, test_in_memory, test_remote, test_store
+from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
+
+_ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
+_WATCH = test_in_memory.test_a_watch_notices_rows_keys_and_time
+
+
+def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], *test: Any) -> Mutant:
+    return Mutant(f"history: {name}", breaks, f"bftkit.{target}", make, fails(*test))
+
+
+MUTANTS = (
+    _mutant(
+        "f members suffice for a block",
+        "Liars forge a block.",
+        "client.following.agreement:_agreed",
+        rewriting(">= needed", ">= needed - 1"),
+        *_ONCE,
+    ),
+    _mutant(
+        "a body is not compared with its digest",
+        "The source of a body forges events.",
+        "client.following.feed:Feed._bodies",
+        rewriting("bodies if is_intact else []", "bodies"),
+        *_ONCE,
+    ),
+    _mutant(
+        "a reader gives up when f + 1 members lack a block",
+        "A liar hides a block that one correct member has skipped.",
+        "client.following.agreement:judge",
+        rewriting("DOUBT_S if", "0.0 if"),
+        *_ONCE,
+    ),
+    _mutant(
+        "the highest of the oldest heights counts",
+        "A liar makes a reader skip blocks.",
+        "client.following.agreement:judge",
+        rewriting("min(max(0, weak - 1 - having), len(starts) - weak)", "-1"),
+        test_feed.test_a_liar_does_not_make_a_reader_skip_blocks_that_it_could_have,
+    ),
+    _mutant(
+        "the events of a failed command stay",
+        "Subscribers see what has not happened.",
+        "execution.events:BlockEvents.undo",
+        doing_nothing,
+        test_in_memory.test_the_events_of_a_failed_command_vanish_and_events_are_limited,
+    ),
+    _mutant(
+        "the hash leaves out the events",
+        "Members with different events sign one checkpoint.",
+        "execution.blocks:block_body",
+        rewriting("failures, events))", "failures, ()))"),
+        test_in_memory.test_the_hash_of_a_block_covers_its_events,
+    ),
+    _mutant(
+        "the state is committed before the blocks are durable",
+        "A loss of power leaves a gap on all members.",
+        "execution.executor:Executor.sync_blocks",
+        doing_nothing,
+        test_in_memory.test_the_blocks_of_a_committed_state_survive_a_loss_of_power,
+    ),
+    _mutant(
+        "a stored block is not checked",
+        "A correct member serves a damaged block.",
+        "node.history.store:History._load",
+        rewriting("zlib.crc32(body, zlib.crc32(head)) != checksum", "False"),
+        test_store.test_a_damaged_block_is_not_served,
+    ),
+    _mutant(
+        "every client is a reader",
+        "A client reads the data of the others.",
+        "node.frontend.admin_handler:_require_reader",
+        doing_nothing,
+        test_remote.test_only_a_reader_gets_blocks_and_proofs_also_after_a_renewal,
+    ),
+    _mutant(
+        "a watch ignores new keys",
+        "A watch of a scan misses a change.",
+        "node.history.watches:Watches._take_changes",
+        rewriting("_KEYS: rows.key_changes, ", ""),
+        _WATCH,
+    ),
+    _mutant(
+        "a watch ignores the time",
+        "A watch of a lease misses its end.",
+        "node.history.watches:_sources_of",
+        rewriting(" or use.is_used", ""),
+        _WATCH,
+    ),
+)
+"""All of them."""
