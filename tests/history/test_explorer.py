@@ -37,7 +37,7 @@ with open(sys.argv[2], "r+b", buffering=0) as file, blocking.Client.open(sys.arg
 async def test_an_explorer_follows_from_height_0_is_killed_and_resumes(tmp_path: Path, engine, members):
     cluster = ProcessCluster(tmp_path, engine=engine, replicas=members, application="tests.history.diary:Diary")
     for file in cluster.folder.glob("n*/bftkit.toml"):
-        file.write_text(file.read_text() + '\n[history]\nmax_bytes = "all"\n')
+        file.write_text(file.read_text().replace("\nmax_bytes = 0", '\nmax_bytes = "all"'))
     (output := tmp_path / "blocks.txt").touch()
 
     async def write_until(height: int) -> None:

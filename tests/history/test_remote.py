@@ -20,6 +20,8 @@ from bftkit.config.genesis_schema import LimitsSection
 from tests.history.diary import PATIENCE_S, Diary, Noted, chain_of, take
 from tests.node.state.clusters import TUNING, snapshot_position, until
 
+DIARY = "tests.history.diary:Diary"
+
 pytestmark = [pytest.mark.network, pytest.mark.anyio]
 
 
@@ -47,14 +49,13 @@ class Net:
 async def running(members: int, engine: str):
     with TemporaryDirectory() as temporary:
         folder, limits = Path(temporary, "net"), LimitsSection(checkpoint_interval=4)
-        application = "tests.history.diary:Diary"
         write_testnet(
-            folder, NewCluster(base_port=0, replicas=members, engine=engine, limits=limits, application=application)
+            folder, NewCluster(base_port=0, replicas=members, engine=engine, limits=limits, application=DIARY)
         )
         async with AsyncExitStack() as stack:
             net = Net(folder, stack)
             for file in sorted(folder.glob("n*/bftkit.toml")):
-                file.write_text(file.read_text() + '\n[history]\nmax_bytes = "all"\n')
+                file.write_text(file.read_text().replace("\nmax_bytes = 0", '\nmax_bytes = "all"'))
                 await net.start(file.parent.name)
             yield net
 
@@ -163,14 +164,15 @@ async def test_only_a_reader_gets_blocks_and_proofs_also_after_a_renewal():
         await explorer.prove(Diary.pages, "a", timeout=PATIENCE_S)
 
 
-async def test_threads_and_the_command_line_follow_a_cluster(capsys):
+def test_threads_and_the_command_line_follow_a_cluster(tmp_path, capsys):
     def bftkit(line: str):
         capsys.readouterr()
-        assert run([*line.split(), "--cluster", str(net.folder), "--json"]) == FINE
+        assert run([*line.split(), "--cluster", str(folder), "--json"]) == FINE
         return json.loads(capsys.readouterr().out)
 
-    def use() -> None:
-        with blocking.Client.open(net.folder, open_timeout_s=PATIENCE_S) as client:
+    write_testnet(folder := tmp_path / "net", NewCluster(base_port=0, replicas=1, engine="raft", application=DIARY))
+    with blocking.Node.open(folder / "n0", Diary()):
+        with blocking.Client.open(folder, open_timeout_s=PATIENCE_S) as client:
             texts = client.watch(Diary.page, "a")
             assert next(texts) is None
             client.call(Diary.write, "a", "blue")
@@ -182,6 +184,3 @@ async def test_threads_and_the_command_line_follow_a_cluster(capsys):
         assert bftkit(f"blocks --after {last.height - 1}")["blocks"][0]["hash"] == last.hash.hex()
         assert "blue" in bftkit("watch page a --events 1")["answers"][0]["result"]
         assert [bftkit(f"clients add {words}")["is_reader"] for words in ("a", "b --reader")] == [False, True]
-
-    async with running(1, "raft") as net:
-        await anyio.to_thread.run_sync(use)
