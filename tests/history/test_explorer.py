@@ -39,6 +39,7 @@ async def test_an_explorer_follows_from_height_0_is_killed_and_resumes(tmp_path:
     for file in cluster.folder.glob("n*/bftkit.toml"):
         file.write_text(file.read_text().replace("\nmax_bytes = 0", '\nmax_bytes = "all"'))
     (output := tmp_path / "blocks.txt").touch()
+    notes, heights = 0, [0]
 
     async def write_until(height: int) -> None:
         nonlocal notes
@@ -56,7 +57,6 @@ async def test_an_explorer_follows_from_height_0_is_killed_and_resumes(tmp_path:
             finally:
                 explorer.kill()
 
-    notes, heights = 0, [0]
     with cluster:
         async with Client.open(cluster.folder, open_timeout_s=PATIENCE_S) as client:
             await write_until(BLOCKS // 2)

@@ -20,7 +20,7 @@ from bftkit.core.batch import CommittedBatch
 from bftkit.execution.events import BLOCK_EVENT_BYTES, CALL_EVENT_BYTES
 from bftkit.execution.requests import OVERLOADED
 from bftkit.execution.user_code import CommandRunner
-from bftkit.node.history.store import History
+from bftkit.node.history.store import BlockStore
 from bftkit.node.history.waiting import MAX_WAITING
 from bftkit.testing.faults.disk import SimulatedDisk
 from tests.execution.test_blocks import Chain
@@ -220,7 +220,7 @@ async def test_the_blocks_of_a_committed_state_survive_a_loss_of_power():
         await until(lambda: state._executed_at is None)
         after = disk.copy(Random(0))
     after.crash()
-    assert len(History(after, None).read(1, height)) == height
+    assert len(BlockStore(after, None).read(1, height)) == height
 
 
 @on_asyncio

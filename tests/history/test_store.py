@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from bftkit.node.history.store import History
+from bftkit.node.history.store import BlockStore
 from bftkit.testing.faults.disk import SimulatedDisk
 from tests.history.diary import chain_of
 
@@ -12,14 +12,14 @@ SEGMENT = 8_000
 CHAIN = chain_of(100, padding=1_000)
 
 
-def filled(disk: SimulatedDisk, max_bytes: int | None, blocks=CHAIN) -> History:
-    history = History(disk, max_bytes, SEGMENT)
+def filled(disk: SimulatedDisk, max_bytes: int | None, blocks=CHAIN) -> BlockStore:
+    history = BlockStore(disk, max_bytes, SEGMENT)
     for block in blocks:
         history.append(*block)
     return history
 
 
-def kept(history: History) -> list[int]:
+def kept(history: BlockStore) -> list[int]:
     heights = [0]
     while blocks := history.read(heights[-1] + 1, 7):
         assert all(block == CHAIN[block[0].header.height - 1] for block in blocks)
@@ -43,7 +43,7 @@ def test_what_was_synced_survives_a_loss_of_power_and_blocks_may_be_executed_aga
     for block in CHAIN[40:60]:
         history.append(*block)
     disk.crash()
-    assert kept(History(disk, None, SEGMENT))[:40] == list(range(1, 41))
+    assert kept(BlockStore(disk, None, SEGMENT))[:40] == list(range(1, 41))
     assert kept(filled(disk, None, CHAIN[20:])) == list(range(1, 101))
 
 

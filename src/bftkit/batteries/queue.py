@@ -3,26 +3,16 @@
 import logging
 from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
 
 import anyio
 import msgspec
 
-from bftkit import (
-    Client,
-    Cluster,
-    Node,
-    NotReady,
-    OutcomeUnknown,
-    Overloaded,
-    Replicated,
-    Table,
-    command,
-    now,
-    query,
-    schedule,
-    unschedule,
-)
+from bftkit import NotReady, OutcomeUnknown, Overloaded, Replicated, Table, command, now, query, schedule, unschedule
 from bftkit.batteries.ttl import end_of
+
+if TYPE_CHECKING:
+    from bftkit import Client, Cluster, Node
 
 AGAIN_S = 0.5
 """Pause of `pop` after a command that the cluster has not answered."""
@@ -107,7 +97,7 @@ class Queue(Replicated):
         return job
 
 
-async def pop(client: Client | Node | Cluster, queue: str, *, ttl: float) -> Job:
+async def pop(client: "Client | Node | Cluster", queue: str, *, ttl: float) -> Job:
     """Wait without a limit until a job is due, and take it as `Queue.take` does. Waiting causes no command.
 
     If this is cancelled just when it takes a job, that one is due again after `ttl` seconds.

@@ -44,7 +44,7 @@ from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.health.monitor import HealthMonitor
 from bftkit.node.history.block_server import BlockServer
-from bftkit.node.history.store import History
+from bftkit.node.history.store import BlockStore
 from bftkit.node.history.watches import Watches
 from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
@@ -134,7 +134,7 @@ class NodeRuntime:
             begin(self._application, self._parts.settings.genesis)
             self._has_begun = True
         parts = self._parts
-        with closing(self._open_log()) as log, closing(History(parts.storage, parts.history_bytes)) as self._history:
+        with closing(self._open_log()) as log, closing(BlockStore(parts.storage, parts.history_bytes)) as self._history:
             try:
                 self._build(log)
                 try:

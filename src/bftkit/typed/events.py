@@ -1,6 +1,6 @@
 """`emit`: events of an application, which subscribers read from the blocks."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import is_dataclass
 from functools import cache
 from typing import Any, TypeVar
@@ -48,7 +48,7 @@ def require_event_class(kind: type) -> None:
 
 
 @cache
-def _codec_of(kind: type) -> ValueCodec:
+def _codec_of(kind: Any) -> ValueCodec:
     if not (isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or is_dataclass(kind))):
         raise TypeError(f"an event is a msgspec.Struct, a dataclass or bytes, not {kind!r}")
     try:
@@ -60,7 +60,8 @@ def _codec_of(kind: type) -> ValueCodec:
 def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
     """Decode the events of one class; raise TypeError as `emit`, and ApplicationError if one does not fit it."""
     cls: Any = kind
-    name, decode = ("", cls) if cls is bytes else (kind.__name__, _codec_of(cls).decode)
+    name = "" if kind is bytes else kind.__name__
+    decode: Callable[[bytes], Any] = _codec_of(cls).decode if name else bytes
     try:
         return [decode(event.data) for event in events if event.kind == name]
     except msgspec.DecodeError as error:

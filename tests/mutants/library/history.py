@@ -67,7 +67,7 @@ MUTANTS = (
     _mutant(
         "a stored block is not checked",
         "A correct member serves a damaged block.",
-        "node.history.store:History._load",
+        "node.history.store:BlockStore._load",
         rewriting("zlib.crc32(body, zlib.crc32(head)) != checksum", "False"),
         test_store.test_a_damaged_block_is_not_served,
     ),

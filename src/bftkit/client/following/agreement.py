@@ -20,7 +20,7 @@ DOUBT_S = 10.0
 """The same once f + 1 lack it. Only one of those need be correct, and it may have skipped the block alone."""
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class BlockVerdict(msgspec.Struct, frozen=True):
     """What the responses to one `GetBlocks` show."""
 
     blocks: list[tuple[BlockSummary, list[int]]]
@@ -33,11 +33,11 @@ class Verdict(msgspec.Struct, frozen=True):
     """Without blocks: why the members refuse, if a correct one does."""
 
 
-def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) -> Verdict:
+def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) -> BlockVerdict:
     """Judge the final responses of some members, by index, to a request for the blocks after a height."""
     lists, weak = _lists_in(responses), quorum.weak
     if blocks := _agreed(lists, after, weak):
-        return Verdict(blocks)
+        return BlockVerdict(blocks)
     having = sum(bool(each.blocks) for each in lists.values())
     lacking = len(responses) - having
     if len(responses) >= quorum.members:
@@ -48,7 +48,7 @@ def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) ->
     # From where f + 1 members have blocks; but the f highest may be lies, which would make the reader skip too much.
     oldest = starts[min(max(0, weak - 1 - having), len(starts) - weak)] if len(starts) >= weak else None
     refusals = [each.refusal.text for each in responses.values() if each.refusal]
-    return Verdict([], patience_s, oldest, max(refusals, key=refusals.count) if len(refusals) >= weak else "")
+    return BlockVerdict([], patience_s, oldest, max(refusals, key=refusals.count) if len(refusals) >= weak else "")
 
 
 def _lists_in(responses: Mapping[int, AdminResponse]) -> dict[int, BlockList]:

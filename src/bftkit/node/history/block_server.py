@@ -7,14 +7,14 @@ from bftkit.client.admin_messages import BLOCK_LISTS, BODIES_BYTES, MAX_SUMMARIE
 from bftkit.errors import NotReady, StorageError
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
-from bftkit.node.history.store import History, StoredBlock
+from bftkit.node.history.store import BlockStore, StoredBlock
 from bftkit.node.history.waiting import Waiter, Waiting
 
 
 class BlockServer:
     """Answers `GetBlocks` and `GetBodies`."""
 
-    def __init__(self, history: History, executor: Executor) -> None:
+    def __init__(self, history: BlockStore, executor: Executor) -> None:
         self._history = history
         self._executor = executor
         self._after: dict[Waiter, int] = {}

@@ -54,7 +54,7 @@ class _Segment(NamedTuple):
         return self.blocks[height - self.first : height - self.first + most] if height >= self.first else []
 
 
-class History:
+class BlockStore:
     """The blocks of one node. One thread appends, and any may sync or read."""
 
     def __init__(self, storage: Storage, max_bytes: int | None, segment_bytes: int = SEGMENT_BYTES) -> None:
