@@ -3,17 +3,17 @@
 import logging
 import secrets
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from types import TracebackType
 
 import anyio
 
-from bftkit import BftkitError, Clock, NotReady, OutcomeUnknown, Overloaded, SystemClock, TypedCalls
+from bftkit import BftkitError, Clock, NotReady, OutcomeUnknown, Overloaded, Subscriptions, SystemClock, TypedCalls
 from bftkit.batteries.locks import Lease, Locks
 from bftkit.batteries.ttl import LONGEST_TTL_S
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
-"""Between two looks at a lock that another holder has."""
+"""Between two attempts to get a lock."""
 LONGEST_PATIENCE_S = 8.0
 """How long a lease that is too short is kept at most, before it is given back."""
 RELEASE_S = 2.0
@@ -106,7 +106,7 @@ class Lock:
         level, patience = logging.WARNING, LONGEST_PAUSE_S
         while True:
             try:
-                lease = await self._client.call(Locks.lease, self._name)
+                lease = await self._look(holder)
                 if lease is None or lease.holder == holder:
                     sent = anyio.current_time()
                     lease = await self._client.call(Locks.acquire, self._name, holder, self._ttl)
@@ -138,6 +138,14 @@ class Lock:
         # This machine's clock seems to be ahead, so other holders need their turn.
         await self._release(lease.token)
         await anyio.sleep(patience)
+    async def _look(self, holder: str) -> Lease | None:
+        """Return the present lease; if the client can watch it, not before no other holder has it."""
+        if not isinstance(self._client, Subscriptions):
+            return await self._client.call(Locks.lease, self._name)
+        async with aclosing(self._client.watch(Locks.lease, self._name)) as leases:
+            while (lease := await anext(leases)) is not None and lease.holder != holder:
+                pass
+        return lease
 
     async def _renew(self, token: int, block: anyio.CancelScope) -> None:
         """Move the deadline of a block whenever a third of its time has passed; cancel it if the lease has ended."""

@@ -1,5 +1,6 @@
 """Admin requests of a client: send them to replicas, outside the log, and wait for enough responses."""
 
+import math
 import secrets
 from collections.abc import Callable, Container, Sequence
 from functools import partial
@@ -27,6 +28,9 @@ NEXT_REPLICA_S = 0.5
 
 LAST_REPLIES_S = 0.25
 """How long at least to wait for the last replicas after a quorum has responded."""
+
+LONGEST_AGAIN_S = 1.0
+"""Longest pause before a subscription is repeated at a replica that is unreachable, or refuses it for now."""
 
 SendQuery = Callable[[int, AdminRequest], bool]
 """Sends a request to one replica; returns False if the replica is unreachable."""
@@ -159,6 +163,43 @@ class AdminQueries:
         if has_quorum:
             self._silent |= query.missing
         return [query.responses.get(replica) for replica in range(self.quorum.members)]
+
+    async def gather(
+        self,
+        operation: AdminOperation,
+        send: SendQuery,
+        require_open: Callable[[], object],
+        patience_s: Callable[[dict[int, AdminResponse]], float],
+    ) -> dict[int, AdminResponse]:
+        """Keep a request open at all replicas, and return their final responses.
+
+        `patience_s` says how long those so far let it wait for further ones. `require_open` raises to end the wait.
+        """
+        number, query = self._open()
+        began, end_at, send_at = anyio.current_time(), math.inf, dict[int, float]()
+        try:
+            while True:
+                require_open()
+                now, members = anyio.current_time(), range(self.quorum.members)
+                query.responses = {
+                    replica: each
+                    for replica, each in query.responses.items()
+                    if each.is_final and replica in members and replica not in self._outdated
+                }
+                if now >= (end_at := min(end_at, now + patience_s(query.responses))):
+                    return query.responses
+                wake_at = end_at
+                for replica in (each for each in members if each not in query.missing and each not in query.responses):
+                    if now >= send_at.get(replica, now):
+                        send_at[replica] = now + min(RETRY_S + now - began, LONGEST_AGAIN_S)
+                        if send(replica, AdminRequest(number, operation)):
+                            query.missing.add(replica)
+                            continue
+                    wake_at = min(wake_at, send_at[replica])
+                with anyio.CancelScope(deadline=wake_at):
+                    await query.changed.wait()
+        finally:
+            del self._pending[number]
 
     async def equal_reply(
         self, operation: AnyQuery, send: SendQuery, on_refusal: Callable[[Reason], None]

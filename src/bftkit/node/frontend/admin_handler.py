@@ -16,6 +16,7 @@ from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, RemoteReader
 from bftkit.node.health.monitor import CHECK_S
+from bftkit.node.history.waiting import Waiter
 from bftkit.node.monitoring.metrics import NodeMetrics, counters_of
 from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
@@ -43,13 +44,37 @@ class AdminHandler:
     async def take(self, ask: admin_messages.AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle a request; `asker` is None if it comes from the program that the node runs in.
 
-        The reply to a read comes after this has returned.
+        The reply to a read or a subscription may come after this has returned.
         """
         operation = ask.operation
         if isinstance(operation, admin_messages.AnyQuery):
             self.read(ask.id, operation, reply, asker)
+        elif isinstance(operation, admin_messages.Subscription):
+            try:
+                await self._subscribe(operation, Waiter(ask.id, reply, b"" if asker is None else asker.holder), asker)
+            except NotReady as error:
+                reply(admin_messages.AdminResponse(ask.id, refusal=Reason.unavailable(str(error))))
+            except Rejected as error:
+                reply(admin_messages.AdminResponse(ask.id, refusal=Reason.invalid(str(error))))
         elif not isinstance(operation, admin_messages.Listen):
             reply(await self._answer_now(ask.id, operation, asker))
+
+    async def _subscribe(
+        self, operation: admin_messages.Subscription, waiter: Waiter, asker: ClientConnection | None
+    ) -> None:
+        node = self._node
+        if node.member.requests.closed:
+            raise NotReady(node.member.requests.closed)
+        if isinstance(operation, admin_messages.GetBlocks):
+            _require_reader(asker)
+            await node.blocks.list_after(operation.after, waiter)
+        elif node.apply_loop.is_replaying:
+            raise NotReady(REPLAYING)
+        elif len(operation.query) > node.replica.settings.limits.max_command_bytes:
+            raise NotReady("the query is longer than the limits of this member's epoch allow")
+        else:
+            waiter.weight += len(operation.query) // 1024
+            node.watches.add(operation, waiter)
 
     def read(
         self, number: int, operation: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None
@@ -105,8 +130,10 @@ class AdminHandler:
             case admin_messages.GetEpochs():
                 return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
             case admin_messages.ProveBatch():
+                _require_reader(asker)
                 return admin_messages.PROOFS.encode(node.prover.prove(operation.height))
             case admin_messages.ProveRow():
+                _require_reader(asker)
                 return admin_messages.ROW_ANSWERS.encode(await node.prover.prove_row(operation))
             case admin_messages.SubmitChange():
                 node.changes.order(operation.command, asker)
@@ -116,8 +143,17 @@ class AdminHandler:
                 return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
+            case admin_messages.GetBodies():
+                _require_reader(asker)
+                return await node.blocks.bodies(operation)
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
+
+
+def _require_reader(asker: ClientConnection | None) -> None:
+    """Raise Rejected unless a client may read blocks and proofs, which show the data of other clients."""
+    if asker is not None and not asker.is_reader:
+        raise Rejected(f"{asker.name} may not read blocks and proofs: `bftkit clients add --reader` grants that")
 
 
 def _with_named_leader(node: NodeView) -> EngineStatus:

@@ -1,0 +1,94 @@
+"""Fetch verified blocks from the members, and wait for another answer to a query.
+
+All members list the blocks after a height, as soon as they have one. A summary has the digest of the block's body, so
+one member suffices as the source of that (decision 0075).
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+from itertools import accumulate
+
+import anyio
+
+from bftkit.client.admin_messages import BODIES_BYTES, MAX_SUMMARIES, AwaitChange, GetBlocks, GetBodies
+from bftkit.client.admin_queries import LONGEST_AGAIN_S, AdminQueries, SendQuery
+from bftkit.client.following.agreement import judge
+from bftkit.errors import HistoryTrimmed, Rejected
+from bftkit.execution.blocks import BlockSummary
+
+BODIES_S = 1.0
+"""How long a member may take for a part of the bodies at first. It doubles whenever no member is quick enough."""
+LONGEST_BODIES_S = 32.0
+
+
+class Feed:
+    """The subscriptions of one client, node or cluster."""
+
+    def __init__(self, queries: AdminQueries, send: SendQuery, require_open: Callable[[], object]) -> None:
+        """`require_open` raises NotReady once the owner is closed."""
+        self._queries = queries
+        self._send = send
+        self._require_open = require_open
+        self._spent_s = defaultdict[int, float](float)
+        """The time spent on the bodies of each member. The one with the least is next, so a slow one gets few."""
+
+    async def blocks_after(self, after: int, most: int = MAX_SUMMARIES) -> list[tuple[BlockSummary, bytes]]:
+        """Wait for the next blocks, and return at least one, with their bodies; raises as `Subscriptions.blocks`."""
+        timeout = BODIES_S
+        while True:
+            blocks = (await self._agreed_after(after))[:most]
+            ends = accumulate(summary.body_bytes for summary, _ in blocks)
+            blocks = blocks[: max(1, sum(end <= BODIES_BYTES for end in ends))]
+            summaries = [summary for summary, _ in blocks]
+            # One of those that list the last block is correct, and has the earlier ones too.
+            for member in sorted(blocks[-1][1], key=self._spent_s.__getitem__):
+                began = anyio.current_time()
+                bodies = await self._bodies(member, summaries, timeout)
+                self._spent_s[member] += anyio.current_time() - began + (0 if bodies else timeout)
+                if bodies:
+                    return list(zip(summaries, bodies, strict=True))
+            timeout = min(2 * timeout, LONGEST_BODIES_S)
+            await anyio.sleep(LONGEST_AGAIN_S)
+
+    async def _agreed_after(self, after: int) -> list[tuple[BlockSummary, list[int]]]:
+        queries = self._queries
+        while True:
+            responses = await queries.gather(
+                GetBlocks(after),
+                self._send,
+                self._require_open,
+                lambda some: judge(some, after, queries.quorum).patience_s,
+            )
+            verdict = judge(responses, after, queries.quorum)
+            if verdict.blocks:
+                return verdict.blocks
+            if verdict.oldest is not None:
+                raise HistoryTrimmed(after + 1, verdict.oldest)
+            if verdict.refusal:
+                raise Rejected(verdict.refusal)
+            await anyio.sleep(LONGEST_AGAIN_S)
+
+    async def _bodies(self, member: int, summaries: Sequence[BlockSummary], timeout: float) -> list[bytes]:
+        """Return the bodies of blocks from one member; none if it sends others, or is too slow."""
+        data, ends = bytearray(), list(accumulate(summary.body_bytes for summary in summaries))
+        while len(data) < ends[-1]:
+            request = GetBodies(summaries[0].header.height, len(data), min(BODIES_BYTES, ends[-1] - len(data)))
+            answers = await self._queries.ask_all(
+                request, lambda other, ask: other == member and self._send(other, ask), timeout
+            )
+            answer = answers[member] if member < len(answers) else None
+            if answer is None or len(answer.body) != request.length:
+                return []
+            data += answer.body
+        bodies = [bytes(data[end - each.body_bytes : end]) for each, end in zip(summaries, ends, strict=True)]
+        is_intact = [sha256(body).digest() for body in bodies] == [each.body_digest for each in summaries]
+        return bodies if is_intact else []
+
+    async def await_change(self, query: bytes, answer: bytes) -> None:
+        """Wait until a correct member has another answer to a query. That may be an older one."""
+        queries, request = self._queries, AwaitChange(query, sha256(answer).digest())
+        await queries.gather(
+            request, self._send, self._require_open, lambda some: 0 if len(some) >= queries.quorum.weak else math.inf
+        )
