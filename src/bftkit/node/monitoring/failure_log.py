@@ -32,7 +32,7 @@ class FailureLog:
             self._latest[kind, place] = (logged_at, more + 1)
             return
         self._latest[kind, place] = (now, 0)
-        which = "a query"
+        which = "a check" if failed.is_check else "a query"
         if failed.index is not None:
             which = f"the {'command' if failed.index >= 0 else 'hook or timer'} at {failed.height}/{failed.index}"
         text = f"{which} has raised {kind}{f'; {more} more since the last message' if more else ''}"
