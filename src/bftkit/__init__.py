@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from bftkit.execution.blocks import BlockHeader, block, now
     from bftkit.execution.command_proof import NotProved
     from bftkit.execution.context import application_version, caller
+    from bftkit.execution.governing import Evidence, change_engine, change_members, members
     from bftkit.execution.state_machine import StateMachine
     from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
     from bftkit.node.components import CustomizeComponents, NodeComponents
@@ -55,11 +56,12 @@ if TYPE_CHECKING:
     from bftkit.node.setup import NodeSetup
     from bftkit.observability.node_status import NodeStatus
     from bftkit.plugins import hookimpl, installed_engines, load_engine, load_engines
+    from bftkit.reconfig.governance import ChangeOutcome, EngineChoice, RequestedChange
     from bftkit.state.database import Database
     from bftkit.storage.interface import AppendFile, FileLock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
     from bftkit.typed.first_state import genesis
-    from bftkit.typed.hooks import end_of_block
+    from bftkit.typed.hooks import end_of_block, on_change, on_evidence
     from bftkit.typed.procedures import CommandMethod, command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
     from bftkit.typed.row_proof import RowProof
@@ -76,6 +78,7 @@ __all__ = [
     "AppendFile",
     "BftkitError",
     "BlockHeader",
+    "ChangeOutcome",
     "Client",
     "ClientError",
     "ClientSettings",
@@ -89,8 +92,10 @@ __all__ = [
     "CustomizeComponents",
     "Database",
     "EngineChanged",
+    "EngineChoice",
     "EngineSpec",
     "EventStream",
+    "Evidence",
     "FileLock",
     "Frame",
     "FrameType",
@@ -117,6 +122,7 @@ __all__ = [
     "Rejected",
     "RepeatedCommand",
     "Replicated",
+    "RequestedChange",
     "RowProof",
     "Scan",
     "SessionPolicy",
@@ -133,6 +139,8 @@ __all__ = [
     "application_version",
     "block",
     "caller",
+    "change_engine",
+    "change_members",
     "command",
     "encode_call",
     "end_of_block",
@@ -141,7 +149,10 @@ __all__ = [
     "installed_engines",
     "load_engine",
     "load_engines",
+    "members",
     "now",
+    "on_change",
+    "on_evidence",
     "query",
     "sample_command",
     "sample_query",

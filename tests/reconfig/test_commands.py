@@ -117,7 +117,7 @@ def test_nothing_of_an_ended_epoch_is_kept():
     log = ChangeStateMachine()
     for height, command in enumerate([ask(B), off(B), ask(A), end(A, 3)], 1):
         log.take(height, command)
-    assert log.state == ChangeState(1, limits=A.config.limits, names=A.config.names())
+    assert log.state == ChangeState(1, limits=A.config.limits, group=A.config.names())
 
 
 def test_the_log_alone_decides_which_version_of_the_application_is_in_force():

@@ -15,7 +15,7 @@ from bftkit.clock import Clock
 from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import EpochConfig, Genesis, Limits, Operators
+from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits, Operators
 from bftkit.core.ids import canonical
 from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Member
@@ -101,11 +101,13 @@ class Cluster(Openable, TypedCalls, RowProofs):
         options: dict[str, Any] | None = None,
         limits: Limits | None = None,
         genesis_arguments: Mapping[str, Any] | None = None,
+        application_governs: bool = False,
         adapt: CustomizeComponents | None = None,
     ) -> Self:
         """Return a cluster of so many nodes, each with a state machine from the factory; enter it to start it.
 
         `genesis_arguments` are those of the application's `@genesis`; entering raises ConfigurationError if that fails.
+        `application_governs` allows `change_members` and `change_engine`, as in a genesis file.
         `adapt` may replace or wrap a node's storage, transport or clock each time that the node is started:
         ``lambda parts: msgspec.structs.replace(parts, clock=MyClock())``.
 
@@ -145,6 +147,7 @@ class Cluster(Openable, TypedCalls, RowProofs):
             operators=Operators((operator.public_key,)),
             # A new cluster has no log that an older program has to understand.
             application_version=supported_version(machine),
+            governed=Governed() if application_governs else msgspec.UNSET,
         )
         too_large = spec.window_problem(EngineContext(0, config.membership(), chosen, bounds))
         if too_large is not None:

@@ -13,7 +13,8 @@ from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import sorted_by_name
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
-from bftkit.reconfig.commands import CancelChange, ChangeState, CommitChange, Followed, ProposeChange
+from bftkit.reconfig.change import REQUEST_KIND
+from bftkit.reconfig.commands import CancelChange, ChangeState, CommitChange, Followed, ProposeChange, ReportEvidence
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.wire.auth import verify
 
@@ -73,6 +74,8 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
         case CancelChange(_, change):
             event = request_event(AuditAction.CHANGE_CANCELLED, config, command)
             return None if _is_over(before, change) else event
+        case ReportEvidence():
+            return None  # a member records evidence when it finds it
         case CommitChange(_, change, ready):
             if after == before:
                 return None  # another member's copy of this command was ordered before
@@ -112,7 +115,9 @@ def _name(change: bytes) -> str:
 
 
 def operators_of(config: EpochConfig, authority: QuorumCertificate) -> tuple[Actor, ...]:
-    """Return the operators that have signed something in an epoch."""
+    """Return the operators that have signed something in an epoch, or the members that did for their application."""
+    if authority.statement.kind == REQUEST_KIND:
+        return members_of(config, authority)
     return tuple(Actor("operator", key=config.operators.keys[signer].hex()) for signer in authority.signers)
 
 

@@ -96,6 +96,14 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
             _faults_rule,
         ),
     ] = None
+    application_governs: Annotated[
+        bool,
+        key(
+            "Whether the application may change the members and the engine, without an operator's key. It cannot be "
+            "changed later.",
+            CLUSTER_CHANGE,
+        ),
+    ] = False
 
     def required_application(self) -> str:
         """Return the name that the application of every member must have; empty if any will do."""
@@ -271,8 +279,8 @@ class OperatorsSection(msgspec.Struct, frozen=True, kw_only=True):
     keys: Annotated[
         tuple[str, ...],
         key(
-            "Ed25519 public keys of the operators, 64 hexadecimal digits each. Without any, the running cluster cannot "
-            "be changed.",
+            "Ed25519 public keys of the operators, 64 hexadecimal digits each. Without any, only an application that "
+            "governs can change the running cluster.",
             CLUSTER_CHANGE,
             _operator_keys_rule,
         ),

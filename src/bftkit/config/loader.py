@@ -44,7 +44,7 @@ from bftkit.config.schema import split_address
 from bftkit.config.toml_file import ConfigFile, Values, dotted
 from bftkit.config.toml_positions import KeyPath
 from bftkit.core.engine import EngineContext, EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis, Limits
+from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits
 from bftkit.core.ids import canonical
 from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Membership
@@ -204,6 +204,7 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
         operators=genesis.operators.operators(),
         application=genesis.cluster.required_application(),
         application_version=genesis.start.application_version,
+        governed=Governed(genesis.cluster.min_faults or 0) if genesis.cluster.application_governs else msgspec.UNSET,
     )
 
 

@@ -7,6 +7,7 @@ execution.
 
 from collections.abc import Callable, Sequence
 from hashlib import sha256
+from typing import Any
 
 import msgspec
 
@@ -130,6 +131,8 @@ class CommittedBatch(msgspec.Struct, frozen=True, gc=False):
     """Hash of the block before."""
     origin: str = ""
     """Name of the member that made the batch."""
+    group: Any = None
+    """The `GroupView` of the block, if the application governs or gets evidence in it."""
 
 
 _SHORTEST_COMMAND_BYTES = 2

@@ -46,7 +46,7 @@ class Operators(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """The keys that may order a reconfiguration, and how many of them must sign it."""
 
     keys: tuple[bytes, ...] = ()
-    """Raw Ed25519 public keys. Without any, the configuration of the group can never change."""
+    """Raw Ed25519 public keys. Without any, only an application that governs can change the group."""
     threshold: int = 1
 
 
@@ -72,6 +72,13 @@ class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """SHA-256 of its signed part."""
     epoch: int
     """The first epoch that refuses it."""
+
+
+class Governed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The permission for the application to change the members and the engine."""
+
+    min_faults: int = 0
+    """Faulty members that the group must tolerate after each of its changes."""
 
 
 class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -100,6 +107,8 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Version of the application in force. Replicas that cannot run it have no part in the epoch."""
     revoked: tuple[Revocation, ...] = ()
     """The revoked certificates of clients, also those of earlier epochs."""
+    governed: Governed | msgspec.UnsetType = msgspec.UNSET
+    """Set if the application may change the group. It is the same in all epochs, and not encoded if it is unset."""
 
     def newly_revoked(self) -> list[bytes]:
         """Return the holders whose sessions end when this epoch begins."""

@@ -13,13 +13,14 @@ from typing import Protocol
 import msgspec
 
 from bftkit.core.batch import BatchRef, CommittedBatch
-from bftkit.core.epoch import Genesis, Limits
+from bftkit.core.epoch import EpochConfig, Genesis, Limits, fallback_config
 from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.blocks import BlockHeader, LastBlock, after_block, block_hash
 from bftkit.execution.external_state import DurableState
+from bftkit.execution.governing import GovernedBlock, GroupView
 from bftkit.execution.library_rows import LibraryRows, library_changes
 from bftkit.execution.ordered_queries import OrderedQueries
 from bftkit.execution.requests import (
@@ -51,7 +52,8 @@ from bftkit.execution.state_machine import (
     supported_version,
 )
 from bftkit.execution.user_code import ClientRun, CommandRunner, ReportFailure, call
-from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, decode_control
+from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, ReportEvidence, decode_control
+from bftkit.reconfig.governance import Agenda, Governance
 from bftkit.state.rows import Rows
 from bftkit.state.stream import Trees
 
@@ -120,11 +122,12 @@ class Executor:
         """
         self.application = application
         """The user's state machine. No other part of the node calls it during `execute`."""
+        self._first_config = (first or genesis).config
         self._first_limits = (first or genesis).config.limits
         self._first_names = (first or genesis).config.names()
         self._limits = genesis.config.limits
         """Those of the batch that was executed last, which `sessions` has too."""
-        self.runner: CommandRunner = CommandRunner(application, skip, report)
+        self.runner: CommandRunner = CommandRunner(application, skip, report, self._governed_config)
         """Executes the commands."""
         self._reads = OrderedQueries(self.runner)
         self._observer = observer
@@ -178,6 +181,18 @@ class Executor:
         """Return the time of the application's first timer, or None. If it has passed, one more block is needed."""
         return self.runner.next_due_ms()
 
+    @property
+    def agenda(self) -> Agenda | None:
+        """Return what the state needs of the replica; None if the application neither governs nor takes evidence."""
+        if not (self._first_config.governed or self.runner.takes_evidence):
+            return None
+        state = self.changes.state
+        return Agenda(state.epoch, state.governance.change, state.governance.accused, self.runner.takes_evidence)
+
+    def _governed_config(self) -> EpochConfig | None:
+        first = self._first_config
+        return (self.changes.state.governance.config or first) if first.governed else None
+
     def require_version(self, changes: ChangeState) -> None:
         """Raise ConfigurationError if a state, given by its pending reconfigurations, needs a later version."""
         needed, supported = changes.application_version, supported_version(self.application)
@@ -191,7 +206,10 @@ class Executor:
         # engine alone.
         if epoch > self.changes.state.epoch:
             names = self.changes.state.names or self._first_names
-            state = ChangeState(epoch, application_version=self.application_version, limits=self.limits, names=names)
+            state = ChangeState(epoch, application_version=self.application_version, limits=self.limits, group=names)
+            if (config := self._governed_config()) is not None:
+                waiting = self.changes.state.governance.requests
+                state = msgspec.structs.replace(state, group=Governance(names, fallback_config(config), waiting))
             self.changes = ChangeStateMachine(state)
 
     def execute(
@@ -211,10 +229,15 @@ class Executor:
             raise ApplicationError(f"height {height} does not follow {self.height}")
         # The batch comes before the reconfiguration state: if the epoch ends with this height, the batch still belongs
         # to it.
-        answers = self._execute(ref, blob, height, is_verified=is_verified)
+        command, governed = decode_control(blob) if ref.control else None, None
+        if self._first_config.governed or isinstance(command, ReportEvidence):
+            governed = GovernedBlock(self._first_config, self.changes.state, height, command)
+        answers = self._execute(ref, blob, height, governed and governed.view, is_verified=is_verified)
         pending = self.changes.state.open
-        if self.changes.take(height, decode_control(blob) if ref.control else None) and pending is not None:
+        if self.changes.take(height, command) and pending is not None:
             self.sessions.evict_all(pending.change.config.newly_revoked(), height)
+        if governed is not None:
+            self.changes.restart(governed.finish(self.changes.state, self.runner.group_calls))
         self.height = height  # last, so that a thread which reads this height also finds its sessions
         return answers
 
@@ -243,7 +266,9 @@ class Executor:
         )
         return None if (ref.count and not requests) or not all(starmap(self._verify, claims)) else requests
 
-    def _execute(self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool) -> list[Answer]:
+    def _execute(
+        self, ref: BatchRef, blob: bytes | memoryview, height: int, group: GroupView | None, *, is_verified: bool
+    ) -> list[Answer]:
         if (limits := self.limits) is not self._limits:
             self._limits = limits
             self.sessions.use_limits(limits)
@@ -265,7 +290,7 @@ class Executor:
                     answers[index] = outcome
             elif isinstance(request, OpenSession | CloseSession):
                 openings.append((index, request))
-        self._apply(ref, height, accepted, answers)
+        self._apply(ref, height, accepted, answers, group)
         # After the commands: a tombstone must cover them, and no envelope may run in a session that this batch opens,
         # because its signature could not be verified.
         for index, opening in openings:
@@ -327,7 +352,12 @@ class Executor:
         return length_problem(envelope, commands, self._limits)
 
     def _apply(
-        self, ref: BatchRef, height: int, accepted: list[tuple[int, _Accepted]], answers: list[Answer | None]
+        self,
+        ref: BatchRef,
+        height: int,
+        accepted: list[tuple[int, _Accepted]],
+        answers: list[Answer | None],
+        group: GroupView | None,
     ) -> None:
         """Execute a block: its hooks, and its envelopes within their sessions' budgets; fill in the answers."""
         sessions, state, last = self.sessions, self.changes.state, self.last_block
@@ -348,10 +378,19 @@ class Executor:
                     executed.extend(entry.commands[: len(own)])
                     clients.append((session.public_key, len(own)))
 
-        self.runner.run_within(header, version, self._limits, runs(), results)
+        self.runner.run_within(header, version, self._limits, runs(), results, group)
         self.applied += len(results)
         batch = CommittedBatch(
-            state.epoch, height, executed, tuple(clients), version, self._limits, header.time_ms, last.hash, origin
+            state.epoch,
+            height,
+            executed,
+            tuple(clients),
+            version,
+            self._limits,
+            header.time_ms,
+            last.hash,
+            origin,
+            group,
         )
         self.last_block = LastBlock(header, block_hash(batch, results, self.runner.hook_failures))
         if self._observer is not None:

@@ -9,7 +9,7 @@ from bftkit.execution.state_machine import DurableStateMachine, LargeStateMachin
 from bftkit.execution.user_code import HIGHEST_LIMIT, shown
 
 _REQUIRED = ("apply", "snapshot", "restore")
-_SYNCHRONOUS = (*_REQUIRED, "query", "check", "genesis", "state_root")
+_SYNCHRONOUS = (*_REQUIRED, "query", "check", "genesis", "on_change", "on_evidence", "state_root")
 
 
 def require_machine(machine: Any) -> None:

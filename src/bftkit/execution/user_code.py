@@ -7,6 +7,7 @@ of memory, its disk has failed, or its program ends.
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
@@ -14,12 +15,13 @@ from typing import Any, ParamSpec, TypeVar
 import msgspec
 
 from bftkit.core.batch import CommittedBatch
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.limits import excess
 from bftkit.errors import ApplicationError, Rejected
 from bftkit.execution.blocks import BlockHeader, current_block
 from bftkit.execution.context import CommandContext, executing, set_context
-from bftkit.execution.hooks import BlockHooks, BytesHooks, Hook
+from bftkit.execution.governing import GroupCalls, GroupView, in_group
+from bftkit.execution.hooks import BlockHooks, BytesHooks, Hook, group_hooks
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.sessions import RESULT_OVERHEAD_BYTES
 from bftkit.state.rows import StateFailure
@@ -60,6 +62,8 @@ _DECIMALS = Context(
 )
 """Python's usual rules for decimal numbers: the program around a node may have set others."""
 
+_NO_GROUP = nullcontext()
+
 SKIPPED = CommandFailure("Skipped")
 """The result of a command that the operators have excluded with the setting `skip`."""
 
@@ -92,10 +96,12 @@ class CommandRunner:
         machine: Any,
         skip: frozenset[tuple[int, int]] = frozenset(),
         report: ReportFailure = lambda failed: None,
+        config: Callable[[], EpochConfig | None] = lambda: None,
     ) -> None:
         """`skip` holds height and index of commands that are not executed, and fail instead.
 
-        `report` is called for exceptions other than `Rejected`, and for all exceptions of hooks.
+        `report` is called for exceptions other than `Rejected`, and for all exceptions of hooks. `config` returns the
+        configuration that queries see, if the application governs.
         """
         self._machine = machine
         self._apply: Callable[[bytes], Any] = machine.apply
@@ -105,6 +111,10 @@ class CommandRunner:
         self._progress: tuple[int, list[Result]] | None = None
         """Height and results so far of the batch that is being executed."""
         self._hooks: BlockHooks = getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
+        self._config = config
+        self.takes_evidence: bool = bool(self._hooks.on_evidence)
+        self.group_calls: GroupCalls | None = None
+        """The requests that the last block has made; None if it had no `GroupView`."""
         self.hooks_run: int = 0
         """How many hooks and scheduled commands the last block has called."""
         self.hook_failures: list[CommandFailure] = []
@@ -135,11 +145,17 @@ class CommandRunner:
         for client, count in batch.clients or ((b"", len(batch.commands)),):
             runs.append((client, batch.commands[start : start + count], sys.maxsize))
             start += count
-        self.run_within(BlockHeader.of(batch), batch.application_version, batch.limits, runs, results)
+        self.run_within(BlockHeader.of(batch), batch.application_version, batch.limits, runs, results, batch.group)
         return results
 
     def run_within(
-        self, header: BlockHeader, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]
+        self,
+        header: BlockHeader,
+        version: int,
+        limits: Limits,
+        runs: Iterable[ClientRun],
+        results: list[Result],
+        group: GroupView | None = None,
     ) -> None:
         """Execute each run until it has used up its room, and append the results to an empty list; raises as `run`.
 
@@ -147,8 +163,10 @@ class CommandRunner:
         """
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
         token = current_block.set((header, self._hooks.timers))
+        self.group_calls = None if group is None else GroupCalls(group, header.height)
         try:
-            at_fixed_depth(partial(self._run, header, version, limits, runs), results)
+            with _NO_GROUP if group is None else in_group(group.config, self):
+                at_fixed_depth(partial(self._run, header, version, limits, runs), results)
         except StateFailure as failure:
             raise failure.error from None
         finally:
@@ -160,6 +178,9 @@ class CommandRunner:
     ) -> None:
         height, hooks = header.height, self._hooks
         with executing(b"", version):
+            if self.group_calls is not None:
+                for hook in group_hooks(hooks, self.group_calls.view):
+                    self._run_hook(hook, height, version, limits)
             for hook in hooks.due(header.time_ms):
                 self._run_hook(hook, height, version, limits)
             for client, commands, room in runs:
@@ -260,6 +281,8 @@ class CommandRunner:
                 f"the state machine has raised {shown(error)} at command {place}. If every member stops there, set "
                 f'skip = "{place}" in the section [node] of every member\'s file, and start them again'
             ) from error
+        if self.group_calls is not None:
+            self.group_calls.undo(index)
         # No client hears of a hook's refusal, so the log must.
         if index < 0 or not isinstance(error, Rejected):
             self._report(FailedCall(height, index, error))
@@ -270,7 +293,9 @@ class CommandRunner:
 
         `check` is called in place of the state machine's `query`.
         """
-        return at_fixed_depth(partial(self._query, height, check), request)
+        config = self._config()
+        with _NO_GROUP if config is None else in_group(config):
+            return at_fixed_depth(partial(self._query, height, check), request)
 
     def _query(self, height: int, check: Callable[[bytes], bytes] | None, request: bytes) -> Result:
         query = check or getattr(self._machine, "query", None)

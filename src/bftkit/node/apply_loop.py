@@ -369,8 +369,8 @@ class ApplyLoop:
             events.pop()
         state_root, sessions_root = roots or (None, None)
         quick_commands = self._worker.size_within(BATCH_S)
-        times = self.executor.time_ms, self.executor.next_due_ms
-        events.append(Executed(self._clock.now_ms(), position, state_root, sessions_root, quick_commands, *times))
+        needs = self.executor.time_ms, self.executor.next_due_ms, self.executor.agenda
+        events.append(Executed(self._clock.now_ms(), position, state_root, sessions_root, quick_commands, *needs))
 
     def _write(self, job: SaveSnapshot) -> _SnapshotWritten | None:
         """Make the state of a certified checkpoint a durable snapshot; None if it is no longer kept."""
@@ -406,6 +406,7 @@ class ApplyLoop:
             executor.changes.state,
             time_ms=executor.time_ms,
             next_due_ms=executor.next_due_ms,
+            agenda=executor.agenda,
         )
 
     async def roots(self) -> tuple[int, bytes, bytes]:

@@ -96,6 +96,7 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
         raise ConfigurationError(f"the data of this node does not fit together: {problem}")
     state.resume(replica)
     replica.alarm.recovered(executor.time_ms, executor.next_due_ms)
+    replica.governing.agenda = executor.agenda
     lost = lost_height(replica.settings, replica.commits, replica.bodies, executor.height)
     if lost is not None:
         raise CorruptLog(f"the batch at height {lost} is damaged, and no other member has it: restore a backup")

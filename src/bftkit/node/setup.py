@@ -57,6 +57,8 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
     limits: Limits = Limits()
     operators: Operators = Operators()
     """Public keys of those who may change the running group."""
+    application_governs: bool = False
+    """Whether the application may change the members and the engine too."""
 
     def components(self) -> NodeComponents:
         """Return the components of the node; raises ConfigurationError with what is wrong."""
@@ -107,7 +109,9 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
             ),
             peers=dict(self.addresses),
             genesis=GenesisConfig(
-                cluster=ClusterSection(id=self.cluster, engine=self.engine),
+                cluster=ClusterSection(
+                    id=self.cluster, engine=self.engine, application_governs=self.application_governs
+                ),
                 engine_options=options,
                 genesis_arguments=dict(self.genesis_arguments),
                 limits=LimitsSection(**msgspec.structs.asdict(self.limits)),

@@ -14,7 +14,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
 from bftkit.core.ids import canonical, digest_of
 from bftkit.core.limits import raise_problem
-from bftkit.core.membership import Member, name_problem
+from bftkit.core.membership import Member, name_problem, sorted_by_name
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.core.statement import Statement
@@ -24,6 +24,9 @@ CHANGE_KIND = "change"
 
 CANCEL_KIND = "cancel"
 """Kind of the statement that operators sign to cancel one."""
+
+REQUEST_KIND = "requested"
+"""Kind of the statement that members sign to confirm that their application has requested a change."""
 
 LEAST_PATIENCE_MS = 1_000
 """Shortest time after which an epoch may be abandoned: a slow network could silence an engine for less."""
@@ -63,12 +66,17 @@ def cancel_statement(change: bytes) -> Statement:
     return Statement(CANCEL_KIND, 0, 0, change)
 
 
+def request_statement(change: bytes) -> Statement:
+    """Return what a member signs whose application has requested the change with this digest."""
+    return Statement(REQUEST_KIND, 0, 0, change)
+
+
 class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A change with the operators' signatures, in the domain of the epoch that is to end."""
+    """A change with the signatures of operators, or of members for their application, in the domain of the epoch that is to end."""
 
     change: Change
     authority: QuorumCertificate
-    """Its bit map counts the operators in the order of the present configuration."""
+    """Its bit map counts the `authority_keys` of the present configuration."""
 
 
 def config_after(config: EpochConfig, spec: EngineSpec, options: Any, fallback: Fallback | None = None) -> EpochConfig:
@@ -91,6 +99,12 @@ def present_engine(config: EpochConfig, after_ms: int) -> Fallback:
 
 def authority_problem(config: EpochConfig, statement: Statement, authority: QuorumCertificate) -> str | None:
     """Return why signatures do not authorize a statement, or None; the caller verifies them cryptographically."""
+    if authority.statement.kind == REQUEST_KIND:
+        if not config.governed:
+            return "the application may not govern this group"
+        if statement.kind != CHANGE_KIND or authority.statement != request_statement(statement.content):
+            return "the members have signed something else"
+        return certificate_problem(authority, config.members, Quorum.of(config.fault_model, len(config.members)).quorum)
     # Operators of the present epoch decide, even about a change that replaces them.
     operators = config.operators
     if not operators.keys:
@@ -98,6 +112,13 @@ def authority_problem(config: EpochConfig, statement: Statement, authority: Quor
     if authority.statement != statement:
         return "the operators have signed something else"
     return certificate_problem(authority, operators.keys, operators.threshold)
+
+
+def authority_keys(config: EpochConfig, authority: QuorumCertificate) -> tuple[bytes, ...]:
+    """Return the keys that the bit map of an authority counts: the members' for their application, else operators'."""
+    if authority.statement.kind == REQUEST_KIND:
+        return tuple(member.public_key for member in sorted_by_name(config.members))
+    return config.operators.keys
 
 
 def change_problem(genesis: Genesis, change: Change) -> str | None:
@@ -112,6 +133,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         return problem
     if new.application != old.application:
         return "the application of a running group cannot be changed, only its version"
+    if new.governed != old.governed:
+        return "only the genesis file says whether the application governs"
     # The state may hold what only the present version understands.
     if new.application_version < old.application_version:
         return f"the group runs version {old.application_version} of its application, and cannot return to an older one"

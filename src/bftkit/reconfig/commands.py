@@ -11,13 +11,17 @@ from typing import NamedTuple, Self
 import msgspec
 
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
-from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER, ReplicaIndex, canonical
+from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER, SIGNATURE_BYTES, ReplicaIndex, canonical
 from bftkit.core.quorum import Quorum
-from bftkit.core.statement import Statement
+from bftkit.core.statement import Statement, statement_bytes
+from bftkit.core.votes import Evidence
 from bftkit.reconfig.change import (
+    REQUEST_KIND,
     Change,
     ChangeRequest,
+    authority_keys,
     authority_problem,
     cancel_statement,
     change_problem,
@@ -25,16 +29,17 @@ from bftkit.reconfig.change import (
     retained_members,
 )
 from bftkit.reconfig.epoch_chain import KeySignature, certificate_claims
+from bftkit.reconfig.governance import Governance
 
 READY_KIND = "ready"
 """Kind of the statement that a member of the next epoch signs once it could go on there."""
 
 # The signing guard allows any content for these kinds, and a replica signs them without a record in its log.
-UNGUARDED_KINDS = (READY_KIND,)
-"""Kinds that need no protection against equivocation: they are about the signer alone."""
+UNGUARDED_KINDS = (READY_KIND, REQUEST_KIND)
+"""Kinds that need no protection against equivocation: a correct member may sign several contents."""
 
 MAX_OVER = 64
-"""Most changes of one epoch that are kept as over. Operators have signed each of them, so members cannot fill this."""
+"""Most changes of one epoch that are kept as over. Each has lapsed or involves operators, so members cannot fill this."""
 
 
 class ControlCommand(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -71,7 +76,15 @@ class CancelChange(ControlCommand, frozen=True, tag="cancel"):
     authority: QuorumCertificate
 
 
-AnyControl = ProposeChange | CommitChange | CancelChange
+class ReportEvidence(ControlCommand, frozen=True, tag="evidence"):
+    """Give the application the proof that a member has equivocated in this epoch."""
+
+    public_key: bytes
+    """That of the member."""
+    evidence: Evidence
+
+
+AnyControl = ProposeChange | CommitChange | CancelChange | ReportEvidence
 """Union for the codec."""
 
 _decoder: msgspec.msgpack.Decoder[tuple[AnyControl]] = msgspec.msgpack.Decoder(tuple[AnyControl])
@@ -116,8 +129,25 @@ def unready_problem(old: EpochConfig, change: Change, ready: Collection[ReplicaI
     return f"{', '.join(sorted(learning))} would get a vote before holding the state" if learning else None
 
 
+def evidence_problem(evidence: Evidence, engine_kinds: Collection[str]) -> str | None:
+    """Return why a correct member might have signed both statements, or None. The caller verifies the signatures."""
+    # Only for the engine's votes does the signing guard keep the slots, through restarts too.
+    kind = evidence.first.kind
+    if kind not in engine_kinds or kind in (CHECKPOINT_KIND, *UNGUARDED_KINDS):
+        return "evidence is not about a vote of the engine"
+    if not evidence.proves_equivocation:
+        return "the statements of evidence do not contradict each other"
+    for _, statement, signature in evidence.claims():
+        if len(statement.content) != DIGEST_BYTES or len(signature) != SIGNATURE_BYTES:
+            return "evidence has a digest or a signature of the wrong length"
+    return None
+
+
 def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
-    """Return why a command must not be ordered in this epoch, or None; checks that need the log are elsewhere."""
+    """Return why a command must not be ordered in this epoch, or None.
+
+    Checks that need the log are elsewhere, and so is `evidence_problem`, which needs the engine.
+    """
     config = genesis.config
     match command:
         case ProposeChange(_, request):
@@ -128,6 +158,10 @@ def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
             if len(change) != DIGEST_BYTES:
                 return "a change is named by its digest"
             return authority_problem(config, cancel_statement(change), authority)
+        case ReportEvidence(_, public_key, evidence):
+            members = config.membership().members
+            is_member = 0 <= evidence.signer < len(members) and members[evidence.signer].public_key == public_key
+            return None if is_member else "evidence is not about a member"
         # Any member may order this command, so the command itself must prove that the next members are ready.
         case CommitChange(_, change, ready):
             problem = change_problem(genesis, change)
@@ -144,7 +178,10 @@ def control_claims(genesis: Genesis, command: AnyControl) -> Iterator[KeySignatu
     domain, operators = genesis.domain(), genesis.config.operators.keys
     match command:
         case ProposeChange(_, request):
-            yield from certificate_claims(domain, request.authority, operators)
+            yield from certificate_claims(domain, request.authority, authority_keys(genesis.config, request.authority))
+        case ReportEvidence(_, public_key, evidence):
+            for _, statement, signature in evidence.claims():
+                yield KeySignature(public_key, statement_bytes(domain, statement), signature)
         case CancelChange(_, _, authority):
             yield from certificate_claims(domain, authority, operators)
         case CommitChange(_, change, ready):
@@ -184,14 +221,25 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     # None, so that the root of a restored state does not depend on the limits in the genesis file of its new cluster.
     limits: Limits | None = None
     """The limits in force; None in the first epoch, whose genesis has them."""
-    names: tuple[str, ...] = ()
-    """Names of the replicas by index; empty in the first epoch, like `limits`."""
+    group: tuple[str, ...] | Governance = ()
+    """`names` alone, unless there is more to keep. Only the executor keeps `Governance` up to date."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Return the names of the replicas by index; empty in the first epoch, like `limits`."""
+        return self.group.names if isinstance(self.group, Governance) else self.group
+
+    @property
+    def governance(self) -> Governance:
+        """Return the application's requests, and the members that are accused."""
+        return self.group if isinstance(self.group, Governance) else Governance(self.group)
 
     @classmethod
     def at_start(cls, config: EpochConfig) -> Self:
         """Return the state at the start of an epoch."""
         limits, names = (config.limits, config.names()) if config.epoch else (None, ())
-        return cls(config.epoch, application_version=config.application_version, limits=limits, names=names)
+        group = Governance(names, config) if config.epoch and config.governed else names
+        return cls(config.epoch, application_version=config.application_version, limits=limits, group=group)
 
 
 class ChangeStateMachine:
@@ -262,6 +310,9 @@ class ChangeStateMachine:
                 if ready.statement.view == open_change.prepared_at:
                     committed = msgspec.structs.replace(open_change, ends_at=max(height, change.at))
                     self.state = msgspec.structs.replace(state, open=committed)
+
+            case ReportEvidence():
+                return  # it concerns the application alone
 
     def _close(self, height: int) -> None:
         change = self.state.open

@@ -20,7 +20,14 @@ from bftkit.core.epoch import EpochConfig, Genesis, fallback_config
 from bftkit.core.ids import DIGEST_BYTES, ReplicaIndex
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
-from bftkit.reconfig.change import ChangeRequest, authority_problem, change_problem, keys_of, retained_members
+from bftkit.reconfig.change import (
+    ChangeRequest,
+    authority_keys,
+    authority_problem,
+    change_problem,
+    keys_of,
+    retained_members,
+)
 
 HANDOFF_KIND = "handoff"
 """Kind of the statement that ends an epoch; a member signs only one."""
@@ -37,7 +44,7 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """One link of the chain: the end of an epoch, and what the next one starts from."""
 
     request: ChangeRequest
-    """The operators' request, with the configuration of the next epoch.
+    """The request of the operators or of the application, with the configuration of the next epoch.
 
     After an abandoned epoch, it is the request that led there: it also names the engine to fall back to.
     """
@@ -184,7 +191,8 @@ def link_claims(genesis: Genesis, link: EpochTransition) -> Iterator[KeySignatur
     # The bit map counts the members in the order of their names, and the configuration may list them in another one.
     members = genesis.config.membership().members
     if not link.fell_back:  # else the request was verified with the previous link
-        yield from certificate_claims(domain, link.request.authority, genesis.config.operators.keys)
+        authority = link.request.authority
+        yield from certificate_claims(domain, authority, authority_keys(genesis.config, authority))
     yield from certificate_claims(domain, link.certificate, [member.public_key for member in members])
     if link.successors is not None:
         successors = link.config.membership().members

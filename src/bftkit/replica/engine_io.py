@@ -69,7 +69,7 @@ class EngineHost:
     _stall: StallDetector
     _commits: CommitLog
     _requests: Mapping[type, Callable[[Any], None]]
-    """Handlers of `Commit`, `FetchBatches`, `ForwardBatches` and `StartCatchUp`."""
+    """Handlers of `Commit`, `FetchBatches`, `ForwardBatches`, `StartCatchUp` and `ReportEquivocation`."""
 
     def __post_init__(self) -> None:
         self.inputs: deque[EngineInput] = deque()
@@ -87,7 +87,6 @@ class EngineHost:
             SetTimer: lambda output: emit(replace(output, timer=ENGINE_TIMER + output.timer)),
             CancelTimer: lambda output: emit(CancelTimer(ENGINE_TIMER + output.timer)),
             Reject: self.report_misbehaviour,
-            ReportEquivocation: self.report_misbehaviour,
             **self._requests,
         }
         """The handler of each engine output; `_perform` records `Persist` itself."""

@@ -12,6 +12,7 @@ from bftkit.core.inputs import ReadIndexRequest, Received, SuspectLeader, TimerF
 from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.commands import AnyControl, ChangeState
 from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.reconfig.governance import Agenda
 
 
 class Submission(msgspec.Struct, frozen=True, gc=False):
@@ -52,6 +53,8 @@ class Executed(msgspec.Struct, frozen=True, gc=False):
     """The agreed time of the state, in Unix milliseconds."""
     next_due_ms: int | None = None
     """The earliest timer of the application; None if it has none."""
+    agenda: Agenda | None = None
+    """What the state needs of the replica, if the application governs or takes evidence."""
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
@@ -97,6 +100,7 @@ class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
     time_ms: int = 0
     """As in `Executed`, for the installed state."""
     next_due_ms: int | None = None
+    agenda: Agenda | None = None
 
 
 class OrderControlCommand(msgspec.Struct, frozen=True):

@@ -26,7 +26,14 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.core.statement import MemberSignature, VerifySignature, statement_bytes
 from bftkit.errors import MalformedMessage
-from bftkit.reconfig.commands import CommitChange, control_claims, control_problem, decode_control
+from bftkit.reconfig.commands import (
+    CommitChange,
+    ReportEvidence,
+    control_claims,
+    control_problem,
+    decode_control,
+    evidence_problem,
+)
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.replica.messages import (
     MAX_LINKS,
@@ -203,7 +210,7 @@ def validate_body(
     if problem is None and is_current and ref.time_ms:
         problem = _readings_problem(settings, verify, body)
     if problem is None and is_current and ref.control:
-        problem = _control_problem(settings.genesis, verify, body)
+        problem = _control_problem(settings, verify, body)
     if problem is not None:
         raise MalformedMessage(problem)
     return body
@@ -235,13 +242,15 @@ def _readings_problem(settings: ReplicaSettings, verify: VerifySignature, body: 
     return None
 
 
-def _control_problem(genesis: Genesis, verify: VerifySignature, body: BatchBody) -> str | None:
-    command = decode_control(body.blob)
+def _control_problem(settings: ReplicaSettings, verify: VerifySignature, body: BatchBody) -> str | None:
+    genesis, command = settings.genesis, decode_control(body.blob)
     if command is None or body.ref.count != 1 or command.epoch != body.ref.epoch:
         return "a control batch does not hold one command of its epoch"
     if isinstance(command, CommitChange) and body.ref.time_ms < command.change.not_before_ms:
         return "a batch ends the epoch before the time of its change"
     problem = control_problem(genesis, command)
+    if problem is None and isinstance(command, ReportEvidence):
+        problem = evidence_problem(command.evidence, settings.spec.signing)
     if problem is None and not all(verify(*claim) for claim in control_claims(genesis, command)):
         return "a signature in a control command is not valid"
     return problem

@@ -14,6 +14,7 @@ from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Membership
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement
+from bftkit.reconfig.change import request_statement
 from bftkit.reconfig.commands import ready_statement
 from bftkit.reconfig.epoch_chain import EpochTransition, transition_statement
 from bftkit.replica.rollback.incarnation import ProgressMark, mark_problem
@@ -208,6 +209,18 @@ class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fiel
         return ready_statement(self.prepared_at, self.change)
 
 
+class ChangeVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="requested"):
+    """The application has requested a change in the state that the sender has executed."""
+
+    change: bytes
+    """Its digest."""
+    signature: bytes = b""
+
+    def statement(self) -> Statement:
+        """Return the statement that takes the place of the operators'."""
+        return request_statement(self.change)
+
+
 class ClockReading(ReplicaMessage, frozen=True, tag="clock"):
     """What the wall clock of the sender shows. The receiver may put it into the header of a batch."""
 
@@ -265,6 +278,7 @@ AnyReplicaMessage = (
     | EpochTransitions
     | NoProgress
     | ReadyVote
+    | ChangeVote
     | ClockReading
     | TransitionVote
 )
@@ -288,7 +302,7 @@ inside names its epoch."""
 LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions, PeerStatus)
 """Broadcasts that learners receive too."""
 
-VOTER_ONLY_MESSAGES = (CheckpointVote, ClockReading, OfferBodies, Probe, NoProgress, VotedPosition)
+VOTER_ONLY_MESSAGES = (ChangeVote, CheckpointVote, ClockReading, OfferBodies, Probe, NoProgress, VotedPosition)
 """Messages that only members may send, because they count as votes."""
 
 BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
@@ -298,7 +312,7 @@ BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
 def message_claims(spec: EngineSpec, sender: ReplicaIndex, message: Any) -> Iterator[MemberSignature]:
     """Return the signed statements in a message, for verification."""
     match message:
-        case CheckpointVote() | ReadyVote() | TransitionVote():
+        case CheckpointVote() | ReadyVote() | ChangeVote() | TransitionVote():
             yield MemberSignature(sender, message.statement(), message.signature)
         case ClockReading():
             yield MemberSignature(sender, reading_statement(message.time_ms), message.signature)
@@ -387,7 +401,7 @@ def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> s
                     return problem
         case ClockReading():
             return _reading_problem(context.membership, message)
-        case ReadyVote() | TransitionVote():
+        case ReadyVote() | ChangeVote() | TransitionVote():
             digest = message.genesis if isinstance(message, TransitionVote) else message.change
             if len(digest) != DIGEST_BYTES or len(message.signature) != SIGNATURE_BYTES:
                 return "a digest or a signature of the wrong length"

@@ -23,7 +23,7 @@ from bftkit.core.inputs import (
     TransferLeadership,
 )
 from bftkit.core.log import CommitEntry
-from bftkit.core.outputs import Broadcast, Commit, FetchBatches, ForwardBatches, StartCatchUp
+from bftkit.core.outputs import Broadcast, Commit, FetchBatches, ForwardBatches, ReportEquivocation, StartCatchUp
 from bftkit.reconfig.commands import ChangeState, ChangeStateMachine
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica import inputs
@@ -38,12 +38,14 @@ from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.epochs.epoch_sync import EpochSync
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replica.epochs.fallback import EpochFallback
+from bftkit.replica.epochs.governing import GOVERNING_TIMER, Governing
 from bftkit.replica.epochs.readiness import Readiness
 from bftkit.replica.epochs.stall_detector import StallDetector
 from bftkit.replica.epochs.transition import NextEpoch
 from bftkit.replica.explain import ExplainedParts, explain
 from bftkit.replica.messages import (
     CROSS_EPOCH_MESSAGES,
+    ChangeVote,
     CheckpointVote,
     ClockReading,
     Commits,
@@ -129,6 +131,7 @@ class Replica:
         )
         self.alarm: Alarm = Alarm(context, commits, self.peers, self.readings, self.dissemination)
         self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination, self.readings)
+        self.governing: Governing = Governing(context, host, changes, bodies, self.dissemination)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
         self.decisions: Decisions = Decisions(
             context,
@@ -257,6 +260,7 @@ class Replica:
         self.readings.start(sign, read_clock)
         self.dissemination.start(sign)
         self.alarm.enter_epoch()
+        self.governing.enter_epoch()
         self.decisions.execute_ready()
         if self.guard.epoch_closed:
             # The previous run signed the end of this epoch, so nothing else may be signed in it.
@@ -332,6 +336,7 @@ class Replica:
             CheckpointVote: self.checkpointing.on_vote,
             StableCheckpoint: lambda sender, message: self.checkpointing.on_certificate(message.certificate),
             ReadyVote: self.readiness.on_ready_vote,
+            ChangeVote: self.governing.on_vote,
             ClockReading: self._on_clock_reading,
             TransitionVote: self.next_epoch.on_transition_vote,
             NoProgress: self.fallback.on_no_progress,
@@ -346,6 +351,7 @@ class Replica:
             PROGRESS_TIMER: self.peers.on_timer,
             SYNC_TIMER: self.catch_up.on_timer,
             CHUNKS_TIMER: self.serving.send_chunks,
+            GOVERNING_TIMER: self.governing.on_timer,
             ALARM_TIMER: self.alarm.look,
             READINGS_TIMER: self.dissemination.close_batches,
         }
@@ -416,7 +422,12 @@ class Replica:
             FetchBatches: self._on_fetch_batches,
             ForwardBatches: self._on_forward_batches,
             StartCatchUp: self._on_start_catch_up,
+            ReportEquivocation: self._on_equivocation,
         }
+
+    def _on_equivocation(self, output: ReportEquivocation) -> None:
+        self.host.report_misbehaviour(output)
+        self.governing.on_evidence(output.evidence)
 
     def _on_fetch_batches(self, output: FetchBatches) -> None:
         self.dissemination.want(output)
@@ -445,6 +456,7 @@ class Replica:
         self.mempool.adapt_to_execution(event.quick_commands)
         self.pending_snapshots.executed(event.position)
         self.alarm.on_state(event.time_ms, event.next_due_ms)
+        self.governing.on_state(event.agenda)
         if event.state_root is not None and event.sessions_root is not None:
             if event.position == self.epoch_end.position:
                 self.next_epoch.on_end_executed(event.state_root, event.sessions_root)
@@ -476,6 +488,7 @@ class Replica:
                 )
         if not event.problem and not self.context.halted:
             self.alarm.on_state(event.time_ms, event.next_due_ms)
+            self.governing.on_state(event.agenda)
         self.next_epoch.resume()
 
     def _continue_from(self, event: inputs.SnapshotInstalled, source: ReplicaIndex | None) -> None:
@@ -520,7 +533,8 @@ class Replica:
             self.fallback,
             self.next_epoch,
             self.epoch_sync,
-            self.host,  # last: it starts the engine
+            self.host,  # after the parts that its engine uses: it starts the engine
+            self.governing,  # after the host, whose guard says whether the epoch is open
         ):
             part.enter_epoch()
         self.peers.tell_engine()

@@ -193,6 +193,7 @@ def simulate(  # noqa: PLR0913  # what to run and with what: all but the state m
     queries: Queries | None = None,
     limits: Limits = WIDE_LIMITS,
     genesis_arguments: dict[str, Any] | None = None,
+    application_governs: bool = False,
     **extra: Any,
 ) -> Outcome:
     """Run your state machine through one simulated run. Check `ok` and `violations` of the outcome.
@@ -206,6 +207,7 @@ def simulate(  # noqa: PLR0913  # what to run and with what: all but the state m
     `queries` makes queries likewise, for a machine with `query`; the profile's `reads` decides how often clients send
     them. A machine's `check` is called before commands are ordered, as in a node. `faults` is the name of a profile, or
     one of your own. `genesis_arguments` are those of the machine's `@genesis`; ConfigurationError if that fails.
+    `application_governs` allows `change_engine`, and `change_members` to remove the last member by name.
     `extra` is passed to `World`.
     """
     make_command = commands or command_maker_of(make_machine)
@@ -214,7 +216,9 @@ def simulate(  # noqa: PLR0913  # what to run and with what: all but the state m
         engine=engine,
         replicas=replicas,
         profile=faults,
-        workload=Workload(make_machine, make_command or small_numbers, limits, queries, genesis_arguments),
+        workload=Workload(
+            make_machine, make_command or small_numbers, limits, queries, genesis_arguments, application_governs
+        ),
         **extra,
     )
     if make_command is None and outcome.ok and not outcome.changed_state:

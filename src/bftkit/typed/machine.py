@@ -16,7 +16,7 @@ from bftkit.execution.user_code import is_local
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
 from bftkit.typed.checks import Check, checks_of, run_check
 from bftkit.typed.first_state import GenesisMethod, call_genesis, genesis_methods
-from bftkit.typed.hooks import end_of_block_hooks
+from bftkit.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
 from bftkit.typed.program import Program, describe_program
@@ -91,9 +91,10 @@ class Interface:
             raise ConfigurationError(f"{owner.__name__} has no @command for clients, so its state could never change")
         self.commands: _Calls = _Calls(self.name, commands, "command")
         self.queries: _Calls = _Calls(self.name, [each for each in procedures if each.is_query], "query")
-        self.hooks: list[tuple[Part, Callable[[Any], None]]] = [
-            (part, hook) for part in self.parts for hook in end_of_block_hooks(part.owner)
-        ]
+        self.hooks: dict[str, list[tuple[Part, Callable[..., None]]]] = {
+            mark: [(part, hook) for part in self.parts for hook in marked_hooks(part.owner, mark)]
+            for mark in (END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE)
+        }
         self.genesis: list[tuple[Part, GenesisMethod]] = [
             (part, method) for part in reversed(self.parts) for method in genesis_methods(part.owner)
         ]
@@ -194,9 +195,9 @@ class TypedMachine:
         """The state. The executor adds its own rows, and the node moves all of them into its database."""
         self.__bftkit_rows__: Rows = self.rows
         self.timers: Timers = Timers(self._state, self.interface.commands.decode)
-        self.at_end: list[Hook] = [
-            Hook(partial(self._run_hook, hook, part.of(application))) for part, hook in self.interface.hooks
-        ]
+        self.at_end: list[Hook] = [Hook(call) for call in self._hooks(END_OF_BLOCK)]
+        self.on_change: list[Callable[..., None]] = self._hooks(ON_CHANGE)
+        self.on_evidence: list[Callable[..., None]] = self._hooks(ON_EVIDENCE)
         self.__bftkit_hooks__: TypedMachine = self
         self.next_due_ms: Callable[[], int | None] = self.timers.next_due_ms
         self._fill(initial.items())
@@ -259,9 +260,12 @@ class TypedMachine:
         self._state.limits = command_context().limits
         self._run(procedure, arguments)
 
-    def _run_hook(self, hook: Callable[[Any], None], target: Replicated) -> None:
+    def _hooks(self, mark: str) -> list[Callable[..., None]]:
+        return [partial(self._run_hook, hook, part.of(self.application)) for part, hook in self.interface.hooks[mark]]
+
+    def _run_hook(self, hook: Callable[..., None], target: Replicated, *arguments: Any) -> None:
         self._state.limits = command_context().limits
-        self._state.run(hook, target, may_write=True)
+        self._state.run(hook, target, *arguments, may_write=True)
 
     def _run(self, procedure: Procedure, arguments: msgspec.Struct) -> bytes:
         state: ObjectState = self.application.__dict__[STATE]

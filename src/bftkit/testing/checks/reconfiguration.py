@@ -24,7 +24,12 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
     change, authority = link.request.change, link.request.authority
     asked = _signers(settings, change.statement(), authority, old.operators.keys, verify)
     # The operators of the old epoch decide, or a change could appoint those who approve it.
-    if len(asked) < old.operators.threshold:
+    if old.governed and not asked:
+        voters = [member.public_key for member in settings.membership.members]
+        asked = _signers(settings, Statement("requested", 0, 0, change.digest()), authority, voters, verify)
+        if len(asked) < settings.membership.quorum.quorum:
+            return f"epoch {epoch} begins, but only {len(asked)} members have signed the application's request"
+    elif len(asked) < old.operators.threshold:
         return f"epoch {epoch} begins, but only {len(asked)} operators have signed the request"
     if (old.fault_model, new.fault_model) == (FaultModel.BYZANTINE, FaultModel.CRASH) and not change.allow_downgrade:
         return f"epoch {epoch} tolerates no Byzantine members any more, and the change does not allow that"

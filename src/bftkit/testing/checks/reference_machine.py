@@ -5,8 +5,10 @@ from collections import Counter
 from collections.abc import Callable
 
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.epoch import EpochConfig
 from bftkit.execution.blocks import BlockHeader, after_block
 from bftkit.execution.executor import state_root_of
+from bftkit.execution.governing import in_group
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.state_machine import StateMachine
 from bftkit.execution.user_code import CommandRunner
@@ -22,8 +24,12 @@ class ReferenceMachine:
         make_machine: Callable[[], StateMachine] | None = None,
         *,
         must_answer: bool = False,
+        config: EpochConfig | None = None,
     ) -> None:
-        """Start with a new machine. `make_machine` creates more of them, to answer queries at earlier heights."""
+        """Start with a new machine. `make_machine` creates more of them, to answer queries at earlier heights.
+
+        `config` is that of the first epoch, if the application governs.
+        """
         self._machine = machine
         self._runner = CommandRunner(TaggedMachine(machine))
         self._make_machine = make_machine if hasattr(machine, "query") else None
@@ -35,6 +41,7 @@ class ReferenceMachine:
         self._heights = [0]
         """0, and each height with commands or hooks, ascending."""
         self._headers: dict[int, BlockHeader] = {}
+        self._configs: dict[int, EpochConfig | None] = {0: config}
         self._roots: list[bytes] = []
         """The state root after each height in `_heights`."""
 
@@ -54,6 +61,7 @@ class ReferenceMachine:
         results = self._runner.run(batch)
         self.raised.update(result.exception for result in results if isinstance(result, CommandFailure))
         self._headers[batch.height] = BlockHeader.of(batch)
+        self._configs[batch.height] = batch.group and batch.group.config
         if results or self._runner.hooks_run:
             self._heights.append(batch.height)
         return results
@@ -73,7 +81,7 @@ class ReferenceMachine:
             return answer.startswith(expected) if hasattr(self._machine, "query") else answer == expected
         restored = self._make_machine()
         restored.restore(self._states[place])
-        with after_block(self._headers.get(height, BlockHeader())):
+        with after_block(self._headers.get(height, BlockHeader())), in_group(self._configs.get(height)):
             return answer == expected + own_answer(restored, request[TAG_BYTES:], must_answer=self._must_answer)
 
     def _note_root(self) -> None:

@@ -6,7 +6,7 @@ import msgspec
 
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis, Limits, Operators
+from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits, Operators
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.execution.first_state import encode_arguments
@@ -38,6 +38,8 @@ def every_settings(  # what a group consists of
     version = 1 if profile.swaps else supported_version(workload.new_machine())
     genesis = _genesis(spec, replicas, options, limits, signatures, version)
     genesis = msgspec.structs.replace(genesis, arguments=encode_arguments(workload.genesis_arguments))
+    if workload.application_governs:
+        genesis = msgspec.structs.replace(genesis, config=msgspec.structs.replace(genesis.config, governed=Governed()))
     every = [ReplicaSettings(index, spec, genesis, options, tuning) for index in range(replicas)]
     expect_accepted(every[0])
     return every

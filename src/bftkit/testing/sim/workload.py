@@ -101,6 +101,8 @@ class Workload(msgspec.Struct, frozen=True):
     """
     genesis_arguments: dict[str, Any] | None = None
     """Arguments of the state machine's genesis, by name."""
+    application_governs: bool = False
+    """Whether the state machine may change the group."""
 
     def new_machine(self) -> StateMachine:
         """Return a new state machine, also for a typed class."""

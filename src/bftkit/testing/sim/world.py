@@ -184,7 +184,10 @@ class World:
         invariants = load_invariants(settings.spec.name, len(settings.membership))
         must_answer, machine = workload.make_query is not None, workload.new_machine()
         begin(machine, settings.genesis)
-        self.reference: ReferenceMachine = ReferenceMachine(machine, workload.new_machine, must_answer=must_answer)
+        config = settings.genesis.config if workload.application_governs else None
+        self.reference: ReferenceMachine = ReferenceMachine(
+            machine, workload.new_machine, must_answer=must_answer, config=config
+        )
         # Recording a trace for the reference model is slow, so only some seeds do it.
         kind = TracingCheckers if seed % EVERY == 0 else Checkers
         changes = ChangeWatch(self._observe_log, self._is_time_reached)
