@@ -34,6 +34,7 @@ from bftkit.config.loader import (
     LimitsSection,
     MemberSection,
     OperatorsSection,
+    epoch_config,
     load_genesis,
     render_genesis,
 )
@@ -95,6 +96,8 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """As package.module:Class; empty: any, see `ClusterSection`."""
     genesis_arguments: dict[str, Any] = {}
     """Arguments of the application's `@genesis` by name, as values of TOML."""
+    application_governs: bool = False
+    """Whether the application may change the members and the engine."""
     cluster_id: str = "testnet"
     options: dict[str, Any] = {}
     """Options of the engine that differ from their defaults."""
@@ -117,7 +120,6 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     problem = size_problem(spec, len(cluster.machines) or cluster.replicas)
     if problem is not None:
         raise ConfigurationError(problem)
-    try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits())
     machines = cluster.machines or _on_loopback(cluster)
     keys = {name: SigningKey.generate() for name in machines}
     operators = [SigningKey.generate() for _ in range(cluster.operators)]
@@ -127,6 +129,7 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
             engine=cluster.engine,
             application=cluster.application,
             application_name=name_at(cluster.application),
+            application_governs=cluster.application_governs,
         ),
         engine_options=cluster.options,
         genesis_arguments=cluster.genesis_arguments,
@@ -145,6 +148,8 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
             for name, address in machines.items()
         ),
     )
+    governed = epoch_config(genesis, spec, 0) if cluster.application_governs else None
+    try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits(), governed)
     text = render_genesis(genesis)
     checked = _write_genesis(directory, text, {cluster.engine: spec})
     authority = create_authority(cluster.cluster_id)

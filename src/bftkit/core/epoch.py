@@ -110,6 +110,11 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     governed: Governed | msgspec.UnsetType = msgspec.UNSET
     """Set if the application may change the group. It is the same in all epochs, and not encoded if it is unset."""
 
+    @property
+    def is_governed(self) -> bool:
+        """Return whether the application may change the group."""
+        return isinstance(self.governed, Governed)
+
     def newly_revoked(self) -> list[bytes]:
         """Return the holders whose sessions end when this epoch begins."""
         return self.revoked_after(self.epoch - 1)

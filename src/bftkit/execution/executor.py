@@ -184,14 +184,14 @@ class Executor:
     @property
     def agenda(self) -> Agenda | None:
         """Return what the state needs of the replica; None if the application neither governs nor takes evidence."""
-        if not (self._first_config.governed or self.runner.takes_evidence):
+        if not (self._first_config.is_governed or self.runner.takes_evidence):
             return None
         state = self.changes.state
         return Agenda(state.epoch, state.governance.change, state.governance.accused, self.runner.takes_evidence)
 
     def _governed_config(self) -> EpochConfig | None:
         first = self._first_config
-        return (self.changes.state.governance.config or first) if first.governed else None
+        return (self.changes.state.governance.config or first) if first.is_governed else None
 
     def require_version(self, changes: ChangeState) -> None:
         """Raise ConfigurationError if a state, given by its pending reconfigurations, needs a later version."""
@@ -230,9 +230,9 @@ class Executor:
         # The batch comes before the reconfiguration state: if the epoch ends with this height, the batch still belongs
         # to it.
         command, governed = decode_control(blob) if ref.control else None, None
-        if self._first_config.governed or isinstance(command, ReportEvidence):
+        if self._first_config.is_governed or isinstance(command, ReportEvidence):
             governed = GovernedBlock(self._first_config, self.changes.state, height, command)
-        answers = self._execute(ref, blob, height, governed and governed.view, is_verified=is_verified)
+        answers = self._execute(ref, blob, height, None if governed is None else governed.view, is_verified=is_verified)
         pending = self.changes.state.open
         if self.changes.take(height, command) and pending is not None:
             self.sessions.evict_all(pending.change.config.newly_revoked(), height)

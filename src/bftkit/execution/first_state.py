@@ -6,10 +6,11 @@ from typing import Any
 import msgspec
 
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
-from bftkit.core.epoch import Genesis, Limits
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.context import CommandContext
+from bftkit.execution.governing import in_group
 from bftkit.execution.state_machine import StateMachine, application_name
 from bftkit.execution.user_code import call_in, shown
 
@@ -46,11 +47,19 @@ def begin(machine: StateMachine, genesis: Genesis) -> None:
     A later epoch and a restored cluster start from a snapshot.
     """
     if genesis.start == EMPTY_CHECKPOINT:
-        run_genesis(machine, genesis.arguments, genesis.config.application_version, genesis.config.limits)
+        config = genesis.config
+        governed = config if config.is_governed else None
+        run_genesis(machine, genesis.arguments, config.application_version, config.limits, governed)
 
 
-def run_genesis(machine: StateMachine, arguments: EncodedArguments, version: int, limits: Limits) -> None:
-    """Call the `genesis` of a new state machine, if it has one.
+def run_genesis(
+    machine: StateMachine,
+    arguments: EncodedArguments,
+    version: int,
+    limits: Limits,
+    governed: EpochConfig | None = None,
+) -> None:
+    """Call the `genesis` of a new state machine, if it has one; `governed` is what `members` reads in it.
 
     Raises ConfigurationError if it does not take these arguments, or raises anything.
     """
@@ -61,7 +70,8 @@ def run_genesis(machine: StateMachine, arguments: EncodedArguments, version: int
             raise ConfigurationError(f"there are genesis arguments ({', '.join(values)}), but {name} has no genesis")
         return
     try:
-        call_in(CommandContext(None, version, limits), hook, values)
+        with in_group(governed):
+            call_in(CommandContext(None, version, limits), hook, values)
     except ConfigurationError:
         raise
     except (Exception, SystemExit) as error:

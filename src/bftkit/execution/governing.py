@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ LASTS = 100_000
 """Heights after which a step of a request lapses, unless the request names another number."""
 
 LONGEST_LASTS = 10**12
+"""The highest such number."""
 
 NOT_GOVERNED = (
     "the application may not govern this group: that takes application_governs = true in the section [cluster] of the "
@@ -69,9 +70,14 @@ class GroupCalls:
         self.made: list[tuple[int, RequestedChange]] = []
         """Each request, with the index of the command or hook that made it."""
 
+    @property
+    def requests(self) -> tuple[RequestedChange, ...]:
+        """Return the requests in their order."""
+        return tuple(request for _, request in self.made)
+
     def add(self, index: int, config: EpochConfig, request: RequestedChange) -> None:
         """Add a request; raise Rejected if it could not be carried out after those that wait."""
-        waiting = (*self.view.requests, *(each for _, each in self.made))
+        waiting = self.view.requests + self.requests
         if len(waiting) >= MAX_REQUESTS:
             raise Rejected(f"{MAX_REQUESTS} changes of the group wait already")
         for earlier in waiting:
@@ -85,29 +91,40 @@ class GroupCalls:
         self.made = [(at, each) for at, each in self.made if at != index and not 0 <= index < at]
 
 
+class BlockRunner(Protocol):
+    """What a request needs of `CommandRunner`."""
+
+    group_calls: GroupCalls | None
+
+    @property
+    def running(self) -> tuple[int, int] | None:
+        """Height and index of the command or hook that is being executed."""
+        ...
+
+
 current_config: ContextVar[EpochConfig | None] = ContextVar("bftkit_config", default=None)
 """What `members` reads."""
 
-current_calls: ContextVar[Any] = ContextVar("bftkit_group_calls", default=None)
-"""The `CommandRunner` that executes a block of a governed group."""
+current_runner: ContextVar[BlockRunner | None] = ContextVar("bftkit_block_runner", default=None)
+"""What executes the present block of a governed group."""
 
 
 @contextmanager
-def in_group(config: EpochConfig | None, runner: Any = None) -> Iterator[None]:
+def in_group(config: EpochConfig | None, runner: BlockRunner | None = None) -> Iterator[None]:
     """Let the code inside read the members, and with the runner of a block also request changes."""
-    tokens = current_config.set(config), current_calls.set(runner)
+    tokens = current_config.set(config), current_runner.set(runner)
     try:
         yield
     finally:
         current_config.reset(tokens[0])
-        current_calls.reset(tokens[1])
+        current_runner.reset(tokens[1])
 
 
 def members() -> tuple[Member, ...]:
     """Return the voting members in the order of their names: those that order the next block.
 
-    Commands, hooks, checks and queries may call it. Raises Rejected unless the genesis file lets the application
-    govern.
+    Commands, hooks, checks, queries and the genesis may call it. Raises Rejected unless the genesis file lets the
+    application govern.
     """
     return sorted_by_name(_config().members)
 
@@ -120,7 +137,7 @@ def change_members(*, add: Iterable[Member] = (), remove: Iterable[str] = (), la
     fails if one of these steps takes more than `lasts` heights.
 
     Raises Rejected unless the genesis file lets the application govern, if the group must not make the change, or if 16
-    requests wait; TypeError for arguments of other types; RuntimeError in a query or a check.
+    requests wait; TypeError for arguments of other types; RuntimeError outside a command or hook.
     """
     if isinstance(remove, str):
         raise TypeError(f"remove takes a list of names: write remove=[{remove!r}]")
@@ -146,8 +163,8 @@ def _config() -> EpochConfig:
 
 
 def _request(request: RequestedChange) -> None:
-    config, runner = _config(), current_calls.get()
-    if runner is None:
+    config, runner = _config(), current_runner.get()
+    if runner is None or runner.group_calls is None or runner.running is None:
         raise RuntimeError("only a command or a hook can request a change of the group")
     try:
         # A Struct takes values of any type. In the state, they would make its snapshots unreadable.
@@ -167,10 +184,12 @@ class GovernedBlock:
         """`first` is the configuration of the first epoch, `before` the state after the previous height."""
         self._height = height
         governance, log = before.governance, ChangeStateMachine(before)
-        self._config = (governance.config or first) if first.governed else None
+        self._config = (governance.config or first) if first.is_governed else None
         self._requests, self._change, self._accused = governance.requests, governance.change, governance.accused
         self._outcomes: list[ChangeOutcome] = []
-        evidence = self._accuse(before.names or first.names(), command) if _is_evidence(before, command) else None
+        evidence = None
+        if isinstance(command, ReportEvidence) and command.epoch == before.epoch:
+            evidence = self._accuse(before.names or first.names(), command)
         if log.take(height, command) and before.open is not None:
             self._end_epoch(before.open.change)
         elif self._change is not None:
@@ -178,7 +197,7 @@ class GovernedBlock:
         self._begin_step()
         self.view: GroupView = GroupView(self._config, self._requests, tuple(self._outcomes), evidence)
 
-    def _accuse(self, names: tuple[str, ...], command: Any) -> Evidence | None:
+    def _accuse(self, names: tuple[str, ...], command: ReportEvidence) -> Evidence | None:
         name, vote = names[command.evidence.signer], command.evidence.first
         if name in self._accused:
             return None
@@ -220,12 +239,8 @@ class GovernedBlock:
         """Return the state after the height, given the state that the log alone leads to, and the new requests."""
         if calls is not None and calls.made:
             # If none waited, the first of them was checked against the present configuration, and cannot fail here.
-            self._requests += tuple(request for _, request in calls.made)
+            self._requests += calls.requests
             self._begin_step()
         config = self._config if after.epoch else None
         governance = Governance(after.names, config, self._requests, self._change, self._accused)
         return after if governance == after.governance else replace(after, group=governance)
-
-
-def _is_evidence(state: ChangeState, command: AnyControl | None) -> bool:
-    return isinstance(command, ReportEvidence) and command.epoch == state.epoch

@@ -35,6 +35,9 @@ class StateMachine(Protocol):
       `on_time` should do a bounded amount of work: further blocks follow while `next_due` is not in the future.
     - `end_of_block()` runs after the commands of each block. It and `on_time` have no caller. The node logs what they
       raise and goes on, except for the exceptions that stop it in `apply` too; their changes stay.
+    - `on_change(outcome)` and `on_evidence(evidence)` are like `end_of_block`, but run first in their block: see the
+      decorators of these names. A command or hook that raises has requested no change of the group. In `apply_batch`, a
+      request belongs to the first command whose result is not yielded yet.
     - `genesis(arguments: dict[str, Any]) -> None` builds the state with which a new cluster starts, from the table
       `[genesis_arguments]` of the genesis file. The node calls it when it has neither a snapshot nor a commit of the
       state machine, before it executes the log from its beginning. If it raises, the node does not start.

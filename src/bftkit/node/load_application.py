@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.errors import ConfigurationError
 from bftkit.execution.first_state import EncodedArguments, run_genesis
 from bftkit.execution.machine_check import require_machine
@@ -43,7 +43,7 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
     return machine
 
 
-def try_genesis(name: str, arguments: EncodedArguments, limits: Limits) -> None:
+def try_genesis(name: str, arguments: EncodedArguments, limits: Limits, governed: EpochConfig | None) -> None:
     """Run the genesis of "package.module:Class" on an object that is discarded; raises as `run_genesis`.
 
     A class that cannot be imported here is left to its nodes.
@@ -54,7 +54,7 @@ def try_genesis(name: str, arguments: EncodedArguments, limits: Limits) -> None:
         return
     if isinstance(arguments, bytes) or hasattr(kind, "genesis") or genesis_methods(kind):
         with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            run_genesis(load_application(name, Path(folder)), arguments, 1, limits)
+            run_genesis(load_application(name, Path(folder)), arguments, 1, limits, governed)
 
 
 def name_at(path: str) -> str:

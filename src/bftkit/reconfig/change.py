@@ -72,7 +72,7 @@ def request_statement(change: bytes) -> Statement:
 
 
 class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A change with the signatures of operators, or of members for their application, in the domain of the epoch that is to end."""
+    """A change, signed in the epoch that is to end: by operators, or by members for their application."""
 
     change: Change
     authority: QuorumCertificate
@@ -100,7 +100,7 @@ def present_engine(config: EpochConfig, after_ms: int) -> Fallback:
 def authority_problem(config: EpochConfig, statement: Statement, authority: QuorumCertificate) -> str | None:
     """Return why signatures do not authorize a statement, or None; the caller verifies them cryptographically."""
     if authority.statement.kind == REQUEST_KIND:
-        if not config.governed:
+        if not config.is_governed:
             return "the application may not govern this group"
         if statement.kind != CHANGE_KIND or authority.statement != request_statement(statement.content):
             return "the members have signed something else"

@@ -39,7 +39,7 @@ UNGUARDED_KINDS = (READY_KIND, REQUEST_KIND)
 """Kinds that need no protection against equivocation: a correct member may sign several contents."""
 
 MAX_OVER = 64
-"""Most changes of one epoch that are kept as over. Each has lapsed or involves operators, so members cannot fill this."""
+"""Most changes of one epoch that are kept as over. Those that have not expired involve operators, not members alone."""
 
 
 class ControlCommand(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -238,7 +238,7 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     def at_start(cls, config: EpochConfig) -> Self:
         """Return the state at the start of an epoch."""
         limits, names = (config.limits, config.names()) if config.epoch else (None, ())
-        group = Governance(names, config) if config.epoch and config.governed else names
+        group = Governance(names, config) if config.epoch and config.is_governed else names
         return cls(config.epoch, application_version=config.application_version, limits=limits, group=group)
 
 
@@ -310,7 +310,6 @@ class ChangeStateMachine:
                 if ready.statement.view == open_change.prepared_at:
                     committed = msgspec.structs.replace(open_change, ends_at=max(height, change.at))
                     self.state = msgspec.structs.replace(state, open=committed)
-
             case ReportEvidence():
                 return  # it concerns the application alone
 

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.epoch import EpochConfig, Genesis, Governed
 from bftkit.core.ids import SIGNATURE_BYTES, canonical
 from bftkit.core.leader_schedule import MAX_WEIGHT
-from bftkit.core.membership import Member, sorted_by_name
+from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Rejected
 from bftkit.reconfig.change import Change, change_problem
@@ -24,7 +24,7 @@ MAX_REQUESTS = 16
 """Most requests that wait."""
 
 MAX_CHANGE_BYTES = 48 * 1024
-"""Longest change with its certificates: the transition to its epoch must fit into one message."""
+"""Longest change with its certificates, since the transition to its epoch must fit into one message."""
 
 _AROUND_CHANGE_BYTES = 1_024
 """More than what stands around a change in a batch or a transition, without the signatures."""
@@ -102,7 +102,7 @@ class Agenda(msgspec.Struct, frozen=True):
 def config_with(config: EpochConfig, request: RequestedChange) -> EpochConfig:
     """Return the next configuration with all of a request, without any check."""
     gone = {*request.remove, *(member.name for member in request.add)}
-    members = sorted_by_name((*(each for each in config.members if each.name not in gone), *request.add))
+    members = (*(each for each in config.members if each.name not in gone), *request.add)
     learners = tuple(each for each in config.learners if each.name not in gone)
     config = replace(config, epoch=config.epoch + 1, members=members, learners=learners, fallback=None)
     engine = request.engine
@@ -127,7 +127,7 @@ def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Cha
         raise Rejected(problem)
     learners = {learner.name for learner in config.learners}
     newcomers = tuple(member for member in request.add if member.name not in learners)
-    steps = [config]
+    steps = [replace(config, fallback=None)]  # to drop the fallback is no change of its own
     if newcomers:
         steps.append(replace(config, epoch=config.epoch + 1, learners=config.learners + newcomers, fallback=None))
     steps.append(config_with(steps[-1], request))
@@ -142,6 +142,8 @@ def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Cha
 
 
 def _request_problem(config: EpochConfig, request: RequestedChange) -> str | None:
+    if len(set(request.remove)) < len(request.remove):
+        return "a member is removed twice"
     members = {member.name for member in config.members}
     learners = {learner.name: learner.public_key for learner in config.learners}
     for name in request.remove:
@@ -159,7 +161,7 @@ def _request_problem(config: EpochConfig, request: RequestedChange) -> str | Non
 
 def _bounds_problem(before: EpochConfig, change: Change) -> str | None:
     config = change.config
-    least = config.governed.min_faults if config.governed else 0
+    least = config.governed.min_faults if isinstance(config.governed, Governed) else 0
     if Quorum.of(config.fault_model, len(config.members)).faults < least:
         faults = f"{least} {config.fault_model.value} faults"
         return f"{len(config.members)} members do not survive {faults}, as the genesis demands"

@@ -15,6 +15,7 @@ from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
 from bftkit.execution.user_code import near_fixed_depth
+from bftkit.reconfig.change import REQUEST_KIND, promoted_learners
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.reconfig_trace import TracingCheckers
 from bftkit.testing.checks.safety import Violation
@@ -171,6 +172,7 @@ def finish(world: World) -> Outcome:
         trace_hash=world.context.trace_hash,
         counters={
             **world.counters,
+            **_governing_counters(world),
             "sent": world.network.sent,
             "lost": world.network.lost,
             "schedules with faults in a change": int(world.injector.were_troubled),
@@ -180,6 +182,16 @@ def finish(world: World) -> Outcome:
         heal_ms=heal_ms,
         replay=world.replay,
     )
+
+
+def _governing_counters(world: World) -> dict[str, int]:
+    problems = [outcome.problem for outcome in world.reference.outcomes]
+    counts = {
+        "requests carried out": problems.count(None),
+        "requests failed": len(problems) - problems.count(None),
+        "evidence executed": len(world.reference.evidence),
+    }
+    return {name: count for name, count in counts.items() if count}
 
 
 def simulate(  # noqa: PLR0913  # what to run and with what: all but the state machine has a default
@@ -207,7 +219,8 @@ def simulate(  # noqa: PLR0913  # what to run and with what: all but the state m
     `queries` makes queries likewise, for a machine with `query`; the profile's `reads` decides how often clients send
     them. A machine's `check` is called before commands are ordered, as in a node. `faults` is the name of a profile, or
     one of your own. `genesis_arguments` are those of the machine's `@genesis`; ConfigurationError if that fails.
-    `application_governs` allows `change_engine`, and `change_members` to remove the last member by name.
+    `application_governs` allows `change_engine`, and `change_members` for the last member, which is then
+    the only one that may be Byzantine; a request about another one raises ConfigurationError.
     `extra` is passed to `World`.
     """
     make_command = commands or command_maker_of(make_machine)
@@ -245,6 +258,7 @@ def run(world: World) -> int:
     world.start()
     _advance(world, world.context.drawn.duration_ms)
     heal_ms = settle(world)
+    _expect_requests_to_end(world)
     _expect_timers_to_run(world)
     _expect_silence(world)
     return heal_ms
@@ -397,6 +411,28 @@ def _read_back(world: World) -> None:
         checkers.roots(node.index, height, node.executor.roots())
         if not world.may_halt and height < max(client.height for client in world.clients):
             raise Violation(f"n{node.index} ends below a height that a client has seen in a reply")
+
+
+def _expect_requests_to_end(world: World) -> None:
+    """Check that a healed group without clients carries out what its application has requested."""
+
+    def is_stuck(node: SimulatedNode) -> bool:
+        """Return whether the open change waits for a faulty member, as that of operators or a promotion may."""
+        change, config = node.replica.changes.open, node.replica.settings.genesis.config
+        if change is None:
+            return False
+        is_requested = change.request.authority.statement.kind == REQUEST_KIND
+        needs_all = not is_requested or bool(promoted_learners(config, change.change.config))
+        # A change for a later height waits for more commands.
+        return change.ends_at > 0 or (needs_all and len(_correct_members(world)) < len(world.instances))
+
+    def waiting() -> int:
+        nodes = [node for node in _correct_members(world) if node.alive and not is_stuck(node)]
+        return max((len(node.executor.changes.state.governance.requests) for node in nodes), default=0)
+
+    while not world.may_halt and (before := waiting()):
+        if not _advance(world, 2 * liveness_bound_ms(world), lambda: waiting() < before):
+            raise Violation(f"{before} requests of the application wait in a healed group: " + _describe(world))
 
 
 def _expect_timers_to_run(world: World) -> None:

@@ -78,7 +78,7 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
         origin=backup.manifest.first.config.cluster,
         origin_genesis=backup.manifest.first.digest().hex(),
         is_certified=backup.manifest.is_certified,
-        has_dropped_change=backup.changes.open is not None,
+        has_dropped_change=backup.changes.open is not None or bool(backup.changes.governance.requests),
     )
 
 

@@ -27,6 +27,11 @@ def new_cluster_options(function: F) -> F:
         ),
         genesis_argument_option,
         click.option(
+            "--application-governs",
+            is_flag=True,
+            help="Let the application change the members and the engine, without an operator's key.",
+        ),
+        click.option(
             "--operators",
             default=1,
             show_default=True,

@@ -17,6 +17,7 @@ from bftkit.replica.batching.dissemination import Dissemination
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
 from bftkit.replica.messages import ChangeVote
+from bftkit.replica.sync.commit_log import CommitLog
 
 GOVERNING_TIMER = "replica/governing"
 """Runs while the application's change or evidence is not executed."""
@@ -28,6 +29,7 @@ class Governing:
 
     _context: ReplicaContext
     _host: EngineHost
+    _commits: CommitLog
     _changes: ChangeStateMachine
     _bodies: BodyIndex
     _dissemination: Dissemination
@@ -41,7 +43,7 @@ class Governing:
         self._votes: dict[ReplicaIndex, ChangeVote] = {}
         """Newest vote of each member."""
         self._proposal = b""
-        """Digest of the own batch with the change. Another origin might withhold its batch from the leader."""
+        """Digest of the own batch for the change. Another origin might withhold its batch from the leader."""
         self._evidence: dict[ReplicaIndex, tuple[Evidence, bytes]] = {}
         """The first evidence against each member, and the digest of the own batch with it."""
 
@@ -75,6 +77,9 @@ class Governing:
         if (change := self._unordered_change()) is not None:
             self._host.broadcast_signed(ChangeVote(change.digest()))
             self._propose(change, at_once=True)
+        if self._lacks_block() and not self._bodies.is_undecided(self._proposal):
+            ref = self._dissemination.order_empty()
+            self._proposal = b"" if ref is None else ref.digest
         settings = self._context.settings
         for signer in self._unreported():
             evidence, batch = self._evidence[signer]
@@ -91,7 +96,13 @@ class Governing:
             self._context.arm(GOVERNING_TIMER, 0)
 
     def _has_work(self) -> bool:
-        return self._change() is not None or bool(self._unreported())
+        return self._change() is not None or self._lacks_block() or bool(self._unreported())
+
+    def _lacks_block(self) -> bool:
+        """Return whether a request waits for the first block of this epoch, because the last one was abandoned."""
+        settings, agenda = self._context.settings, self.agenda
+        is_outdated = agenda is not None and agenda.change is not None and agenda.epoch < settings.epoch
+        return is_outdated and self._commits.height == settings.genesis.start.height and self._may_order()
 
     def _may_order(self) -> bool:
         return self._context.settings.has_vote and not self._host.guard.epoch_closed

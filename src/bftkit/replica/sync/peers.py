@@ -70,7 +70,7 @@ class Peers:
         """Return whether a majority shows that the epoch has not ended; True if no Byzantine epoch can follow it."""
         settings = self._context.settings
         config, quorum = settings.genesis.config, settings.membership.quorum
-        if config.fault_model is not FaultModel.CRASH or not (config.operators.keys or config.governed):
+        if config.fault_model is not FaultModel.CRASH or not (config.operators.keys or config.is_governed):
             return True
         shown = int(settings.has_vote)
         for peer in settings.other_members:  # no generator: this runs for each command

@@ -1,7 +1,7 @@
 """Choose the Byzantine members of a simulated group, and give each a behaviour."""
 
 from collections import Counter as Tally
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from bftkit.core.engine import EngineSpec
@@ -37,9 +37,13 @@ def tolerated_byzantine(settings: ReplicaSettings) -> int:
 
 
 def choose_byzantine_members(
-    given: ByzantineMembers, settings: ReplicaSettings, profile: Profile, choices: Choices
+    given: ByzantineMembers,
+    settings: ReplicaSettings,
+    profile: Profile,
+    choices: Choices,
+    among: Sequence[ReplicaIndex],
 ) -> ByzantineMembers:
-    """Add random members to the given ones, up to the number in the profile and the engine's tolerance.
+    """Add random members of `among` to the given ones, up to the number in the profile and the engine's tolerance.
 
     Raises ConfigurationError if more are given than the engine tolerates, for an index outside the group, and for an
     unknown behaviour.
@@ -50,9 +54,9 @@ def choose_byzantine_members(
     chosen = {index: given[index] for index in sorted(given)}
     # The names of random sources are part of the seed: with other names, known seeds would give other runs.
     random = choices.random("liars")
-    honest = [index for index in range(members) if index not in given]
+    honest = [index for index in among if index not in given]
     most = max(0, min(profile.byzantine, tolerated) - len(given))
-    for number, index in enumerate(random.sample(honest, most)):
+    for number, index in enumerate(random.sample(honest, min(most, len(honest)))):
         how = draw_attacks(random) if profile.attacks else draw_behaviour(random)
         how = FALSE_TIMES if profile.false_times else how
         if choices.byzantine.chance("liar", index, 1.0):

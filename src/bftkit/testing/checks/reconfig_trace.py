@@ -5,7 +5,7 @@ from typing import Any
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
-from bftkit.reconfig.commands import READY_KIND, AnyControl, CancelChange, CommitChange, ProposeChange
+from bftkit.reconfig.commands import READY_KIND, CancelChange, CommitChange, ProposeChange, ReportEvidence
 from bftkit.reconfig.epoch_chain import HANDOFF_KIND, EpochTransition
 from bftkit.replica.outputs import Execute
 from bftkit.replica.replica import Replica
@@ -48,7 +48,7 @@ class ChangeTrace:
         for height, ref in enumerate(execute.refs, execute.first_height):
             if ref.control and height not in self.log and member in self._nodes:
                 command = self._nodes[member].replica.bodies.commands.get(ref.digest)
-                if command is not None:
+                if command is not None and not isinstance(command, ReportEvidence):
                     self.log[height] = _command(height, command)
 
     def signs(self, member: ReplicaIndex, statement: Statement, epoch: int) -> None:
@@ -188,7 +188,7 @@ def _name(digest: bytes) -> str:
     return digest.hex()[:12]
 
 
-def _command(height: int, command: AnyControl) -> Command:
+def _command(height: int, command: ProposeChange | CancelChange | CommitChange) -> Command:
     match command:
         case ProposeChange(epoch, request):
             change = request.change

@@ -24,7 +24,7 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
     change, authority = link.request.change, link.request.authority
     asked = _signers(settings, change.statement(), authority, old.operators.keys, verify)
     # The operators of the old epoch decide, or a change could appoint those who approve it.
-    if old.governed and not asked:
+    if old.is_governed and not asked:
         voters = [member.public_key for member in settings.membership.members]
         asked = _signers(settings, Statement("requested", 0, 0, change.digest()), authority, voters, verify)
         if len(asked) < settings.membership.quorum.quorum:

@@ -6,12 +6,15 @@ from collections.abc import Callable
 
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import EpochConfig
+from bftkit.core.membership import sorted_by_name
+from bftkit.errors import ConfigurationError
 from bftkit.execution.blocks import BlockHeader, after_block
 from bftkit.execution.executor import state_root_of
-from bftkit.execution.governing import in_group
+from bftkit.execution.governing import Evidence, GroupView, in_group
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.state_machine import StateMachine
 from bftkit.execution.user_code import CommandRunner
+from bftkit.reconfig.governance import ChangeOutcome
 from bftkit.testing.checks.tagged_machine import TAG_BYTES, TaggedMachine, answer_to, own_answer
 
 
@@ -42,6 +45,10 @@ class ReferenceMachine:
         """0, and each height with commands or hooks, ascending."""
         self._headers: dict[int, BlockHeader] = {}
         self._configs: dict[int, EpochConfig | None] = {0: config}
+        self.outcomes: list[ChangeOutcome] = []
+        """Those of the application's requests."""
+        self.evidence: list[Evidence] = []
+        """All that the application has got."""
         self._roots: list[bytes] = []
         """The state root after each height in `_heights`."""
 
@@ -61,10 +68,25 @@ class ReferenceMachine:
         results = self._runner.run(batch)
         self.raised.update(result.exception for result in results if isinstance(result, CommandFailure))
         self._headers[batch.height] = BlockHeader.of(batch)
-        self._configs[batch.height] = batch.group and batch.group.config
+        if batch.group is not None:
+            self._note_group(batch.height, batch.group)
         if results or self._runner.hooks_run:
             self._heights.append(batch.height)
         return results
+
+    def _note_group(self, height: int, group: GroupView) -> None:
+        """Store what a block has learned; raise ConfigurationError if it requests members that cannot be simulated."""
+        self._configs[height] = group.config
+        self.outcomes += group.outcomes
+        self.evidence += [] if group.evidence is None else [group.evidence]
+        first, calls = self._configs[0], self._runner.group_calls
+        if first is None or calls is None:
+            return
+        last = sorted_by_name(first.members)[-1]
+        if any({*request.add, *request.remove} - {last, last.name} for request in calls.requests):
+            raise ConfigurationError(
+                f"in a simulation, an application can only remove the last member, {last.name}, and add it again"
+            )
 
     def root_at(self, height: int) -> bytes:
         """Return the state root after a height that a member has reached."""

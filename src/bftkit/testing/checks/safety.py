@@ -400,6 +400,14 @@ class Checkers:
             raise Violation(f"n{member} executes height {batch.height} after {self.reference.height}")
         if self.reference.execute(batch) != results:
             raise Violation(f"n{member} has other results at height {batch.height} than another run of the same log")
+        if batch.group is not None and (evidence := batch.group.evidence) is not None and self._settings is not None:
+            if self._settings.membership.index(evidence.member) not in {*self.suspects, *self.rolled_back}:
+                raise Violation(f"the application gets evidence against {evidence.member}, which is correct")
+            if (
+                sum((each.member, each.epoch) == (evidence.member, evidence.epoch) for each in self.reference.evidence)
+                > 1
+            ):
+                raise Violation(f"the application gets evidence against {evidence.member} twice in one epoch")
 
     def roots(self, member: ReplicaIndex, height: int, roots: tuple[bytes, bytes]) -> None:
         """Compare the roots after a height with those of other members and of the reference machine."""

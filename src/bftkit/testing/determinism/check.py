@@ -18,6 +18,7 @@ from bftkit.execution.requests import CommandFailure, Result
 from bftkit.extras import missing_extra
 from bftkit.node.load_application import load_application, try_genesis
 from bftkit.testing.determinism.conditions import CAUSES, Laboratory
+from bftkit.testing.determinism.group import first_config
 from bftkit.testing.determinism.runs import Trace
 from bftkit.typed.machine import Application
 from bftkit.typed.transaction import large_field_warning
@@ -86,7 +87,8 @@ def check_application(
     The state machine is a class, or its name "package.module:Class", which other processes can import. The given
     commands are extended to `count` by random ones, as in `simulate`, and by damaged
     copies, because clients may submit anything. `seed` determines all random choices. `genesis_arguments` are those of
-    the class's `@genesis`, which runs under all conditions too.
+    the class's `@genesis`, which runs under all conditions too. The class governs a made-up group of seven members,
+    and gets outcomes of its requests and evidence.
 
     Raises ConfigurationError if the class cannot be imported or created or its genesis fails, and ApplicationError if
     it ends its process.
@@ -97,7 +99,7 @@ def check_application(
     if problem := missing_extra("checking an application", "time_machine"):
         raise ConfigurationError(problem)
     random, arguments = Random(seed), encode_arguments(genesis_arguments)
-    try_genesis(name, arguments, Limits())
+    try_genesis(name, arguments, Limits(), first_config())
     chosen = _enough(list(commands), getattr(load_application(name), "make_command", None), count, random)
     with Laboratory(name, arguments) as laboratory:
         batches = _in_batches(chosen, random)
@@ -192,7 +194,7 @@ def _show(
 def _parting(one: Trace, other: Trace) -> int | None:
     """Return the index of the first batch with another effect, or None."""
     for place, (here, there) in enumerate(zip(one.steps, other.steps, strict=False)):
-        if (here.results, here.root, here.error) != (there.results, there.root, there.error):
+        if msgspec.structs.replace(here, detail=there.detail) != there:
             return place
     return None
 
@@ -214,6 +216,8 @@ def _describe(
     elif here.results != there.results:
         first = next(number for number, result in enumerate(here.results) if result != there.results[number])
         effect, together, detail = "result", 1, f"{_shown(here.results[first])} / {_shown(there.results[first])}"
+    elif here.requests != there.requests:
+        effect, detail = "state", f"it requests {list(here.requests)} / {list(there.requests)}"
     else:
         effect, detail = "state", f"state root {here.root.hex()[:12]} / {there.root.hex()[:12]}"
     if usual.start is not None and other.start is not None and usual.start.root != other.start.root:

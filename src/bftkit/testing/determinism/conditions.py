@@ -13,6 +13,7 @@ import msgspec
 
 from bftkit.errors import ApplicationError
 from bftkit.execution.first_state import EncodedArguments
+from bftkit.testing.determinism.group import first_config
 from bftkit.testing.determinism.runs import ApplicationRun, Interruption, Trace, read_message, write_message
 
 CAUSES = {
@@ -62,13 +63,15 @@ class Laboratory:
 
         With restarts, the trace combines several runs.
         """
-        whole, state = Trace(), None
+        whole, state, config = Trace(), None, first_config()
         for begin, end in pairwise((0, *_restarts(len(batches), variant, changed), len(batches))):
             run = ApplicationRun(
                 application=self._application,
                 arguments=self._arguments,
                 state=state,
                 height=begin,
+                config=config,
+                requests=whole.steps[-1].requests if whole.steps else (),
                 batches=list(batches[begin:end]),
                 interruptions=_interruptions(begin, end, variant, changed),
                 now=LATER + variant * begin * 3601.0 if "clock" in changed else NOW,
@@ -78,11 +81,12 @@ class Laboratory:
             )
             trace = self._execute(run, variant if "hash seed" in changed else 0, in_utf8="locale" not in changed)
             if whole.steps and trace.start is not None:
-                whole.steps[-1] = msgspec.structs.replace(trace.start, results=whole.steps[-1].results)
+                last = whole.steps[-1]
+                whole.steps[-1] = msgspec.structs.replace(trace.start, results=last.results, requests=last.requests)
             whole.start = whole.start or trace.start
             whole.steps += trace.steps
             whole.large_fields |= trace.large_fields
-            whole.digests, state = trace.digests, trace.state
+            whole.digests, state, config = trace.digests, trace.state, trace.config or config
             if whole.steps[-1].error:
                 break
         return whole

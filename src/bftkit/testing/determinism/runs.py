@@ -18,13 +18,16 @@ from typing import IO, Any, Literal
 import msgspec
 
 from bftkit.core.batch import CommittedBatch
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.execution.blocks import BlockHeader, after_block
 from bftkit.execution.executor import state_root_of
 from bftkit.execution.first_state import EncodedArguments, run_genesis
+from bftkit.execution.governing import GroupView, in_group
 from bftkit.execution.requests import Result
 from bftkit.execution.state_machine import StateMachine, supported_version
 from bftkit.execution.user_code import CommandRunner
+from bftkit.reconfig.governance import RequestedChange
+from bftkit.testing.determinism.group import first_config, next_view
 from bftkit.typed.machine import TypedMachine, state_machine_of
 
 _LENGTH_BYTES = 4
@@ -45,6 +48,10 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
     """The snapshot from which it starts; None for a new state machine."""
     height: int = 0
     """The height of that snapshot."""
+    config: EpochConfig = msgspec.field(default_factory=first_config)
+    """The group at that height."""
+    requests: tuple[RequestedChange, ...] = ()
+    """The changes of the group that the block of that height has requested."""
     batches: list[list[bytes]]
     interruptions: dict[int, Interruption] = {}
     """Interruptions after some batches, by the index of the batch."""
@@ -65,6 +72,8 @@ class BatchResult(msgspec.Struct, frozen=True):
     """Type of the exception that ended the run, if any."""
     detail: str = ""
     """Text of the exception, which may differ between runs."""
+    requests: tuple[RequestedChange, ...] = ()
+    """The changes of the group that it has requested."""
 
 
 class Trace(msgspec.Struct):
@@ -75,6 +84,8 @@ class Trace(msgspec.Struct):
     steps: list[BatchResult] = []
     state: bytes = b""
     """The snapshot at the end; empty after an exception."""
+    config: EpochConfig | None = None
+    """The group at the end."""
     digests: dict[bytes, bytes] | None = None
     """Digests of the parts of the state at the end, if the state machine has `digests`."""
     large_fields: dict[str, int] = {}
@@ -84,22 +95,25 @@ class Trace(msgspec.Struct):
 def execute_run(run: ApplicationRun) -> Trace:
     """Execute a run in this process."""
     trace = Trace()
-    machine = _make(run.application, trace)
+    machine, config, requests = _make(run.application, trace), run.config, run.requests
     try:
         if run.state is not None:
             machine.restore(run.state)
         else:
-            run_genesis(machine, run.arguments, supported_version(machine), Limits())
+            run_genesis(machine, run.arguments, supported_version(machine), Limits(), config)
         trace.start = BatchResult(root=state_root_of(machine, run.height))
         for place, commands in enumerate(run.batches):
             height = run.height + place + 1
-            batch = _block(height, commands, supported_version(machine))
-            results = tuple(CommandRunner(machine).run(batch))
+            group, runner = next_view(config, requests, height), CommandRunner(machine)
+            batch = _block(height, commands, supported_version(machine), group)
+            results = tuple(runner.run(batch))
+            config = trace.config = group.config or config
+            requests = runner.group_calls.requests if runner.group_calls is not None else ()
             machine = _interrupted(machine, run, run.interruptions.get(place), trace)
             if run.queries:
-                with after_block(BlockHeader.of(batch)):
+                with after_block(BlockHeader.of(batch)), in_group(config):
                     _query(machine, random.Random(height))
-            trace.steps.append(BatchResult(results, state_root_of(machine, height)))
+            trace.steps.append(BatchResult(results, state_root_of(machine, height), requests=requests))
         trace.state = machine.snapshot()
         digests = getattr(machine, "digests", None)
         trace.digests = None if digests is None else dict(digests())
@@ -114,11 +128,20 @@ def execute_run(run: ApplicationRun) -> Trace:
     return trace
 
 
-def _block(height: int, commands: list[bytes], version: int) -> CommittedBatch:
+def _block(height: int, commands: list[bytes], version: int, group: GroupView) -> CommittedBatch:
     """Return the block of a height, which is equal in all runs. Its time moves ever faster, so that timers fire."""
     time_ms, parent = _FIRST_BLOCK_MS + 100 * height**3, sha256(b"%d" % height).digest()
+    names = group.config.names() if group.config is not None else ("",)
+    origin = names[height % len(names)]
     return CommittedBatch(
-        0, height, list(commands), application_version=version, time_ms=time_ms, parent=parent, origin=f"n{height % 4}"
+        0,
+        height,
+        list(commands),
+        application_version=version,
+        time_ms=time_ms,
+        parent=parent,
+        origin=origin,
+        group=group,
     )
 
 

@@ -117,6 +117,8 @@ class Profile(msgspec.Struct, frozen=True):
     """How long one turn of the apply loop takes."""
     swaps: int = 0
     """Reconfigurations requested during the run: another engine, other options or other members."""
+    governs: bool = False
+    """Whether a run without a workload has an application that requests reconfigurations too."""
     aimed: bool = False
     """Whether planned faults wait until a reconfiguration is under way."""
     hand_overs: int = 0
@@ -226,6 +228,7 @@ _CLASSES = {
     "byzantine": _NETWORK + _BYZANTINE,
     "changes": _EVERYTHING,
     "clocks": _EVERYTHING,
+    "governed": _EVERYTHING,
     "all": _EVERYTHING,
 }
 
@@ -326,6 +329,8 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
         )
     if profile == "clocks":
         drawn = _with_time(drawn, Random(f"{seed}/clocks"))
+    if profile == "governed":
+        drawn = msgspec.structs.replace(drawn, governs=True)
     stops = Random(f"{seed}/planned stops").choice(_PLANNED_STOPS) if drawn.crashes else 0
     return msgspec.structs.replace(
         drawn, swaps=swaps, set_backs=set_backs, wipes=wipes, hand_overs=hand_overs, planned_stops=stops
@@ -356,7 +361,7 @@ _HAND_OVERS = (0, 0, 1, 4)
 _PLANNED_STOPS = (0, 1, 2, 4)
 """Draws the number of planned stops, in runs with crashes."""
 
-_WITH_BACKUPS = ("crash", "disk", "changes", "clocks", "all")
+_WITH_BACKUPS = ("crash", "disk", "changes", "clocks", "governed", "all")
 """Profiles that may roll back disks."""
 
 _SET_BACKS = 0.2

@@ -9,6 +9,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits, Operators
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
+from bftkit.core.quorum import FaultModel
 from bftkit.execution.first_state import encode_arguments
 from bftkit.execution.state_machine import supported_version
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
@@ -39,7 +40,10 @@ def every_settings(  # what a group consists of
     genesis = _genesis(spec, replicas, options, limits, signatures, version)
     genesis = msgspec.structs.replace(genesis, arguments=encode_arguments(workload.genesis_arguments))
     if workload.application_governs:
-        genesis = msgspec.structs.replace(genesis, config=msgspec.structs.replace(genesis.config, governed=Governed()))
+        # The group must go on tolerating the Byzantine members that the run may have.
+        faults = genesis.config.membership().quorum.faults if spec.fault_model is FaultModel.BYZANTINE else 0
+        config = msgspec.structs.replace(genesis.config, governed=Governed(faults))
+        genesis = msgspec.structs.replace(genesis, config=config)
     every = [ReplicaSettings(index, spec, genesis, options, tuning) for index in range(replicas)]
     expect_accepted(every[0])
     return every

@@ -36,6 +36,7 @@ from bftkit.testing.checks.safety import Checkers
 from bftkit.testing.engine_specs import Settings, engine_finder, expect_possible, spec_of, usual_options
 from bftkit.testing.faults.damage_map import FaultAtlas, Spare
 from bftkit.testing.faults.disk_rollback import DiskRollbacks
+from bftkit.testing.faults.governed_sum import governed_workload
 from bftkit.testing.faults.injector import FaultInjector
 from bftkit.testing.faults.leadership_transfers import plan_leadership_transfers
 from bftkit.testing.faults.link_faults import LinkFaults
@@ -56,6 +57,12 @@ from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import RealSignatures, SignatureRegistry, Signatures, SimulatedKey
 from bftkit.testing.sim.watchers import Watchers
 from bftkit.testing.sim.workload import LateSum, RequestSource, Workload
+
+
+def _usual_workload(profile: Profile, engine: str | EngineSpec) -> Workload:
+    if profile.governs:
+        return governed_workload(engine)
+    return Workload(LateSum) if profile.clock_ms else Workload()
 
 
 class World:
@@ -110,7 +117,9 @@ class World:
         options = usual_options(spec, settings) if options is None else options
         choices = Choices(seed, record=record, decisions=decisions)
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
-        workload = workload or (Workload(LateSum) if profile.clock_ms else Workload())
+        # A user's application may remove a Byzantine member, and only the last member can leave a simulated group.
+        accusable = (replicas - 1,) if workload is not None and workload.application_governs else range(replicas)
+        workload = workload or _usual_workload(profile, engine)
         member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures)
         self.settings: ReplicaSettings = member_settings[0]
         self.tolerated: int = tolerated_byzantine(self.settings)
@@ -126,7 +135,7 @@ class World:
         """Hooks for watching messages, replies and executions."""
         self.hits: Counter[str] = context.hits
         self.counters: Counter[str] = context.counters
-        byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices)
+        byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices, accusable)
         # Each member has one instance; twins have another one, after all first ones.
         owners = [*range(replicas), *(index for index, how in byzantine.items() if how == TWINS)]
         self.nodes = []

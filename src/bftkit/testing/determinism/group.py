@@ -1,0 +1,39 @@
+"""The group that an application governs in a check: its requests end at once, and its members equivocate in turn."""
+
+from collections.abc import Sequence
+
+import msgspec
+
+from bftkit.core.epoch import EpochConfig, Governed, Limits
+from bftkit.core.membership import Member, sorted_by_name
+from bftkit.core.quorum import FaultModel
+from bftkit.execution.governing import Evidence, GroupView
+from bftkit.reconfig.governance import ChangeOutcome, RequestedChange, config_with
+from bftkit.wire.auth import SigningKey
+
+EVIDENCE_EVERY = 16
+"""Heights between two pieces of evidence."""
+
+LAPSES_EVERY = 3
+"""Requests fail at each height that this divides."""
+
+
+def first_config() -> EpochConfig:
+    """Return a group of seven members: three of them may leave."""
+    keys = (SigningKey(bytes([index + 1]) * 32).public_key for index in range(7))
+    members = tuple(Member(f"n{index}", key) for index, key in enumerate(keys))
+    return EpochConfig("check", 0, 0, "pbft", "", FaultModel.BYZANTINE, b"", members, Limits(), governed=Governed())
+
+
+def next_view(config: EpochConfig, requests: Sequence[RequestedChange], height: int) -> GroupView:
+    """Return the group at the start of a block, given the configuration and the requests of the block before."""
+    problem = None if height % LAPSES_EVERY else "it has lapsed before enough members were ready"
+    for request in requests if problem is None else ():
+        config = config_with(config, request)
+    evidence = None
+    if height % EVIDENCE_EVERY == 0:
+        # An epoch of its own, since the same member is never accused twice in one.
+        config = msgspec.structs.replace(config, epoch=config.epoch + 1)
+        member = sorted_by_name(config.members)[height // EVIDENCE_EVERY % len(config.members)]
+        evidence = Evidence(member.name, member.public_key, config.epoch, "prepare", 0, height)
+    return GroupView(config, (), tuple(ChangeOutcome(request, problem) for request in requests), evidence)

@@ -1,0 +1,89 @@
+"""A simulated application that reconfigures its own group: on its clients' commands, and on evidence."""
+
+from collections.abc import Sequence
+from functools import partial
+from random import Random
+
+import msgspec
+
+from bftkit.core.engine import EngineSpec
+from bftkit.core.ids import canonical
+from bftkit.core.membership import Member
+from bftkit.core.quorum import FaultModel
+from bftkit.errors import Rejected
+from bftkit.execution.governing import Evidence, change_engine, change_members, members
+from bftkit.reconfig.governance import ChangeOutcome, EngineChoice
+from bftkit.testing.engine_specs import library_specs, spec_of, usual_options
+from bftkit.testing.faults.reconfigurations import with_distinct_timeouts
+from bftkit.testing.sim.workload import Sum, Workload, small_numbers
+
+REQUESTS = 0.1
+"""Share of commands that request a change."""
+
+_LASTS = (4, 40, 1_000)
+"""Heights after which requests lapse."""
+
+
+class GovernedSum(Sum):
+    """A sum whose commands also change the engine, and remove the last member or add it again.
+
+    The sum covers the members, outcomes and evidence too, so members that learn other ones get other states.
+    """
+
+    def __init__(self, engines: Sequence[EngineSpec]) -> None:
+        super().__init__()
+        self._engines = engines
+        self._last: Member | None = None
+
+    def genesis(self, arguments: dict[str, object]) -> None:
+        """Store the last member."""
+        self._last = members()[-1]
+
+    def apply(self, command: bytes) -> bytes:
+        """Add a number, or request the change that a number behind a question mark stands for; return the sum."""
+        if not command.startswith(b"?"):
+            return super().apply(command)
+        number = int(command[1:])
+        random = Random(number)
+        lasts = random.choice(_LASTS)
+        if self._last is None or random.random() < 0.5:
+            spec = random.choice(self._engines)
+            options = canonical(with_distinct_timeouts(usual_options(spec), number))
+            choice = EngineChoice(spec.name, spec.version, spec.fault_model, options)
+            change_engine(choice, allow_downgrade=True, lasts=lasts)
+        elif self._last in members():
+            change_members(remove=[self._last.name], lasts=lasts)
+        else:
+            change_members(add=[self._last], lasts=lasts)
+        if random.random() < 0.2:
+            raise Rejected("a command that raises requests nothing")
+        return super().apply(b"%d" % len(members()))
+
+    def on_change(self, outcome: ChangeOutcome) -> None:
+        """Add the height of a request that was carried out, and subtract that of another."""
+        self.total += outcome.request.height * (1 if outcome.problem is None else -1)
+
+    def on_evidence(self, evidence: Evidence) -> None:
+        """Add the position of the evidence, and remove the member if it is the last one."""
+        self.total += 1 + evidence.position
+        if self._last is not None and evidence.member == self._last.name:
+            change_members(remove=[evidence.member])
+
+    def snapshot(self) -> bytes:
+        """Return the sum and the last member."""
+        return canonical((self.total, self._last))
+
+    def restore(self, data: bytes) -> None:
+        """Replace the sum and the last member."""
+        self.total, self._last = msgspec.msgpack.decode(data, type=tuple[int, Member | None])
+
+
+def _command(random: Random) -> bytes:
+    return b"?%d" % random.randrange(10**6) if random.random() < REQUESTS else small_numbers(random)
+
+
+def governed_workload(engine: str | EngineSpec) -> Workload:
+    """Return the workload of a run that begins with an engine. It keeps tolerating Byzantine members if that does."""
+    first = spec_of(engine)
+    engines = [spec for spec in library_specs() if first.fault_model in (FaultModel.CRASH, spec.fault_model)]
+    return Workload(partial(GovernedSum, engines if first in engines else [first]), _command, application_governs=True)
