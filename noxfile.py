@@ -216,7 +216,7 @@ def coverage(session: nox.Session) -> None:
 
 
 def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
-    """Return the commands of a campaign by name: schedules, large groups, changes on end, twins."""
+    """Return the commands of a campaign by name: schedules, large groups, changes on end, applications that govern, twins."""
     first, end = map(int, seeds.split(":"))
     tenth = f"{first}:{first + max(1, (end - first) // 10)}"
     runs = {}
@@ -225,6 +225,7 @@ def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
         runs[engine] = [*command, "--seeds", seeds, "--replicas", sizes]
         runs[f"{engine} of {LARGEST}"] = [*command, "--seeds", f"{first}:{first + 10}", "--replicas", str(LARGEST)]
         runs[f"{engine} in changes"] = [*command, "--seeds", tenth, "--replicas", sizes, "--profile", "changes"]
+        runs[f"{engine} governed"] = [*command, "--seeds", tenth, "--replicas", "5,8", "--profile", "governed"]
     for name, (engine, option) in VARIANTS.items():
         command = ["sim", "run", "--engine", engine, *options]
         runs[name] = [*command, "--seeds", tenth, "--replicas", SIZES[engine], "--option", option]

@@ -193,6 +193,19 @@ def _for_learner(conditions: ChangeConditions) -> ChangeConditions:
     return msgspec.structs.replace(conditions, lasts=max(conditions.lasts, LEARNER_LASTS))
 
 
+def prepare_joining(operator: Operator, folder: ClusterFolder, member: Member) -> None:
+    """Write the keys of a member that the application is to add, or complete its folder if the group knows it.
+
+    The cluster does not change. Raises Rejected if the group cannot have the member.
+    """
+    config = operator.genesis.config
+    if member in config.members + config.learners:
+        _complete(operator, folder, member)
+    else:
+        with_learner(config, member)  # only for its exception
+        folder.prepare(member.name)
+
+
 async def draft_joining(
     operator: Operator, folder: ClusterFolder, member: Member, old: str, conditions: ChangeConditions
 ) -> RequestFile:

@@ -417,18 +417,20 @@ def _expect_requests_to_end(world: World) -> None:
     """Check that a healed group without clients carries out what its application has requested."""
 
     def is_stuck(node: SimulatedNode) -> bool:
-        """Return whether the open change waits for a faulty member, as that of operators or a promotion may."""
+        """Return whether the open change waits for what the faults' end does not bring."""
         change, config = node.replica.changes.open, node.replica.settings.genesis.config
         if change is None:
             return False
         is_requested = change.request.authority.statement.kind == REQUEST_KIND
         needs_all = not is_requested or bool(promoted_learners(config, change.change.config))
-        # A change for a later height waits for more commands.
-        return change.ends_at > 0 or (needs_all and len(_correct_members(world)) < len(world.instances))
+        lacks_member = needs_all and len(_correct_members(world)) < len(world.instances)
+        # A change for a later height waits for commands, and one to an engine that cannot run waits to lapse.
+        return lacks_member or change.ends_at > 0 or bool(node.replica.readiness.problem)
 
     def waiting() -> int:
-        nodes = [node for node in _correct_members(world) if node.alive and not is_stuck(node)]
-        return max((len(node.executor.changes.state.governance.requests) for node in nodes), default=0)
+        nodes = [node for node in _correct_members(world) if node.alive]
+        most = max((len(node.executor.changes.state.governance.requests) for node in nodes), default=0)
+        return 0 if most and any(map(is_stuck, nodes)) else most
 
     while not world.may_halt and (before := waiting()):
         if not _advance(world, 2 * liveness_bound_ms(world), lambda: waiting() < before):

@@ -16,6 +16,7 @@ class ClusterVerbs(LazyGroup):
         "status": "cluster.status:status",
         "explain": "cluster.status:explain",
         "add": "cluster.members:add",
+        "prepare": "cluster.members:prepare",
         "remove": "cluster.members:remove",
         "replace": "cluster.members:replace",
         "weigh": "cluster.members:weigh",

@@ -1,11 +1,14 @@
-"""`bftkit cluster add`, `remove`, `replace`, `weigh` and `operators`: change the members and operators of a cluster."""
+"""`bftkit cluster add`, `prepare`, `remove`, `replace`, `weigh` and `operators`: change members and operators."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import anyio
 import rich_click as click
 
-from bftkit.cli.options import Integer, add_options, print_progress
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.main import FINE
+from bftkit.cli.options import Integer, add_options, emit, json_option, print_progress
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, live_text, reported, tell_problems
 
 if TYPE_CHECKING:
@@ -66,6 +69,32 @@ def add(name: str, peer_address: str, client_address: str, public_key: bytes) ->
     ports of this machine.
     """
     return _Joining(name, "", peer_address, client_address, public_key)
+
+
+@click.command("prepare")
+@click.argument("name")
+@click.option("--peer-address", default="", metavar="HOST[:PORT]", help="As for `cluster add`.")
+@cluster_option
+@json_option
+def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: bool) -> int:
+    """Make the keys of NAME, for an application that adds its own members, and print the public one.
+
+    Run it again once the application has added NAME: then it completes the folder. It does not change the cluster, and
+    needs no operator's key.
+    """
+    joining = _Joining(name, "", peer_address, "", b"")
+    joining.where = cluster.folder
+
+    async def run() -> dict[str, Any]:
+        async with cluster.operator() as operator:
+            return await joining.prepare(operator)
+
+    report = anyio.run(run)
+    following = "let the application add it, and repeat this command"
+    if report["folder"] is not None:
+        following = f"bftkit node run {report['folder']}"
+    emit(report, f"{name} has the public key {report['public_key']}\nnext: {following}", as_json=as_json)
+    return FINE
 
 
 @click.command("replace")
@@ -149,6 +178,18 @@ class _Joining(EpochChange):
                 "set `address` in the bftkit.toml of each, and restart them"
             )
         return member
+
+    async def prepare(self, operator: "Operator") -> dict[str, Any]:
+        from bftkit.admin.member_changes import prepare_joining
+
+        member = await self._member(operator)
+        prepare_joining(operator, self.folder, member)
+        folder = self.folder.node_folder(self.name)
+        return {
+            "member": self.name,
+            "public_key": member.public_key.hex(),
+            "folder": str(folder) if folder is not None else None,
+        }
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
         from bftkit.admin.member_changes import LEARNING, learning

@@ -439,7 +439,8 @@ class Checkers:
     def signs(self, member: ReplicaIndex, statement: Statement, epoch: int = 0) -> None:
         """Check that a member never signs two contents for one slot, even after a restart."""
         first = self._signed.setdefault((member, epoch, statement.slot), statement.content)
-        if first != statement.content:
+        # An application may request several changes in an epoch, and their statements name no height.
+        if first != statement.content and statement.kind != REQUEST_KIND:
             raise Violation(f"n{member} signs two contents for {statement.slot}")
         self._raise_if(member, self._watch.signs(member, statement, epoch))
 

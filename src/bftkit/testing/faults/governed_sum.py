@@ -85,5 +85,6 @@ def _command(random: Random) -> bytes:
 def governed_workload(engine: str | EngineSpec) -> Workload:
     """Return the workload of a run that begins with an engine. It keeps tolerating Byzantine members if that does."""
     first = spec_of(engine)
-    engines = [spec for spec in library_specs() if first.fault_model in (FaultModel.CRASH, spec.fault_model)]
+    for_groups = (spec for spec in library_specs() if spec.name != "solo")
+    engines = [spec for spec in for_groups if first.fault_model in (FaultModel.CRASH, spec.fault_model)]
     return Workload(partial(GovernedSum, engines if first in engines else [first]), _command, application_governs=True)
