@@ -216,7 +216,7 @@ def coverage(session: nox.Session) -> None:
 
 
 def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
-    """Return the commands of a campaign by name: schedules, large groups, changes on end, applications that govern, twins."""
+    """Return the commands of a campaign by name: schedules, large groups, changes on end, governing, twins."""
     first, end = map(int, seeds.split(":"))
     tenth = f"{first}:{first + max(1, (end - first) // 10)}"
     runs = {}

@@ -220,7 +220,7 @@ def simulate(  # noqa: PLR0913  # what to run and with what: all but the state m
     them. A machine's `check` is called before commands are ordered, as in a node. `faults` is the name of a profile, or
     one of your own. `genesis_arguments` are those of the machine's `@genesis`; ConfigurationError if that fails.
     `application_governs` allows `change_engine`, and `change_members` for the last member, which is then
-    the only one that may be Byzantine; a request about another one raises ConfigurationError.
+    the only one that may be Byzantine; a request about another one fails the run.
     `extra` is passed to `World`.
     """
     make_command = commands or command_maker_of(make_machine)

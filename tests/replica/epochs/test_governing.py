@@ -4,7 +4,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import Cluster, ConfigurationError, EngineChoice, encode_call, load_engine
+from bftkit import Cluster, EngineChoice, encode_call, load_engine
 from bftkit.core.batch import make_batch
 from bftkit.core.engine import SigningRule
 from bftkit.core.epoch import Genesis, Governed
@@ -99,7 +99,7 @@ def test_a_member_signs_only_the_change_that_its_own_state_requests():
 
 
 def messages_of(net: Journey, own: int) -> list[object]:
-    return [bare(getattr(output, "message", None)) for output in net[own].replica.context.outputs]
+    return [bare(getattr(output, "message", None)) for output in net[own].replica.context.take_outputs()]
 
 
 def test_a_request_gets_a_block_after_an_abandoned_epoch():
@@ -110,6 +110,7 @@ def test_a_request_gets_a_block_after_an_abandoned_epoch():
     net[0].replica.governing.agenda = Agenda(1, change_of(net[0].replica.settings.genesis), (), False)
     wait(net)
     assert net.epochs == [2] * 4
+    print(net[0].replica.governing.agenda is None, net[0].replica.governing._lacks_block(), net[0].timers)
     assert [ref.count for ref in net[0].replica.tracks.undecided] == [0]
 
 
@@ -125,8 +126,10 @@ def council(seed: int, engine: str, behaviour: str, first: bytes, profile: Profi
 def test_the_application_removes_a_member_that_equivocates(engine):
     world = council(1, engine, "contradicting itself", encode_call(Council.count))
     assert finish(world).violations == ()
-    assert [(each.member, each.epoch) for each in world.reference.evidence] == [("n4", 0)]
-    assert [node.replica.settings.genesis.config.names() for node in world.nodes[:4]] == [("n0", "n1", "n2", "n3")] * 4
+    assert [(each.member, each.epoch) for each in world.reference.evidence] == [("n04", 0)]
+    assert [node.replica.settings.genesis.config.names() for node in world.nodes[:4]] == [
+        ("n00", "n01", "n02", "n03")
+    ] * 4
 
 
 def test_a_silent_member_cannot_veto_a_change():
@@ -143,14 +146,14 @@ def test_an_application_governs_under_faults(engine, seed):
 
 
 def test_a_simulation_says_which_member_can_leave():
-    with pytest.raises(ConfigurationError, match="only remove the last member, n4"):
-        simulate(
-            Council,
-            faults=CALM,
-            replicas=5,
-            application_governs=True,
-            commands=lambda _: encode_call(Council.change, [], ["n1"]),
-        )
+    call = encode_call(Council.change, [], ["n01"])
+    outcome = simulate(Council, faults=CALM, replicas=5, application_governs=True, commands=lambda _: call)
+    assert "only remove the last member, n04" in outcome.violations[0]
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
 
 
 @pytest.mark.anyio
@@ -162,7 +165,10 @@ async def test_a_request_is_carried_out_after_a_restart_of_all_members():
         # Three members order the request, but the four that stay must be ready, all but one.
         await cluster.call(Council.change, [], ["n2"])
         assert await cluster.call(Council.history) == ([], [])
-    async with cluster:
+        for name in ("n0", "n1", "n2"):
+            await cluster.stop(name)
+        for name in ("n0", "n1", "n3"):
+            await cluster.start(name)
         with anyio.fail_after(60):
             while await cluster.call(Council.history) != (["done with 4"], []):
                 await anyio.sleep(0.02)

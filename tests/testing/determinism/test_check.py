@@ -9,6 +9,7 @@ from bftkit.batteries.dictionary import Dict
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.testing.determinism.check import check_application
 from tests.testing.determinism import wrong_applications as wrong
+from tests.typed.council import Council
 
 
 @pytest.mark.parametrize("machine", [Counter, Dict, pytest.param(wrong.Words, marks=pytest.mark.slow)])
@@ -40,6 +41,13 @@ def test_the_usual_causes_are_found_and_named(machine, effect, cause):
     finding = check_application(machine).finding
     assert finding is not None
     assert (finding.effect, finding.cause, finding.batch) == (effect, cause, 1)
+
+
+def test_an_application_that_governs_gets_evidence_and_its_requests_are_compared():
+    assert check_application(Council, count=60).ok
+    finding = check_application(wrong.Purging, [b"a"] * 40, count=40).finding
+    assert finding is not None
+    assert (finding.number, finding.cause, finding.detail[:11]) == (16, "hash seed", "it requests")
 
 
 def test_the_parts_of_the_state_that_differ_are_named():

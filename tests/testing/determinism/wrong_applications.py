@@ -13,6 +13,8 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from bftkit import Evidence, change_members, members
+
 
 class Words:
     """Counts words; each subclass adds one mistake."""
@@ -180,3 +182,10 @@ class CountingQueries(Words):
     @staticmethod
     def make_query(source: random.Random) -> bytes:
         return b"how many"
+
+
+class Purging(Words):
+    """On evidence, it removes whichever member a set has first."""
+
+    def on_evidence(self, evidence: Evidence) -> None:
+        change_members(remove=list({member.name for member in members()})[:1])

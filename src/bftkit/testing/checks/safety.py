@@ -25,6 +25,7 @@ from bftkit.execution.requests import (
     SessionOpened,
 )
 from bftkit.execution.state_machine import StateMachine
+from bftkit.reconfig.change import REQUEST_KIND
 from bftkit.replica.outputs import Execute
 from bftkit.replica.replica import Replica
 from bftkit.replica.reports import (

@@ -1,0 +1,61 @@
+"""An application governs a cluster of real processes that has no operators."""
+
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+from bftkit import Client, EngineChoice, Member, load_engine
+from bftkit.cli.main import FINE, run
+from tests.integration.process_cluster import ProcessCluster
+from tests.integration.test_members import Shell
+from tests.typed.council import Council
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.network, pytest.mark.timeout(280), pytest.mark.anyio]
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+class Governed(ProcessCluster):
+    """Five members, of which n1 equivocates."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.names, self._running = folder / "net", [f"n{index}" for index in range(5)], {}
+        words = (
+            "--replicas 5 --base-port 0 --operators 0 --application-governs --application tests.typed.council:Council"
+        )
+        assert run(["testnet", "new", str(self.folder), *words.split()]) == FINE
+
+    def command(self, name: str) -> list[str]:
+        liar = {"bftkit.node.process": "tests.integration.equivocator"} if name == "n1" else {}
+        return [liar.get(word, word) for word in super().command(name)]
+
+
+async def outcomes(client: Any, count: int) -> list[str]:
+    while len(found := (await client.call(Council.history))[0]) < count:
+        await client.call(Council.count)
+    return list(found)
+
+
+async def test_the_application_removes_an_equivocator_adds_a_member_and_changes_the_engine(tmp_path, capsys):
+    with Governed(tmp_path) as cluster:
+        capsys.readouterr()
+        shell = Shell(cluster.folder, capsys)
+        async with Client.open(cluster.folder, open_timeout_s=90) as opened:
+            client = opened.within(60)
+            assert await outcomes(client, 1) == ["done with 4"]
+            assert (await client.call(Council.history))[1] == [("n1", 0)]
+            prepared = await shell("cluster", "prepare", "n5")
+            assert prepared["folder"] is None
+            await client.call(Council.change, [Member("n5", bytes.fromhex(prepared["public_key"]))], [], 10**6)
+            while (await shell("cluster", "prepare", "n5"))["folder"] is None:
+                await anyio.sleep(0.1)
+            cluster.start("n5")
+            await client.call(Council.swap, EngineChoice.of(load_engine("hotstuff")))
+            assert await outcomes(client, 3) == ["done with 4", "done with 5", "done with 5"]
+            assert await client.call(Council.names) == ["n0", "n2", "n3", "n4", "n5"]
+        assert (await shell("engine", "history"))["epochs"][-1]["engine"] == "hotstuff"

@@ -1,0 +1,175 @@
+"""Rules for applications that govern, and for evidence: the library, broken on purpose."""
+
+from collections.abc import Callable
+from typing import Any
+
+from tests.execution import test_governing as by_the_log
+from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
+from tests.replica.epochs import test_governing as by_members
+
+_BLOCK = "bftkit.execution.governing:GovernedBlock."
+_AUTHORITY = "bftkit.reconfig.commands:authority_problem"
+_EVIDENCE = "bftkit.replica.message_validation:evidence_problem"
+_QUORUM = by_members.test_only_a_quorum_of_a_governed_group_stands_for_the_operators
+_GUILT = by_members.test_evidence_is_only_what_no_correct_member_signs
+_ONCE = by_the_log.test_evidence_runs_once_for_a_member_and_epoch_also_after_a_snapshot
+_IN_ORDER = by_the_log.test_requests_are_carried_out_in_their_order_and_new_members_learn_first
+
+
+def _mutant(name: str, breaks: str, target: str, old: str, new: str, test: Callable[..., Any]) -> Mutant:
+    return Mutant(f"governing: {name}", breaks, target, rewriting(old, new), fails(test))
+
+
+MUTANTS = (
+    _mutant(
+        "no permission is needed",
+        "Members change a group whose genesis does not let the application govern.",
+        _AUTHORITY,
+        "not config.is_governed",
+        "False",
+        _QUORUM,
+    ),
+    _mutant(
+        "fewer than a quorum request",
+        "Fewer members than a quorum stand for the operators.",
+        _AUTHORITY,
+        ".quorum)",
+        ".quorum - 1)",
+        _QUORUM,
+    ),
+    _mutant(
+        "a request cancels too",
+        "The members' signatures for a change also cancel it.",
+        _AUTHORITY,
+        "statement.kind != CHANGE_KIND or ",
+        "",
+        _QUORUM,
+    ),
+    _mutant(
+        "a change grants the permission",
+        "A reconfiguration lets the application govern.",
+        "tests.replica.epochs.test_governing:change_problem",
+        "new.governed != old.governed",
+        "False",
+        by_members.test_no_change_lets_an_application_govern,
+    ),
+    _mutant(
+        "a change of another epoch is signed",
+        "A member signs what its application has requested for another epoch.",
+        "bftkit.replica.epochs.governing:Governing._change",
+        "is_current and ",
+        "",
+        by_members.test_a_member_signs_only_the_change_that_its_own_state_requests,
+    ),
+    Mutant(
+        "governing: a silent member vetoes",
+        "The change of an application waits for all members.",
+        "bftkit.execution.governing:next_step",
+        rewriting("allow_missing=True", "allow_missing=False"),
+        (GroupTest(by_members.test_a_silent_member_cannot_veto_a_change),),
+    ),
+    _mutant(
+        "new members vote at once",
+        "A new member gets a vote before it holds the state (Raft thesis §4.2.1).",
+        "bftkit.execution.governing:next_step",
+        "if newcomers:",
+        "if False:",
+        _IN_ORDER,
+    ),
+    _mutant(
+        "requests are not checked",
+        "A request is accepted although the group must not make its change.",
+        "bftkit.execution.governing:next_step",
+        "change_problem(Genesis(before, EMPTY_CHECKPOINT), change) or ",
+        "",
+        by_the_log.test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated,
+    ),
+    Mutant(
+        "governing: a failed command requests",
+        "The request of a command that has raised is carried out.",
+        "bftkit.execution.governing:GroupCalls.undo",
+        doing_nothing,
+        fails(by_the_log.test_a_command_that_raises_requests_nothing),
+    ),
+    _mutant(
+        "a request fails before its change lapses",
+        "The application learns of a failure while the signed change can still begin.",
+        _BLOCK + "_follow",
+        "self._height >= change.expires",
+        "self._height + 1 >= change.expires",
+        by_the_log.test_a_request_lapses_with_its_change_and_the_next_one_is_checked_again,
+    ),
+    _mutant(
+        "an abandoned epoch drops requests",
+        "Requests that wait are lost in a fallback.",
+        "bftkit.execution.executor:Executor.enter_epoch",
+        "self.changes.state.governance.requests",
+        "()",
+        by_the_log.test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch,
+    ),
+    _mutant(
+        "no block follows an abandoned epoch",
+        "After a fallback, a request waits for the next command of a client.",
+        "bftkit.replica.epochs.governing:Governing._lacks_block",
+        "return is_outdated",
+        "return False",
+        by_members.test_a_request_gets_a_block_after_an_abandoned_epoch,
+    ),
+    _mutant(
+        "evidence runs twice",
+        "The application gets evidence against one member twice in an epoch.",
+        _BLOCK + "_accuse",
+        "name in self._accused",
+        "False",
+        _ONCE,
+    ),
+    _mutant(
+        "evidence outlives its epoch",
+        "Evidence of an earlier epoch accuses the member that has its index now.",
+        _BLOCK + "__init__",
+        " and command.epoch == before.epoch",
+        "",
+        _ONCE,
+    ),
+    _mutant(
+        "checkpoint votes are evidence",
+        "Two checkpoint votes accuse a member, which may sign them after a restart.",
+        _EVIDENCE,
+        "CHECKPOINT_KIND, ",
+        "",
+        _GUILT,
+    ),
+    _mutant(
+        "any statement is evidence",
+        "Statements that the signing guard does not keep accuse a member.",
+        _EVIDENCE,
+        "kind not in engine_kinds or ",
+        "",
+        _GUILT,
+    ),
+    _mutant(
+        "votes that agree are evidence",
+        "Two votes for different positions accuse a member.",
+        _EVIDENCE,
+        "not evidence.proves_equivocation",
+        "False",
+        _GUILT,
+    ),
+    _mutant(
+        "evidence is not verified",
+        "Forged signatures accuse a member.",
+        "bftkit.replica.message_validation:control_claims",
+        "in evidence.claims()",
+        "in ()",
+        _GUILT,
+    ),
+    _mutant(
+        "evidence with another key",
+        "The signatures of one member accuse another.",
+        "bftkit.replica.message_validation:control_problem",
+        " and members[evidence.signer].public_key == public_key",
+        "",
+        _GUILT,
+    ),
+)
+"""All of them."""
