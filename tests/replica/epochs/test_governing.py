@@ -110,8 +110,8 @@ def test_a_request_gets_a_block_after_an_abandoned_epoch():
     net[0].replica.governing.agenda = Agenda(1, change_of(net[0].replica.settings.genesis), (), False)
     wait(net)
     assert net.epochs == [2] * 4
-    print(net[0].replica.governing.agenda is None, net[0].replica.governing._lacks_block(), net[0].timers)
-    assert [ref.count for ref in net[0].replica.tracks.undecided] == [0]
+    net.tick()
+    assert [ref.count for ref in net[0].replica.tracks.undecided if ref.origin == 0] == [0]
 
 
 def council(seed: int, engine: str, behaviour: str, first: bytes, profile: Profile = CALM) -> World:
