@@ -133,19 +133,12 @@ class Replica:
         self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination, self.readings)
         self.governing: Governing = Governing(context, host, commits, changes, bodies, self.dissemination)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
+        pending = self.pending_snapshots
         self.decisions: Decisions = Decisions(
-            context,
-            commits,
-            bodies,
-            self.mempool,
-            self.dissemination,
-            self.epoch_end,
-            self.pending_snapshots,
-            budget,
-            checkpoints,
+            context, commits, bodies, self.mempool, self.dissemination, self.epoch_end, pending, budget, checkpoints
         )
         self.checkpointing: Checkpointing = Checkpointing(
-            context, host, commits, checkpoints, self.pending_snapshots, self.peers, self.serving, self.dissemination
+            context, host, commits, checkpoints, pending, self.peers, self.serving, self.dissemination
         )
         self.state_transfer: StateTransfer = StateTransfer(context, self.peers, commits, bodies)
         self.catch_up: CatchUp = CatchUp(
