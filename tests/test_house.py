@@ -139,7 +139,10 @@ def test_only_code_counts_against_a_budget():
 
 
 def test_a_class_name_means_one_thing():
-    """Engines are independent packages: each has its own `State` and `Vote`, but none borrows a name of the library."""
+    """Engines are independent packages: each has its own `State` and `Vote`, but none borrows a name of the library.
+
+    `Evidence` is the one exception: both classes are public, one for engines and one for applications.
+    """
     homes: dict[str, list[Source]] = {}
     for source in product():
         for node in ast.walk(source.tree):
@@ -149,7 +152,7 @@ def test_a_class_name_means_one_thing():
         (
             f"{name}: {', '.join(source.name for source in found)}"
             for name, found in homes.items()
-            if len(found) > 1 and any(source.package.startswith("bftkit.") for source in found)
+            if len(found) > 1 + (name == "Evidence") and any(source.package.startswith("bftkit.") for source in found)
         ),
         "Two classes have the same name: say of one whose it is.",
     )

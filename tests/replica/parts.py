@@ -410,10 +410,9 @@ class Host:
                     self.answers += self.executor.execute(ref, blob, job.first_height + offset)
                 if job.snapshot:
                     self.kept[job.position] = b"".join(self.executor.snapshot())
-                roots = self.executor.roots() if job.roots else (None, None)
-                return [
-                    Executed(self.now, job.position, *roots, None, self.executor.time_ms, self.executor.next_due_ms)
-                ]
+                state_root, own_root = self.executor.roots() if job.roots else (None, None)
+                needs = self.executor.time_ms, self.executor.next_due_ms, self.executor.agenda
+                return [Executed(self.now, job.position, state_root, own_root, None, *needs)]
             case SaveSnapshot(certificate):
                 self.saved = (certificate, self.kept.pop(certificate.position))
                 self.durable_when_saved = self.durable

@@ -9,7 +9,7 @@ from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
-_EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "revoked"})
+_EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "revoked", "governed"})
 """Fields of an `EpochConfig` that a hello has as fields of its own, or covers by the digest of the whole."""
 
 
@@ -62,8 +62,8 @@ class HelloFactory:
         # This keeps the settings of the genesis file in the first epoch.
         if config.epoch == self._identity.epoch:
             return
-        settings = {name: msgspec.json.encode(value) for name, value in msgspec.structs.asdict(config).items()}
-        included = {name: value for name, value in settings.items() if name not in _EXCLUDED}
+        settings = msgspec.structs.asdict(config)
+        included = {name: msgspec.json.encode(value) for name, value in settings.items() if name not in _EXCLUDED}
         self._identity = msgspec.structs.replace(
             self._identity,
             key=key,

@@ -126,10 +126,10 @@ def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Cha
     if problem := _request_problem(config, request):
         raise Rejected(problem)
     learners = {learner.name for learner in config.learners}
-    newcomers = tuple(member for member in request.add if member.name not in learners)
+    new_learners = tuple(member for member in request.add if member.name not in learners)
     steps = [replace(config, fallback=None)]  # to drop the fallback is no change of its own
-    if newcomers:
-        steps.append(replace(config, epoch=config.epoch + 1, learners=config.learners + newcomers, fallback=None))
+    if new_learners:
+        steps.append(replace(config, epoch=config.epoch + 1, learners=config.learners + new_learners, fallback=None))
     steps.append(config_with(steps[-1], request))
     changes = [
         Change(step, height + request.lasts, allow_missing=True, allow_downgrade=request.allow_downgrade)

@@ -1,7 +1,7 @@
 """Choose the Byzantine members of a simulated group, and give each a behaviour."""
 
 from collections import Counter as Tally
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from bftkit.core.engine import EngineSpec
@@ -41,7 +41,7 @@ def choose_byzantine_members(
     settings: ReplicaSettings,
     profile: Profile,
     choices: Choices,
-    among: Sequence[ReplicaIndex],
+    among: slice,
 ) -> ByzantineMembers:
     """Add random members of `among` to the given ones, up to the number in the profile and the engine's tolerance.
 
@@ -54,7 +54,7 @@ def choose_byzantine_members(
     chosen = {index: given[index] for index in sorted(given)}
     # The names of random sources are part of the seed: with other names, known seeds would give other runs.
     random = choices.random("liars")
-    honest = [index for index in among if index not in given]
+    honest = [index for index in range(members)[among] if index not in given]
     most = max(0, min(profile.byzantine, tolerated) - len(given))
     for number, index in enumerate(random.sample(honest, min(most, len(honest)))):
         how = draw_attacks(random) if profile.attacks else draw_behaviour(random)

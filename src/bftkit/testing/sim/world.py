@@ -36,7 +36,6 @@ from bftkit.testing.checks.safety import Checkers
 from bftkit.testing.engine_specs import Settings, engine_finder, expect_possible, spec_of, usual_options
 from bftkit.testing.faults.damage_map import FaultAtlas, Spare
 from bftkit.testing.faults.disk_rollback import DiskRollbacks
-from bftkit.testing.faults.governed_sum import governed_workload
 from bftkit.testing.faults.injector import FaultInjector
 from bftkit.testing.faults.leadership_transfers import plan_leadership_transfers
 from bftkit.testing.faults.link_faults import LinkFaults
@@ -50,6 +49,7 @@ from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.clock import EventHeap
 from bftkit.testing.sim.cluster_settings import every_settings
 from bftkit.testing.sim.codec import SimulatedCodec
+from bftkit.testing.sim.governed_sum import GovernedSum, governed_workload
 from bftkit.testing.sim.members import SimulatedMembers
 from bftkit.testing.sim.network import Network
 from bftkit.testing.sim.node import SimulatedNode
@@ -63,6 +63,12 @@ def _usual_workload(profile: Profile, engine: str | EngineSpec) -> Workload:
     if profile.governs:
         return governed_workload(engine)
     return Workload(LateSum) if profile.clock_ms else Workload()
+
+
+def _among(workload: Workload) -> slice:
+    """Return which members may be drawn as Byzantine. An application may remove them, and only the last can leave."""
+    removes_any = workload.application_governs and not isinstance(workload.new_machine(), GovernedSum)
+    return slice(-1 if removes_any else 0, None)
 
 
 class World:
@@ -117,8 +123,6 @@ class World:
         options = usual_options(spec, settings) if options is None else options
         choices = Choices(seed, record=record, decisions=decisions)
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
-        # A user's application may remove a Byzantine member, and only the last member can leave a simulated group.
-        accusable = (replicas - 1,) if workload is not None and workload.application_governs else range(replicas)
         workload = workload or _usual_workload(profile, engine)
         member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures)
         self.settings: ReplicaSettings = member_settings[0]
@@ -134,7 +138,7 @@ class World:
         """Hooks for watching messages, replies and executions."""
         self.hits: Counter[str] = context.hits
         self.counters: Counter[str] = context.counters
-        byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices, accusable)
+        byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices, _among(workload))
         # Each member has one instance; twins have another one, after all first ones.
         owners = [*range(replicas), *(index for index, how in byzantine.items() if how == TWINS)]
         self.nodes = []
