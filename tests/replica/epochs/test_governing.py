@@ -9,7 +9,7 @@ from bftkit.core.batch import make_batch
 from bftkit.core.engine import SigningRule
 from bftkit.core.epoch import Genesis, Governed
 from bftkit.reconfig.change import ChangeRequest, cancel_statement, change_problem, request_statement
-from bftkit.reconfig.commands import AnyControl, CancelChange, ProposeChange, encode_control
+from bftkit.reconfig.commands import AnyControl, CancelChange, ProposeChange, control_problem, encode_control
 from bftkit.reconfig.epoch_chain import link_claims, link_problem
 from bftkit.reconfig.governance import Agenda
 from bftkit.replica.message_validation import _control_problem
@@ -47,7 +47,7 @@ def test_only_a_quorum_of_a_governed_group_stands_for_the_operators():
     assert problem_of(ProposeChange(0, request_of(GENESIS, range(3))))
     assert "may not govern" in problem_of(ProposeChange(0, request_of(plain, range(5))), plain)
     assert "something else" in problem_of(ProposeChange(0, replace(request, change=change_of(GENESIS, expires=5))))
-    assert "something else" in problem_of(CancelChange(0, request.change.digest(), request.authority))
+    assert control_problem(GENESIS, CancelChange(0, request.change.digest(), request.authority))
     forged = replace(request.authority, signatures=request.authority.signatures[::-1])
     assert "not valid" in problem_of(ProposeChange(0, replace(request, authority=forged)))
     by_members = signed(GENESIS, GENESIS.config, cancel_statement(request.change.digest()))
