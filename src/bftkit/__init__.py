@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from bftkit.execution.command_proof import NotProved
     from bftkit.execution.context import application_version, caller
     from bftkit.execution.events import BlockEvent
+    from bftkit.execution.governing import Evidence, change_engine, change_members, members
     from bftkit.execution.requests import CommandFailure
     from bftkit.execution.state_machine import StateMachine
     from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
@@ -59,12 +60,13 @@ if TYPE_CHECKING:
     from bftkit.node.setup import NodeSetup
     from bftkit.observability.node_status import NodeStatus
     from bftkit.plugins import hookimpl, installed_engines, load_engine, load_engines
+    from bftkit.reconfig.governance import ChangeOutcome, EngineChoice, RequestedChange
     from bftkit.state.database import Database
     from bftkit.storage.interface import AppendFile, FileLock, Storage
     from bftkit.typed.calls import HasResult, TypedCalls
     from bftkit.typed.events import emit
     from bftkit.typed.first_state import genesis
-    from bftkit.typed.hooks import end_of_block
+    from bftkit.typed.hooks import end_of_block, on_change, on_evidence
     from bftkit.typed.procedures import CommandMethod, command, encode_call, query, sample_command, sample_query
     from bftkit.typed.replicated import Replicated
     from bftkit.typed.row_proof import RowProof
@@ -83,6 +85,7 @@ __all__ = [
     "Block",
     "BlockEvent",
     "BlockHeader",
+    "ChangeOutcome",
     "Client",
     "ClientError",
     "ClientSettings",
@@ -97,8 +100,10 @@ __all__ = [
     "CustomizeComponents",
     "Database",
     "EngineChanged",
+    "EngineChoice",
     "EngineSpec",
     "EventStream",
+    "Evidence",
     "FileLock",
     "Frame",
     "FrameType",
@@ -126,6 +131,7 @@ __all__ = [
     "Rejected",
     "RepeatedCommand",
     "Replicated",
+    "RequestedChange",
     "RowProof",
     "Scan",
     "SessionPolicy",
@@ -143,6 +149,8 @@ __all__ = [
     "application_version",
     "block",
     "caller",
+    "change_engine",
+    "change_members",
     "command",
     "emit",
     "encode_call",
@@ -152,7 +160,10 @@ __all__ = [
     "installed_engines",
     "load_engine",
     "load_engines",
+    "members",
     "now",
+    "on_change",
+    "on_evidence",
     "query",
     "sample_command",
     "sample_query",

@@ -97,7 +97,9 @@ class Chain:
         self.application: Any = application or Agenda()
         self.failed: list[FailedCall] = []
         machine = state_machine_of(self.application)
-        self.executor = Executor(machine, genesis_of(limits=replace(LIMITS, clock_ms=250)), verify, report=self.failed.append, **options)
+        self.executor = Executor(
+            machine, genesis_of(limits=replace(LIMITS, clock_ms=250)), verify, report=self.failed.append, **options
+        )
         self._sequence = 0
         self.block(open_session())
 

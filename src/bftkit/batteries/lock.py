@@ -138,6 +138,7 @@ class Lock:
         # This machine's clock seems to be ahead, so other holders need their turn.
         await self._release(lease.token)
         await anyio.sleep(patience)
+
     async def _look(self, holder: str) -> Lease | None:
         """Return the present lease; if the client can watch it, not before no other holder has it."""
         if not isinstance(self._client, Subscriptions):

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from bftkit import emit
+from bftkit import Evidence, change_members, emit, members
 
 
 class Words:
@@ -188,3 +188,10 @@ class CountingQueries(Words):
     @staticmethod
     def make_query(source: random.Random) -> bytes:
         return b"how many"
+
+
+class Purging(Words):
+    """On evidence, it removes whichever member a set has first."""
+
+    def on_evidence(self, evidence: Evidence) -> None:
+        change_members(remove=list({member.name for member in members()})[:1])

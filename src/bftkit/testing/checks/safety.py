@@ -25,6 +25,7 @@ from bftkit.execution.requests import (
     SessionOpened,
 )
 from bftkit.execution.state_machine import StateMachine
+from bftkit.reconfig.change import REQUEST_KIND
 from bftkit.replica.outputs import Execute
 from bftkit.replica.replica import Replica
 from bftkit.replica.reports import (
@@ -400,6 +401,14 @@ class Checkers:
             raise Violation(f"n{member} executes height {batch.height} after {self.reference.height}")
         if self.reference.execute(batch) != results:
             raise Violation(f"n{member} has other results at height {batch.height} than another run of the same log")
+        if batch.group is not None and (evidence := batch.group.evidence) is not None and self._settings is not None:
+            if self._settings.membership.index(evidence.member) not in {*self.suspects, *self.rolled_back}:
+                raise Violation(f"the application gets evidence against {evidence.member}, which is correct")
+            if (
+                sum((each.member, each.epoch) == (evidence.member, evidence.epoch) for each in self.reference.evidence)
+                > 1
+            ):
+                raise Violation(f"the application gets evidence against {evidence.member} twice in one epoch")
 
     def roots(self, member: ReplicaIndex, height: int, roots: tuple[bytes, bytes]) -> None:
         """Compare the roots after a height with those of other members and of the reference machine."""
@@ -431,7 +440,8 @@ class Checkers:
     def signs(self, member: ReplicaIndex, statement: Statement, epoch: int = 0) -> None:
         """Check that a member never signs two contents for one slot, even after a restart."""
         first = self._signed.setdefault((member, epoch, statement.slot), statement.content)
-        if first != statement.content:
+        # An application may request several changes in an epoch, and their statements name no height.
+        if first != statement.content and statement.kind != REQUEST_KIND:
             raise Violation(f"n{member} signs two contents for {statement.slot}")
         self._raise_if(member, self._watch.signs(member, statement, epoch))
 

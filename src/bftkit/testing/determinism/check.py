@@ -19,6 +19,7 @@ from bftkit.execution.requests import CommandFailure, Result
 from bftkit.extras import missing_extra
 from bftkit.node.load_application import load_application, try_genesis
 from bftkit.testing.determinism.conditions import CAUSES, Laboratory
+from bftkit.testing.determinism.group import first_config
 from bftkit.testing.determinism.runs import Trace
 from bftkit.typed.machine import Application
 from bftkit.typed.transaction import large_field_warning
@@ -87,7 +88,8 @@ def check_application(
     The state machine is a class, or its name "package.module:Class", which other processes can import. The given
     commands are extended to `count` by random ones, as in `simulate`, and by damaged
     copies, because clients may submit anything. `seed` determines all random choices. `genesis_arguments` are those of
-    the class's `@genesis`, which runs under all conditions too.
+    the class's `@genesis`, which runs under all conditions too. The class governs a made-up group of seven members,
+    and gets outcomes of its requests and evidence.
 
     Raises ConfigurationError if the class cannot be imported or created or its genesis fails, and ApplicationError if
     it ends its process.
@@ -98,7 +100,7 @@ def check_application(
     if problem := missing_extra("checking an application", "time_machine"):
         raise ConfigurationError(problem)
     random, arguments = Random(seed), encode_arguments(genesis_arguments)
-    try_genesis(name, arguments, Limits())
+    try_genesis(name, arguments, Limits(), first_config())
     chosen = _enough(list(commands), getattr(load_application(name), "make_command", None), count, random)
     with Laboratory(name, arguments) as laboratory:
         batches = _in_batches(chosen, random)
@@ -193,7 +195,7 @@ def _show(
 def _parting(one: Trace, other: Trace) -> int | None:
     """Return the index of the first batch with another effect, or None."""
     for place, (here, there) in enumerate(zip(one.steps, other.steps, strict=False)):
-        if (here.results, here.events, here.root, here.error) != (there.results, there.events, there.root, there.error):
+        if msgspec.structs.replace(here, detail=there.detail) != there:
             return place
     return None
 
@@ -223,6 +225,8 @@ def _describe(
         )
         if (index := min(each.command for each in pair if each is not None)) >= 0:  # else a hook has emitted it
             first, together = index, 1
+    elif here.requests != there.requests:
+        effect, detail = "state", f"it requests {list(here.requests)} / {list(there.requests)}"
     else:
         effect, detail = "state", f"state root {here.root.hex()[:12]} / {there.root.hex()[:12]}"
     if usual.start is not None and other.start is not None and usual.start.root != other.start.root:

@@ -49,6 +49,7 @@ from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.clock import EventHeap
 from bftkit.testing.sim.cluster_settings import every_settings
 from bftkit.testing.sim.codec import SimulatedCodec
+from bftkit.testing.sim.governed_sum import GovernedSum, governed_workload
 from bftkit.testing.sim.members import SimulatedMembers
 from bftkit.testing.sim.network import Network
 from bftkit.testing.sim.node import SimulatedNode
@@ -56,6 +57,18 @@ from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import RealSignatures, SignatureRegistry, Signatures, SimulatedKey
 from bftkit.testing.sim.watchers import Watchers
 from bftkit.testing.sim.workload import LateSum, RequestSource, Workload
+
+
+def _usual_workload(profile: Profile, engine: str | EngineSpec) -> Workload:
+    if profile.governs:
+        return governed_workload(engine)
+    return Workload(LateSum) if profile.clock_ms else Workload()
+
+
+def _among(workload: Workload) -> slice:
+    """Return which members may be drawn as Byzantine. An application may remove them, and only the last can leave."""
+    removes_any = workload.application_governs and not isinstance(workload.new_machine(), GovernedSum)
+    return slice(-1 if removes_any else 0, None)
 
 
 class World:
@@ -110,7 +123,7 @@ class World:
         options = usual_options(spec, settings) if options is None else options
         choices = Choices(seed, record=record, decisions=decisions)
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
-        workload = workload or (Workload(LateSum) if profile.clock_ms else Workload())
+        workload = workload or _usual_workload(profile, engine)
         member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures)
         self.settings: ReplicaSettings = member_settings[0]
         self.tolerated: int = tolerated_byzantine(self.settings)
@@ -125,7 +138,7 @@ class World:
         """Hooks for watching messages, replies and executions."""
         self.hits: Counter[str] = context.hits
         self.counters: Counter[str] = context.counters
-        byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices)
+        byzantine = choose_byzantine_members(byzantine or {}, self.settings, profile, choices, _among(workload))
         # Each member has one instance; twins have another one, after all first ones.
         owners = [*range(replicas), *(index for index, how in byzantine.items() if how == TWINS)]
         self.nodes = []
@@ -183,8 +196,9 @@ class World:
         invariants = load_invariants(settings.spec.name, len(settings.membership))
         must_answer, machine = workload.make_query is not None, workload.new_machine()
         begin(machine, settings.genesis)
+        config = settings.genesis.config if workload.application_governs else None
         self.reference: ReferenceMachine = ReferenceMachine(
-            machine, workload.new_machine, must_answer=must_answer, limits=settings.limits
+            machine, workload.new_machine, must_answer=must_answer, limits=settings.limits, config=config
         )
         # Recording a trace for the reference model is slow, so only some seeds do it.
         kind = TracingCheckers if seed % EVERY == 0 else Checkers
