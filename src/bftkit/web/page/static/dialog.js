@@ -1,0 +1,125 @@
+// The question before a member is stopped or started, or the engine changed. Without controls: the command to run.
+
+import { Refusal, control, hasSecret } from "./api.js";
+import { byId, element, setText } from "./dom.js";
+
+const FAULTS = { byzantine: "tolerates Byzantine faults", crash: "tolerates crashes only" };
+
+const dialog = byId("dialog");
+/** What the dialog was last opened for. */
+let asked = null;
+
+/** A name as one word of a shell: the cluster chooses it, and the user pastes it. */
+const quoted = (word) => (/^\w[\w./-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+export function askAboutMember(cluster, member, action) {
+  const { id } = member;
+  const isLast = action === "stop" && member.votes && cluster.tolerates === 0 && cluster.can_decide;
+  const words = {
+    stop: {
+      question: `Stop ${id}?`,
+      consequence: `${cluster.controls ? "Its process is killed, as in a crash. " : ""}Its data stays, so it can start again.`,
+      warning: isLast ? "The cluster then has no quorum: nothing commits until a member returns." : "",
+      command: `bftkit down ${quoted(`net/${id}`)}`,
+      where: "On its machine, stop its service. If bftkit up has started it, run this with its folder:",
+      tone: "bad",
+    },
+    start: {
+      question: `Start ${id}?`,
+      consequence: "It starts from its own data, and fetches the blocks that it has missed.",
+      command: `bftkit node run ${quoted(`net/${id}`)}`,
+      where: "On its machine, start its service, or run this with its folder:",
+    },
+  }[action];
+  byId("choices").hidden = true;
+  fill(cluster, { ...words, action, name: id, confirm: words.question.slice(0, -1) });
+  open(byId("cancel"));
+}
+
+export function askAboutEngine(cluster) {
+  const choose = (engine) => {
+    const isDowngrade = cluster.fault_model === "byzantine" && engine.fault_model === "crash";
+    fill(cluster, {
+      action: "engine",
+      name: engine.name,
+      question: `Change the engine from ${cluster.engine}?`,
+      consequence: "The members agree on a last block, and continue with the new engine. State and waiting commands stay.",
+      warning: isDowngrade ? `With ${engine.name}, one member that sends false messages can corrupt the state.` : "",
+      command: `bftkit engine swap ${quoted(engine.name)}${isDowngrade ? " --allow-downgrade" : ""}`,
+      where: "Run this where the operator's key is:",
+      confirm: `Change to ${engine.name}`,
+    });
+  };
+  const others = otherEngines(cluster);
+  const labels = others.map((engine, index) => {
+    const input = Object.assign(element("input"), { type: "radio", name: "engine", checked: index === 0 });
+    input.addEventListener("change", () => choose(engine));
+    return element("label", "", input, element("b", "", engine.name), element("span", "soft", FAULTS[engine.fault_model]));
+  });
+  byId("choices").replaceChildren(...labels);
+  byId("choices").hidden = false;
+  choose(others[0]);
+  open(labels[0].firstChild);
+}
+
+/** The engines to change to, first those that tolerate the same faults. */
+export function otherEngines(cluster) {
+  const differs = (engine) => engine.fault_model !== cluster.fault_model;
+  return cluster.engines.filter(({ name }) => name !== cluster.engine).sort((a, b) => differs(a) - differs(b));
+}
+
+function fill(cluster, words) {
+  const canAct = cluster.controls !== null && hasSecret();
+  asked = { ...words, canAct, isBusy: false };
+  for (const id of ["question", "consequence", "warning", "command", "where"]) setText(byId(id), words[id] ?? "");
+  // The owner of the cluster would end, or not know the member, if it were stopped or started behind its back.
+  const lacksSecret = cluster.controls !== null && !canAct;
+  byId("by-hand").hidden = cluster.controls !== null;
+  byId("confirm").hidden = lacksSecret;
+  setText(byId("refusal"), lacksSecret ? "To do this, open the whole address that bftkit has printed, with its secret." : "");
+  setText(byId("cancel"), canAct ? "Cancel" : "Close");
+  setText(byId("confirm"), canAct ? words.confirm : "Copy the command");
+  byId("confirm").dataset.tone = (canAct && words.tone) || "accent";
+  byId("confirm").removeAttribute("aria-disabled");
+}
+
+function open(focused) {
+  dialog.showModal();
+  focused.focus();
+}
+
+async function act(request) {
+  request.isBusy = true;
+  byId("confirm").setAttribute("aria-disabled", "true");
+  setText(byId("confirm"), "Working…");
+  setText(byId("refusal"), "");
+  try {
+    await control(request.action, request.name);
+    if (asked === request) dialog.close();
+  } catch (error) {
+    const problem = error instanceof Refusal ? `Not done: ${error.message}` : "The gateway has not answered.";
+    if (asked !== request) return;
+    request.isBusy = false;
+    byId("confirm").removeAttribute("aria-disabled");
+    setText(byId("confirm"), request.confirm);
+    setText(byId("refusal"), problem);
+  }
+}
+
+async function copy() {
+  getSelection().selectAllChildren(byId("command"));
+  try {
+    await navigator.clipboard.writeText(byId("command").textContent);
+    setText(byId("confirm"), "Copied");
+  } catch {
+    setText(byId("refusal"), "The browser does not let this page copy. The command is selected: copy it yourself.");
+  }
+}
+
+dialog.querySelector("form").addEventListener("submit", (event) => {
+  event.preventDefault();
+  if (byId("confirm").hidden || asked.isBusy) return;
+  if (asked.canAct) act(asked);
+  else copy();
+});
+byId("cancel").addEventListener("click", () => dialog.close());

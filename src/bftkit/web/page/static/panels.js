@@ -1,0 +1,96 @@
+// Health, tour, members, marks and blocks: each function shows one part of the answer of `/api/v1/cluster`.
+
+import { askAboutMember, otherEngines } from "./dialog.js";
+import { byId, clock, counted, element, number, setList, setText } from "./dom.js";
+import { MARKS } from "./marks.js";
+
+const HEALTH = {
+  healthy: { sign: "✓", tone: "good" },
+  degraded: { sign: "!", tone: "warn" },
+  no_quorum: { sign: "✕", tone: "bad" },
+};
+const ROLE_TONES = { leader: "accent", follower: "soft", joining: "warn", busy: "warn", stalled: "warn", frozen: "bad", down: "bad" };
+
+const sentence = (text) => (/[.!?]$/.test(text) ? text : `${text}.`);
+
+export function showHealth(cluster) {
+  const { sign, tone } = HEALTH[cluster.health];
+  document.title = `${sign} ${cluster.cluster} · bftkit`;
+  setText(byId("cluster"), [cluster.cluster, cluster.application].filter(Boolean).join(" · "));
+  byId("health").dataset.tone = tone;
+  setText(byId("health-sign"), sign);
+  setText(byId("headline"), cluster.headline);
+  setText(byId("detail"), sentence(cluster.detail));
+  setText(byId("engine"), cluster.engine || "–");
+  byId("change-engine").hidden = otherEngines(cluster).length === 0;
+}
+
+export function showTour({ tour }) {
+  byId("tour").hidden = tour === null;
+  if (tour === null) return;
+  const steps = tour.steps.map((title, index) => [title, Math.sign(index - tour.step)]);
+  setList(byId("steps"), steps, ([title, order], index) => {
+    const step = element("li", order < 0 ? "done" : "", `${order < 0 ? "✓" : `${index + 1}.`} ${title}`);
+    if (order === 0) step.setAttribute("aria-current", "step");
+    return step;
+  });
+  setText(byId("caption"), tour.caption);
+  setText(byId("score"), tour.score);
+}
+
+/** Cards are updated in place, so that their buttons keep the focus. */
+export function showMembers(cluster) {
+  const list = byId("members");
+  const names = cluster.members.map((member) => member.id);
+  setList(list, names, () => byId("member").content.firstElementChild.cloneNode(true));
+  cluster.members.forEach((member, index) => {
+    const card = list.children[index];
+    const set = (selector, text) => setText(card.querySelector(selector), text);
+    card.dataset.tone = ROLE_TONES[member.role];
+    set("h3", member.id);
+    set(".role", member.role);
+    set(".view", number(member.view));
+    set(".height", number(member.height));
+    set(".lag", member.lag === null ? "–" : counted(member.lag, "block"));
+    const runs = cluster.controls ? cluster.controls[member.id] : member.role !== "down";
+    const button = card.querySelector("button");
+    button.hidden = runs === undefined;
+    set("button", runs ? "Stop…" : "Start…");
+    button.setAttribute("aria-label", `${runs ? "Stop" : "Start"} ${member.id}`);
+    button.onclick = () => askAboutMember(cluster, member, runs ? "stop" : "start");
+  });
+  const leaders = cluster.leaders_rotate ? "Members take turns to lead" : "One member leads until it fails";
+  setText(byId("members-note"), cluster.engine ? `${leaders} · epoch ${cluster.epoch}` : "");
+}
+
+export function showMarks({ marks }) {
+  byId("no-marks").hidden = marks.length > 0;
+  setList(byId("marks"), marks.toReversed(), (mark) => {
+    const sign = element("span", "sign", MARKS[mark.kind].sign);
+    sign.setAttribute("aria-hidden", "true");
+    const parts = [element("b", "", mark.title), element("time", "", clock(mark.time)), element("p", "", mark.text)];
+    const item = element("li", "", sign, ...parts);
+    item.dataset.tone = MARKS[mark.kind].tone;
+    return item;
+  });
+}
+
+export function showBlocks({ blocks, blocks_problem: problem }) {
+  setText(byId("blocks-note"), problem ? `No newer blocks: ${sentence(problem)}` : blocks.length ? "" : "No block yet.");
+  const lines = (className, texts, total, noun) => {
+    const codes = texts.map((text) => Object.assign(element("code", "", text), { title: text }));
+    const rest = total - texts.length;
+    const note = total === 0 ? `no ${noun}s` : rest > 0 ? `and ${counted(rest, `more ${noun}`)}` : "";
+    return element("div", className, ...codes, element("p", "soft", note));
+  };
+  setList(byId("blocks"), blocks, (block) => {
+    const facts = [block.time === null ? "" : clock(block.time), block.hash.slice(0, 10)].filter(Boolean).join(" · ");
+    return element(
+      "li",
+      "",
+      element("div", "", element("b", "", `Block ${number(block.height)}`), element("p", "soft", facts)),
+      lines("commands", block.commands, block.command_count, "command"),
+      lines("events", block.events, block.event_count, "event"),
+    );
+  });
+}
