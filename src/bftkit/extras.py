@@ -9,8 +9,11 @@ EXTRAS = {
     "py_arkworks_bls12381": "bls",
     "rich": "cli",
     "rich_click": "cli",
+    "starlette": "web",
     "time_machine": "cli",
+    "uvicorn": "web",
     "uvloop": "fast",
+    "websockets": "web",
 }
 """The extra of each module; py-spy is a program."""
 

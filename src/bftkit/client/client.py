@@ -51,6 +51,10 @@ class Client(Openable, TypedCalls, RowProofs):
         """Prepare; `domain` is that of `client_domain`. `Client.open` does this from files."""
         self.public_key: bytes = key.public_key
         """The key that `caller()` returns in the commands of this client."""
+        self.folder: Path | None = None
+        """The folder that `Client.open` was given."""
+        self.is_operator: bool = False
+        """Whether it was opened `as_operator`."""
         self._runtime = ClientRuntime(key, domain, quorum, connector, settings or ClientSettings())
         self._task: BackgroundTask | None = None
 
@@ -65,7 +69,9 @@ class Client(Openable, TypedCalls, RowProofs):
         time.
         """
         parts = client_parts(Path(where), address, as_operator=as_operator)
-        return cls(**parts | {"settings": msgspec.structs.replace(parts["settings"], **options)})
+        client = cls(**parts | {"settings": msgspec.structs.replace(parts["settings"], **options)})
+        client.folder, client.is_operator = Path(where), as_operator
+        return client
 
     async def __aenter__(self) -> Self:
         if self._task is not None:

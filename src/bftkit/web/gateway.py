@@ -1,0 +1,116 @@
+"""The ASGI application: it admits a request, finds its route, and turns errors into problems."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware.cors import CORSMiddleware
+from starlette.requests import HTTPConnection
+from starlette.responses import Response
+from starlette.routing import BaseRoute
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from bftkit.client.client import Client
+from bftkit.client.config import cluster_of
+from bftkit.errors import BftkitError, ConfigurationError
+from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
+from bftkit.typed.machine import Interface, interface_of
+from bftkit.typed.replicated import Replicated
+from bftkit.web.guard import VISIT, Guard
+from bftkit.web.problems import Problem, ProblemCode, problem_of
+from bftkit.web.settings import GatewaySettings
+from bftkit.web.tokens import Tokens
+
+
+class Gateway:
+    """The ASGI application that `app` returns."""
+
+    def __init__(
+        self,
+        client: Client,
+        interface: Interface | None,
+        tokens: Tokens,
+        settings: GatewaySettings,
+        routes: Sequence[BaseRoute],
+    ) -> None:
+        self.settings: GatewaySettings = settings
+        self._guard = Guard(tokens, settings)
+        self._routes = Starlette(
+            routes=[
+                *routes,
+            ],
+            exception_handlers=dict.fromkeys((Problem, BftkitError, HTTPException, Exception), _refuse),
+            lifespan=self._lifespan,
+        )
+        self._routes.router.redirect_slashes = False
+        self._entrance: ASGIApp = self._admit
+        if settings.origins:
+            self._entrance = CORSMiddleware(
+                self._admit,
+                allow_origins=settings.origins,
+                allow_methods=("GET", "POST"),
+                allow_headers=("Authorization", "Idempotency-Key", "Last-Event-ID", "traceparent", "tracestate"),
+                expose_headers=("Retry-After", "Idempotent-Replayed"),
+            )
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle a request, or the server's lifespan."""
+        await (self._routes if scope["type"] == "lifespan" else self._entrance)(scope, receive, send)
+
+    async def close(self) -> None:
+        """End the streams, and close the clients of the tokens. A program that mounts the gateway calls this."""
+
+    @asynccontextmanager
+    async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            await self.close()
+
+    async def _admit(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            visit = scope[VISIT] = self._guard.admit(HTTPConnection(scope))
+        except Problem as problem:
+            await problem.response()(scope, receive, send)
+            return
+        try:
+            await self._routes(scope, receive, send)
+        finally:
+            visit.end()
+
+
+async def _refuse(request: HTTPConnection, error: Exception) -> Response:
+    if isinstance(error, Problem | BftkitError):
+        return problem_of(error).response()
+    if not isinstance(error, HTTPException):  # Starlette raises it again, and the server logs it
+        return Problem(ProblemCode.DEFECT, "the gateway has failed; its log has the cause").response()
+    code = next((code for code in ProblemCode if code.status == error.status_code), ProblemCode.DEFECT)
+    response = Problem(code, f"{error.detail}: /openapi.json describes the routes").response()
+    response.headers.update(error.headers or {})
+    return response
+
+
+def app(
+    client: Client,
+    application: type[Replicated] | None = None,
+    *,
+    tokens: Tokens | None = None,
+    settings: GatewaySettings | None = None,
+    routes: Sequence[BaseRoute] = (),
+) -> Gateway:
+    """Return the gateway to a client's cluster, as an ASGI application.
+
+    The client comes from `Client.open`, and must be open while requests arrive, in their event loop. It does all
+    reading, and needs no session. By default `application` is the class in the cluster's genesis file, and `tokens` are
+    those in the client's folder. An application that is not typed has only blocks and events here. Further `routes`
+    stand behind the same checks of `Host`, `Origin` and rates.
+
+    Raises ConfigurationError if the application or the tokens cannot be loaded, or if the client is an operator's.
+    """
+    if client.folder is None or client.is_operator:
+        raise ConfigurationError("a gateway needs a client from `Client.open`, and not one with `as_operator`")
+    kind = application or import_application(cluster_of(client.folder).cluster.application or DEFAULT_APPLICATION)
+    interface = interface_of(kind) if isinstance(kind, type) and issubclass(kind, Replicated) else None
+    tokens = Tokens.of_client(client.folder) if tokens is None else tokens
+    return Gateway(client, interface, tokens, settings or GatewaySettings(), routes)

@@ -1,0 +1,189 @@
+"""Serve a gateway with uvicorn, inside a running program.
+
+Uvicorn speaks HTTP and WebSocket. It bounds neither the connections that have yet to send a request, nor the time for
+a request's head or for a peer that does not read. So this module accepts the connections, and watches them.
+"""
+
+import logging
+import resource
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import anyio
+from anyio.abc import TaskStatus
+from uvicorn import Config
+from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.server import ServerState
+
+from bftkit.embedding.background import BackgroundTask, asyncio_loop
+from bftkit.errors import ConfigurationError
+from bftkit.web.gateway import Gateway
+from bftkit.web.guard import is_loopback
+
+MAX_CONNECTIONS = 16_384
+HANDSHAKES_AT_ONCE = 256
+"""Each TLS handshake has a buffer of 256 KiB."""
+MAX_HEAD_BYTES = 16_384
+STALL_TIMEOUTS = 3
+"""A peer that reads nothing is cut off after so many timeouts. Until then it can still get the reason."""
+CLOSE_S = 2.0
+"""How long the requests under way may take when the server stops."""
+
+_log = logging.getLogger("bftkit")
+
+
+@asynccontextmanager
+async def serving(
+    gateway: Gateway,
+    listen: str = "127.0.0.1:8080",
+    *,
+    tls: tuple[Path, Path] | None = None,
+    max_connections: int = MAX_CONNECTIONS,
+) -> AsyncIterator[str]:
+    """Serve a gateway while the block runs, and close it afterwards; yield its address, such as http://127.0.0.1:8080.
+
+    `listen` is "host:port"; port 0 is any free one. `tls` are the files of a certificate chain and of its key. Further
+    connections are closed at once beyond `max_connections`, or beyond three quarters of the process's open files.
+
+    Raises ConfigurationError if the address or the files cannot be used, if the address is not loopback and the gateway
+    does not `require_token`, or if the event loop is not asyncio's or uvloop's.
+    """
+    if asyncio_loop() is None:
+        raise ConfigurationError("uvicorn needs asyncio: on trio, serve `app(client)` with another ASGI server")
+    host, port = split_address(listen)
+    if not (is_loopback(host) or gateway.settings.require_token):
+        raise ConfigurationError(f"{host} is not loopback, so the gateway needs `GatewaySettings(require_token=True)`")
+    context = None if tls is None else _tls_context(*tls)
+    try:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        listener = socket.create_server((host, port), family=family, backlog=4096)
+    except OSError as error:
+        raise ConfigurationError(f"the gateway cannot listen on {listen}: {error.strerror}") from error
+    with listener:
+        listener.setblocking(False)
+        files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        most = max_connections if files == resource.RLIM_INFINITY else min(max_connections, files * 3 // 4)
+        server = _Server(gateway, listener, context, most)
+        task = BackgroundTask(server.run)
+        await task.start()
+        try:
+            shown = f"[{host}]" if ":" in host else host
+            yield f"{'http' if tls is None else 'https'}://{shown}:{listener.getsockname()[1]}"
+        finally:
+            with anyio.CancelScope(shield=True):
+                await task.cancel()
+                listener.close()
+                await server.stop()
+        if task.failure is not None:
+            raise task.failure
+
+
+def split_address(listen: str) -> tuple[str, int]:
+    """Return the host and the port in "host:port"; raises ConfigurationError."""
+    with suppress(ValueError):
+        parts = urlsplit(f"//{listen}")
+        if parts.hostname and parts.port is not None and parts.netloc == listen:
+            return parts.hostname, parts.port
+    raise ConfigurationError(f"{listen!r} is no address to listen on: write HOST:PORT, such as 127.0.0.1:8080")
+
+
+def _tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(certificate, key, password="")
+    except OSError as error:
+        raise ConfigurationError(f"{certificate} and {key} are no certificate with its key: {error}") from error
+    return context
+
+
+class _Server:
+    """The connections of one listening socket."""
+
+    def __init__(self, gateway: Gateway, listener: socket.socket, tls: ssl.SSLContext | None, most: int) -> None:
+        self._gateway = gateway
+        self._listener = listener
+        self._most = most
+        self._timeout_s = gateway.settings.timeout_s
+        self._tls: dict[str, Any] = {} if tls is None else {"ssl": tls, "ssl_handshake_timeout": self._timeout_s}
+        self._handshakes = anyio.Semaphore(HANDSHAKES_AT_ONCE)
+        self._state = ServerState()
+        config = Config(
+            gateway,
+            http="h11",
+            ws="websockets-sansio",
+            ws_max_size=1024,  # readers have nothing to say
+            ws_per_message_deflate=False,  # it would compress each message for each reader
+            h11_max_incomplete_event_size=MAX_HEAD_BYTES,
+            proxy_headers=False,
+            log_config=None,
+        )
+        self._protocol = partial(H11Protocol, config, self._state, {})
+
+    async def run(self, *, task_status: TaskStatus[None]) -> None:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._cut_off_stalled)
+            task_status.started()
+            while True:
+                await self._handshakes.acquire()
+                tasks.start_soon(self._begin, await self._accept())
+
+    async def _accept(self) -> socket.socket:
+        while True:
+            try:
+                connection, _ = self._listener.accept()
+            except BlockingIOError:
+                await anyio.wait_readable(self._listener)
+            except OSError as error:
+                _log.warning("the gateway cannot accept a connection: %s", error)
+                await anyio.sleep(0.1)
+            else:
+                if len(self._state.connections) + HANDSHAKES_AT_ONCE - self._handshakes.value <= self._most:
+                    return connection
+                connection.close()
+                await anyio.lowlevel.checkpoint()
+
+    async def _begin(self, connection: socket.socket) -> None:
+        loop: Any = asyncio_loop()
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await loop.connect_accepted_socket(self._protocol, connection, **self._tls)
+        except OSError as error:
+            _log.debug("a connection to the gateway has failed: %s", error)
+            connection.close()
+        finally:
+            self._handshakes.release()
+
+    async def _cut_off_stalled(self) -> None:
+        """Close connections that have had no whole request for one timeout, or have read nothing for several."""
+        before: dict[Any, tuple[object, int, int]] = {}
+        while True:
+            await anyio.sleep(self._timeout_s)
+            seen = {}
+            connection: Any
+            for connection in list(self._state.connections):
+                cycle, unsent = getattr(connection, "cycle", connection), connection.transport.get_write_buffer_size()
+                awaits_request = isinstance(connection, H11Protocol) and (cycle is None or cycle.response_complete)
+                last_cycle, last_unsent, stalls = before.get(connection, (self, 0, 0))
+                stalls = stalls + 1 if 0 < last_unsent <= unsent else 0
+                if stalls >= STALL_TIMEOUTS or (awaits_request and cycle is last_cycle and not unsent):
+                    connection.transport.abort()
+                seen[connection] = cycle, unsent, stalls
+            before = seen
+
+    async def stop(self) -> None:
+        """End the streams, give other requests a moment, and close all connections."""
+        await self._gateway.close()
+        with anyio.move_on_after(CLOSE_S):
+            while self._state.tasks:
+                await anyio.sleep(0.01)
+        for connection in list(self._state.connections):
+            connection.transport.abort()
+        for task in self._state.tasks:
+            task.cancel()
+        await anyio.lowlevel.checkpoint()
