@@ -2,7 +2,9 @@
 
 import sys
 from collections.abc import Sequence
-from typing import Any, Protocol, Self
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 import rich_click as click
 from rich.console import Console, Group
@@ -11,8 +13,11 @@ from rich.table import Table
 from rich.text import Text
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import Number, json_option
-from bftkit.cli.signals import ends_on_signals
+from bftkit.cli.options import Number, json_option, web_options, web_port
+from bftkit.cli.signals import ends_on_signals, run_until_signal
+
+if TYPE_CHECKING:
+    from bftkit.bench.demo import DemoPlan
 
 CODES = {"ok": FINE, "incomplete": CHECK_FAILED, "violated": UNSAFE}
 """The exit code of each verdict."""
@@ -27,12 +32,14 @@ ROOT_DIGITS = 12
 @click.option("--replicas", default=4, show_default=True, type=click.IntRange(1, 16), help="Number of nodes.")
 @click.option("--seconds", default=12.0, show_default=True, type=Number(8, 600), help="Planned duration.")
 @click.option("--no-kill", is_flag=True, help="Do not kill the leader.")
+@web_options(default_port=0)
 @json_option
-def demo(engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, as_json: bool) -> int:
+def demo(*, engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, web: bool, port: int, as_json: bool) -> int:
     """Start a cluster under load, kill and restart its leader, swap its engine, and check that nothing was lost."""
     from bftkit.bench.demo import Demo, DemoPlan
     from bftkit.plugins import load_engine
 
+    page_port = web_port(web, port, excludes=("seconds", "as_json"))
     for name in (engine, *({swap} - {"", "none"})):
         load_engine(name)  # A mistyped name is reported before anything runs.
     is_live = sys.stdout.isatty() and not as_json
@@ -40,6 +47,8 @@ def demo(engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, a
     plan = DemoPlan(
         engine=engine, replicas=replicas, seconds=seconds, kill=not no_kill, swap=None if swap == "none" else swap
     )
+    if page_port is not None:
+        return _in_a_browser(plan, page_port)
     with ends_on_signals(), screen:
         screen.log(0.0, f"bftkit demo · {replicas} replicas · engine {engine} · real processes")
         figures = Demo(plan, screen.log, screen.show).run()
@@ -52,8 +61,25 @@ def demo(engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, a
 
         click.echo(json.dumps(figures))
     else:
-        click.echo("next: bftkit testnet new ./net · bftkit bench run · README")
+        click.echo("next: bftkit demo --web · bftkit testnet new ./net · bftkit bench run · README")
     return CODES[figures["verdict"]]
+
+
+def _in_a_browser(plan: "DemoPlan", port: int) -> int:
+    from bftkit.bench.live.demo import WebDemo, demo_cluster
+
+    def announce(address: str) -> None:
+        screen.log(0.0, f"\n  {address}\n\nThe tour begins when you open this address. Ctrl-C stops the cluster.")
+
+    screen = PlainScreen(sys.stdout)
+    screen.log(0.0, f"bftkit demo · {plan.replicas} replicas · engine {plan.engine} · real processes")
+    with ends_on_signals(), demo_cluster(plan) as cluster:
+        shown = WebDemo(plan, cluster, screen.log)
+        with suppress(KeyboardInterrupt):
+            run_until_signal(partial(shown.run, port, announce))
+    verdict = "violated" if shown.load.lost or shown.load.duplicated else "ok"
+    screen.log(0.0, f"verdict {verdict}: {shown.load}")
+    return CODES[verdict]
 
 
 def _verdict(figures: dict[str, Any]) -> str:

@@ -380,3 +380,37 @@ def to_text(application: Any, data: bytes, call: bytes = b"") -> str:
         return value_as_text(decode_plain(data) if procedure is None else value_in(procedure, data))
     decode = getattr(application, "result_to_text", None)
     return decode(data) if decode is not None else data.decode("utf-8", "backslashreplace")
+
+
+def web_options(*, default_port: int) -> Decorator:
+    """Return a decorator that adds `--web` and `--port`, which the function passes to `web_port`."""
+    web = click.option("--web", is_flag=True, help="Serve the live page, with controls, until Ctrl-C.")
+    text = "Of the page, on loopback; 0: any free one."
+    port = click.option("--port", default=default_port, show_default=True, type=click.IntRange(0, 65_535), help=text)
+    return lambda function: web(port(function))
+
+
+def web_port(web: bool, port: int, *, excludes: Sequence[str]) -> int | None:
+    """Return the port of the live page, or None without `--web`; `excludes` names parameters that do not go with it.
+
+    Raises UsageError for those, and ConfigurationError without the extra `web`.
+    """
+    from bftkit.errors import ConfigurationError
+    from bftkit.extras import missing_extra
+
+    context = click.get_current_context()
+    typed = {
+        each.name: each.opts[0]
+        for each in context.command.params
+        if context.get_parameter_source(each.name or "") is click.core.ParameterSource.COMMANDLINE
+    }
+    if not web:
+        if "port" in typed:
+            raise click.UsageError("--port needs --web")
+        return None
+    for name in excludes:
+        if name in typed:
+            raise click.UsageError(f"--web runs until Ctrl-C, and does not go with {typed[name]}")
+    if (missing := missing_extra("--web", "starlette", "uvicorn", "websockets")) is not None:
+        raise ConfigurationError(missing)
+    return port

@@ -1,9 +1,11 @@
 """Handle Ctrl-C and SIGTERM: clean up, and print what may still happen."""
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
+
+import anyio
 
 from bftkit.errors import BftkitError
 
@@ -34,6 +36,35 @@ def ends_on_signals() -> Iterator[None]:
     finally:
         for number, handler in zip(SIGNALS, before, strict=True):
             signal.signal(number, handler)
+
+
+def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
+    """Run an async function inside `ends_on_signals`; a signal cancels it, and raises `KeyboardInterrupt` afterwards.
+
+    Raised within one of several tasks, that exception would keep the others from cleaning up.
+    """
+    received: list[int] = []
+
+    async def run() -> None:
+        async def cancel_on_signal() -> None:
+            received.append(await anext(signals))
+            tasks.cancel_scope.cancel()
+
+        with anyio.open_signal_receiver(*SIGNALS) as signals:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(cancel_on_signal)
+                await function()
+                tasks.cancel_scope.cancel()
+
+    try:
+        anyio.run(run)
+    except ExceptionGroup as group:
+        error: Exception = group
+        while isinstance(error, ExceptionGroup):
+            error = error.exceptions[0]  # the first one caused the others
+        raise error from None
+    if received:
+        _interrupt(received[0], None)
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:

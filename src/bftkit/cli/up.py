@@ -1,7 +1,8 @@
 """`bftkit up` and `bftkit down`: start and stop all nodes of a folder on this machine."""
 
 import sys
-import time
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -9,11 +10,12 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE
-from bftkit.cli.options import Decorator, emit, json_option, print_progress
-from bftkit.cli.signals import ends_on_signals
+from bftkit.cli.options import Decorator, emit, json_option, print_progress, web_options, web_port
+from bftkit.cli.signals import ends_on_signals, run_until_signal
 
 if TYPE_CHECKING:
     from bftkit.bench.load.cluster import NodeProcess
+    from bftkit.node.reconfig.config_watch import RequestedEngines
     from bftkit.reconfig.policy import EngineProposal
 
 WATCH_S = 0.2
@@ -41,8 +43,9 @@ def down(directory: Path, kill: bool, as_json: bool) -> None:
 @click.option(
     "--detach", is_flag=True, help="Return once the nodes are ready, and leave them running. Stop them with `down`."
 )
+@web_options(default_port=8080)
 @json_option
-def up(directory: Path, detach: bool, as_json: bool) -> int:
+def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> int:
     """Start the nodes in DIRECTORY, each as a process, and stop them on Ctrl-C.
 
     DIRECTORY is the folder of a cluster or of one node. Nodes that are running already are left alone, and the
@@ -51,6 +54,7 @@ def up(directory: Path, detach: bool, as_json: bool) -> int:
     from bftkit.bench.load.cluster import NodeProcess, node_folders, read_record
     from bftkit.errors import ConfigurationError
 
+    page_port = web_port(web, port, excludes=("detach", "as_json"))
     directory = directory.absolute()  # a node is named after its folder, even if that was given as "."
     folders = node_folders(directory)
     _require_client(directory, folders)
@@ -58,7 +62,7 @@ def up(directory: Path, detach: bool, as_json: bool) -> int:
     if not nodes:
         raise ConfigurationError(f"all nodes in {directory} are already running; stop them with `bftkit down`")
     with ends_on_signals():
-        return _run(directory, nodes, detach=detach, as_json=as_json)
+        return _run(directory, nodes, page_port, detach=detach, as_json=as_json)
 
 
 def _cluster_around(directory: Path) -> Path:
@@ -85,7 +89,7 @@ def _require_client(directory: Path, folders: list[Path]) -> None:
     client_parts(cluster)
 
 
-def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: bool) -> int:
+def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, detach: bool, as_json: bool) -> int:
     from bftkit.bench.load.cluster import stop_nodes
     from bftkit.config.loader import GENESIS_FILE
     from bftkit.node.reconfig.config_watch import RequestedEngines
@@ -100,13 +104,9 @@ def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: 
             print_progress(node.how_it_ended())
         if detach or not nodes:
             return FINE if all_joined else UNREACHABLE
-        while not ended:
-            time.sleep(WATCH_S)
-            requested = genesis_file.newest()
-            # A node that was started alone watches its own genesis file.
-            if requested is not None and nodes[0].folder != directory:
-                anyio.run(_swap, directory, requested)
-            ended = _ended(nodes)
+        if not ended:
+            watch = partial(_watch, directory, nodes, genesis_file)
+            run_until_signal(watch if page_port is None else partial(_serve, directory, nodes, page_port, watch))
     except KeyboardInterrupt:
         detach = False
         return FINE
@@ -116,16 +116,40 @@ def _run(directory: Path, nodes: "list[NodeProcess]", *, detach: bool, as_json: 
     return CHECK_FAILED
 
 
-def _ended(nodes: "list[NodeProcess]") -> "list[NodeProcess]":
+async def _watch(
+    directory: Path, nodes: "list[NodeProcess]", genesis_file: "RequestedEngines", killed: Collection[str] = ()
+) -> None:
+    """Follow the genesis file until a node fails or all have ended; those `killed` from the page do not count."""
+    while not _ended(nodes, killed):
+        await anyio.sleep(WATCH_S)
+        requested = genesis_file.newest()
+        # A node that was started alone watches its own genesis file.
+        if requested is not None and nodes[0].folder != directory:
+            await _swap(directory, requested)
+
+
+async def _serve(
+    directory: Path, nodes: "list[NodeProcess]", port: int, watch: Callable[[Collection[str]], Awaitable[None]]
+) -> None:
+    from bftkit.bench.live.owner import ProcessOwner, serving_page
+
+    cluster = _cluster_around(directory)
+    owner = ProcessOwner(cluster, nodes)
+    async with serving_page(cluster, owner, port) as address:
+        click.echo(f"the live page: {address}")
+        await watch(owner.killed)
+
+
+def _ended(nodes: "list[NodeProcess]", killed: Collection[str]) -> "list[NodeProcess]":
     """Remove and report nodes that have ended; return those that failed, or the last one of all.
 
     A member that was removed from the cluster ends without an error, and the others continue.
     """
-    ended = [node for node in nodes if not node.is_running]
+    ended = [node for node in nodes if not node.is_running and node.name not in killed]
     for node in ended:
         print_progress(node.how_it_ended())
         nodes.remove(node)
-    return [node for node in ended if node.exit_code or not nodes]
+    return [node for node in ended if node.exit_code or all(other.name in killed for other in nodes)]
 
 
 async def _swap(directory: Path, requested: "EngineProposal") -> None:

@@ -70,6 +70,9 @@ class MemberDriver:
         self.member = member
         self.replica: Replica = member.replica
         self.counters: DriverCounters = DriverCounters()
+        self.decided_batches: int = 0
+        self.deciding_ms: int = 0
+        """As in `NodeStatus`."""
         self.running_sync: int | None = None
         """A number that tells the sync in progress from others; any thread may read it."""
         self._transport, self._clock, self._hit = parts.transport, parts.clock, parts.hit
@@ -236,6 +239,8 @@ class MemberDriver:
         for ref in output.refs + output.reads:
             made = self._made.pop(ref.digest, None)
             if made is not None:
+                self.decided_batches += 1
+                self.deciding_ms += self.member.context.now - made
                 self._on_final(self.member.context.now - made)
         self._application.enqueue(output)
 

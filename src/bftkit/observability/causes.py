@@ -30,6 +30,8 @@ class Diagnosis(NamedTuple):
     """All problems; first those that alone leave no quorum."""
     summary: str
     """One line: the causes, then how many members are left, or what is pending."""
+    tolerates: int
+    """How many more members may stop before too few are left to decide."""
 
 
 class Survey:
@@ -76,7 +78,8 @@ def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
         end = f"no quorum is connected: too few replicas reach {survey.quorum} that can vote"
     else:
         end = f"{left} of {len(statuses)} replicas are left, and {survey.quorum} are needed to decide anything"
-    return Diagnosis(can_decide, causes, "; ".join([*(cause.text for cause in causes), end]) + ".")
+    tolerates = max(0, len(able) + len(survey.hidden) - survey.quorum) if can_decide else 0
+    return Diagnosis(can_decide, causes, "; ".join([*(cause.text for cause in causes), end]) + ".", tolerates)
 
 
 def not_joined(statuses: Sequence[NodeStatus | SilentNode]) -> dict[str, str]:

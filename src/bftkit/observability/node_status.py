@@ -193,6 +193,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The faults that the engine tolerates."""
     view_for_each_position: bool = False
     """Whether `view` rises with the log, and not only when a leader fails."""
+    decided_batches: int = 0
+    """How many batches that this node has made were decided since its start."""
+    deciding_ms: int = 0
+    """The sum of their times from the making to the decision."""
 
 
 class Silence(StrEnum):

@@ -198,14 +198,14 @@ class NodeProcess:
             file.seek(self._log_start)
             return f'"{event}"'.encode() in file.read(LAST_LINES_BYTES)
 
-    def start(self) -> None:
+    def start(self, *, may_fork: bool = True) -> None:
         """Start the process; unless it is detached, it ends when this process does."""
         if read_record(self.folder) is not None:
             raise ConfigurationError(f"the node in {self.folder} is already running")
         prepare_data_folder(self._place)
         with (self._place / LOG_FILE).open("ab") as log:
             self._log_start = log.tell()
-            if not self._detached and can_fork():
+            if may_fork and not self._detached and can_fork():
                 run: Callable[[], int] = partial(self._program.main, self._arguments)
                 self._process = ForkedProcess(run, stdout=log.fileno(), stderr=log.fileno())
             else:

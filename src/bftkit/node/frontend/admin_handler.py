@@ -234,5 +234,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         stall=node.health.stalls.reason or None,
         stalled_command=node.health.stalls.stalled_command,
         silent_peers=node.member.health.silent_peers,
+        decided_batches=node.driver.decided_batches,
+        deciding_ms=node.driver.deciding_ms,
     )
     return node.freezer.status(working)

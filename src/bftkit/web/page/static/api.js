@@ -2,18 +2,22 @@
 
 const TIMEOUT_MS = { read: 10_000, control: 60_000 };
 
-const keyOf = (name) => `bftkit ${name} ${location.pathname}`;
-const stored = (name) => sessionStorage.getItem(keyOf(name));
+const TOKEN_KEY = `bftkit token ${location.pathname}`;
 
-export const hasToken = () => stored("token") !== null;
-export const hasSecret = () => stored("secret") !== null;
-export const setToken = (token) => sessionStorage.setItem(keyOf("token"), token);
+export const setToken = (token) => sessionStorage.setItem(TOKEN_KEY, token);
 
-/** Move the secret from the address's fragment, which no server receives, into this tab's storage. */
-export function takeSecret() {
-  const secret = new URLSearchParams(location.hash.slice(1)).get("secret");
-  if (secret === null) return;
-  sessionStorage.setItem(keyOf("secret"), secret);
+/** Return whether there was a token. */
+export function forgetToken() {
+  const hadOne = sessionStorage.getItem(TOKEN_KEY) !== null;
+  sessionStorage.removeItem(TOKEN_KEY);
+  return hadOne;
+}
+
+/** Move a token from the address's fragment, which no server receives, into this tab's storage. */
+export function takeToken() {
+  const token = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (token === null) return;
+  if (/^[!-~]+$/.test(token)) setToken(token);
   history.replaceState(null, "", location.pathname + location.search);
 }
 
@@ -25,20 +29,16 @@ export class Refusal extends Error {
   }
 }
 
-async function request(path, credential, timeout, options = {}) {
-  const headers = { ...options.headers, ...(credential && { Authorization: `Bearer ${credential}` }) };
-  const response = await fetch(`api/v1/${path}`, { ...options, headers, signal: AbortSignal.timeout(timeout) });
+async function request(method, path, timeout) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  const headers = token === null ? {} : { Authorization: `Bearer ${token}` };
+  const response = await fetch(`api/v1/${path}`, { method, headers, signal: AbortSignal.timeout(timeout) });
   if (response.ok) return response;
   const isProblem = response.headers.get("Content-Type")?.includes("json");
   const problem = isProblem ? await response.json() : {};
   throw new Refusal(response.status, problem.detail ?? `status ${response.status}`);
 }
 
-export async function readCluster() {
-  return (await request("cluster", stored("token"), TIMEOUT_MS.read)).json();
-}
+export const readCluster = async () => (await request("GET", "cluster", TIMEOUT_MS.read)).json();
 
-export function control(action, name) {
-  const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify({ name }) };
-  return request(`control/${action}`, stored("secret"), TIMEOUT_MS.control, options);
-}
+export const control = (path) => request("POST", `control/${path}`, TIMEOUT_MS.control);

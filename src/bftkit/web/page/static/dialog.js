@@ -1,6 +1,6 @@
 // The question before a member is stopped or started, or the engine changed. Without controls: the command to run.
 
-import { Refusal, control, hasSecret } from "./api.js";
+import { Refusal, control } from "./api.js";
 import { byId, element, setText } from "./dom.js";
 
 const FAULTS = { byzantine: "tolerates Byzantine faults", crash: "tolerates crashes only" };
@@ -32,7 +32,7 @@ export function askAboutMember(cluster, member, action) {
     },
   }[action];
   byId("choices").hidden = true;
-  fill(cluster, { ...words, action, name: id, confirm: words.question.slice(0, -1) });
+  fill(cluster, { ...words, path: `members/${encodeURIComponent(id)}/${action}`, confirm: words.question.slice(0, -1) });
   open(byId("cancel"));
 }
 
@@ -40,8 +40,7 @@ export function askAboutEngine(cluster) {
   const choose = (engine) => {
     const isDowngrade = cluster.fault_model === "byzantine" && engine.fault_model === "crash";
     fill(cluster, {
-      action: "engine",
-      name: engine.name,
+      path: `engine/${encodeURIComponent(engine.name)}?allow_downgrade=${isDowngrade}`,
       question: `Change the engine from ${cluster.engine}?`,
       consequence: "The members agree on a last block, and continue with the new engine. State and waiting commands stay.",
       warning: isDowngrade ? `With ${engine.name}, one member that sends false messages can corrupt the state.` : "",
@@ -69,14 +68,14 @@ export function otherEngines(cluster) {
 }
 
 function fill(cluster, words) {
-  const canAct = cluster.controls !== null && hasSecret();
+  const canAct = cluster.may_control;
   asked = { ...words, canAct, isBusy: false };
   for (const id of ["question", "consequence", "warning", "command", "where"]) setText(byId(id), words[id] ?? "");
   // The owner of the cluster would end, or not know the member, if it were stopped or started behind its back.
-  const lacksSecret = cluster.controls !== null && !canAct;
+  const lacksToken = cluster.controls !== null && !canAct;
   byId("by-hand").hidden = cluster.controls !== null;
-  byId("confirm").hidden = lacksSecret;
-  setText(byId("refusal"), lacksSecret ? "To do this, open the whole address that bftkit has printed, with its secret." : "");
+  byId("confirm").hidden = lacksToken;
+  setText(byId("refusal"), lacksToken ? "To do this, open the whole address that bftkit has printed, with its token." : "");
   setText(byId("cancel"), canAct ? "Cancel" : "Close");
   setText(byId("confirm"), canAct ? words.confirm : "Copy the command");
   byId("confirm").dataset.tone = (canAct && words.tone) || "accent";
@@ -94,7 +93,7 @@ async function act(request) {
   setText(byId("confirm"), "Working…");
   setText(byId("refusal"), "");
   try {
-    await control(request.action, request.name);
+    await control(request.path);
     if (asked === request) dialog.close();
   } catch (error) {
     const problem = error instanceof Refusal ? `Not done: ${error.message}` : "The gateway has not answered.";

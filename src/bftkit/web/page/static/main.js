@@ -1,6 +1,6 @@
 // The live page: asks the gateway for the cluster again and again, and shows the answer.
 
-import { Refusal, hasToken, readCluster, setToken, takeSecret } from "./api.js";
+import { Refusal, forgetToken, readCluster, setToken, takeToken } from "./api.js";
 import { Charts } from "./charts.js";
 import { askAboutEngine } from "./dialog.js";
 import { byId, clock, setText } from "./dom.js";
@@ -33,24 +33,25 @@ function show() {
   charts.show(cluster);
 }
 
-async function askForToken(refusal) {
+async function askForToken(problem) {
   showLink("locked", "warn");
   byId("live").hidden = true;
   byId("login").hidden = false;
-  setText(byId("login-problem"), hasToken() ? `The gateway refuses this token: ${refusal.message}` : "");
+  setText(byId("login-problem"), problem);
   byId("token").focus();
-  await next(byId("login"), "submit");
-  setToken(byId("token").value.trim());
-  byId("token").value = "";
+  await Promise.race([next(byId("login"), "submit"), next(window, "hashchange")]);
 }
 
 async function follow() {
+  let tokenProblem = "";
   for (;;) {
     try {
       cluster = await readCluster();
     } catch (error) {
-      if (error instanceof Refusal && error.status === 401) {
-        await askForToken(error);
+      if (error instanceof Refusal && [401, 403].includes(error.status)) {
+        // The token may be that of an earlier run, and reading may need none.
+        if (forgetToken()) tokenProblem = `Refused: ${error.message}.`;
+        else await askForToken(tokenProblem);
         continue;
       }
       const problem = error instanceof Refusal ? `The gateway refuses: ${error.message}.` : "The gateway does not answer.";
@@ -82,13 +83,17 @@ function setUpTheme() {
   apply();
 }
 
-byId("login").addEventListener("submit", (event) => event.preventDefault());
+byId("login").addEventListener("submit", (event) => {
+  event.preventDefault();
+  setToken(byId("token").value.trim());
+  byId("token").value = "";
+});
 byId("change-engine").addEventListener("click", () => askAboutEngine(cluster));
 byId("hold").addEventListener("click", () => {
   holdsBlocks = !holdsBlocks;
   setText(byId("hold"), holdsBlocks ? "Resume" : "Pause");
 });
-addEventListener("hashchange", takeSecret);
-takeSecret();
+addEventListener("hashchange", takeToken);
+takeToken();
 setUpTheme();
 follow();

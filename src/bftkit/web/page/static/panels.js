@@ -76,7 +76,7 @@ export function showMarks({ marks }) {
 }
 
 export function showBlocks({ blocks, blocks_problem: problem }) {
-  setText(byId("blocks-note"), problem ? `No newer blocks: ${sentence(problem)}` : blocks.length ? "" : "No block yet.");
+  setText(byId("blocks-note"), problem ? `The newest blocks are not shown: ${sentence(problem)}` : blocks.length ? "" : "No block yet.");
   const lines = (className, texts, total, noun) => {
     const codes = texts.map((text) => Object.assign(element("code", "", text), { title: text }));
     const rest = total - texts.length;
@@ -84,7 +84,7 @@ export function showBlocks({ blocks, blocks_problem: problem }) {
     return element("div", className, ...codes, element("p", "soft", note));
   };
   setList(byId("blocks"), blocks, (block) => {
-    const facts = [block.time === null ? "" : clock(block.time), block.hash.slice(0, 10)].filter(Boolean).join(" · ");
+    const facts = [block.time ? clock(block.time) : "", block.hash.slice(0, 10)].filter(Boolean).join(" · ");
     return element(
       "li",
       "",

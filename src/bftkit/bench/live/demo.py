@@ -1,0 +1,151 @@
+"""The demonstration in a browser: it begins when the page is opened, goes slowly, and then hands over to the viewer."""
+
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import anyio
+import msgspec
+
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench.demo import DemoPlan, chosen_successor, newest_view, no_kill_reason
+from bftkit.bench.live.owner import ProcessOwner, serving_page
+from bftkit.bench.live.payments import APPLICATION, AT_ONCE, PAYERS, PaymentLoad
+from bftkit.bench.load.cluster import LocalCluster, process_age_s
+from bftkit.client.client import Client
+from bftkit.errors import BftkitError
+from bftkit.observability.causes import diagnose
+from bftkit.web import Tour
+
+READ_S = 5.0
+"""How long the viewer gets for the outcome of each step."""
+POLL_S = 0.25
+OPEN_S = 90.0
+"""How long the members may take to start."""
+
+LOAD, KILL, RETURN, SWAP, PLAY = "Under load", "The leader dies", "It returns", "New engine", "Your turn"
+INVITATION = "Stop members until the quorum is lost, start them again, or change the engine."
+
+
+@contextmanager
+def demo_cluster(plan: DemoPlan) -> Iterator[LocalCluster]:
+    """Run the members in a temporary folder. Enter this outside an event loop: they start as forks."""
+    with tempfile.TemporaryDirectory(prefix="bftkit-demo-") as folder:
+        net = Path(folder) / "net"
+        write_testnet(net, NewCluster(replicas=plan.replicas, engine=plan.engine, base_port=0, application=APPLICATION))
+        with LocalCluster(net) as cluster:
+            yield cluster
+
+
+class WebDemo(ProcessOwner):
+    """The owner of the demonstration's cluster. The viewer's first action ends the tour."""
+
+    def __init__(self, plan: DemoPlan, cluster: LocalCluster, log: Callable[[float, str], None]) -> None:
+        """`log` receives each line, with the seconds since the start of the process."""
+        super().__init__(cluster.directory, list(cluster.nodes.values()))
+        self.load: PaymentLoad = PaymentLoad()
+        self._plan = plan
+        self._log = log
+        self._began = time.monotonic() - process_age_s()
+        self._successor = chosen_successor(plan)[0]
+        kills = (KILL, RETURN) if no_kill_reason(plan) is None else ()
+        self._steps = (LOAD, *kills, *((SWAP,) if self._successor else ()), PLAY)
+        self._step = LOAD
+        self._caption = "Each member is a process on this machine. A client sends payments, and checks every result."
+        self._is_viewed = False
+        self._tour: anyio.CancelScope | None = None
+
+    async def run(self, port: int, announce: Callable[[str], None]) -> None:
+        """Serve the page and keep up the load until cancelled; `announce` gets the page's address."""
+        async with Client.open(self._cluster, sessions=min(self._plan.replicas, 4), open_timeout_s=OPEN_S) as client:
+            with anyio.move_on_after(OPEN_S):  # the page then says what is wrong
+                await _all_take_part(client)
+            async with serving_page(self._cluster, self, port) as address, anyio.create_task_group() as tasks:
+                tasks.start_soon(self.load.run, client)
+                with anyio.CancelScope() as self._tour:
+                    announce(address)
+                    await self._lead_tour(client)
+                self._tour = None
+
+    def on_view(self) -> Tour:
+        """Let the tour begin, and return its progress."""
+        self._is_viewed = True
+        return Tour(self._steps, self._steps.index(self._step), self._caption, str(self.load))
+
+    async def stop(self, member: str) -> None:
+        """End the tour, and kill a member."""
+        self._hand_over()
+        await super().stop(member)
+
+    async def start(self, member: str) -> None:
+        """End the tour, and start a member."""
+        self._hand_over()
+        await super().start(member)
+
+    async def change_engine(self, engine: str, *, allow_downgrade: bool) -> None:
+        """End the tour, and change the engine."""
+        self._hand_over()
+        await super().change_engine(engine, allow_downgrade=allow_downgrade)
+
+    def _hand_over(self) -> None:
+        if self._tour is not None and not self._tour.cancel_called:
+            self._tour.cancel()
+            self._steps = (*self._steps[: self._steps.index(self._step) + 1], PLAY)
+            self._say(PLAY, f"You have taken over. {INVITATION}")
+
+    def _say(self, step: str, caption: str) -> None:
+        self._step, self._caption = step, caption
+        self._log(time.monotonic() - self._began, caption)
+
+    async def _lead_tour(self, client: Client) -> None:
+        while not self._is_viewed:
+            await anyio.sleep(POLL_S)
+        await self._new_commits()
+        await anyio.sleep(READ_S)
+        try:
+            if KILL in self._steps:
+                await self._kill_and_restart(client)
+            if SWAP in self._steps:
+                await self._swap(self._plan.engine, self._successor)
+        except BftkitError as error:
+            self._say(PLAY, f"The tour has failed: {error}")
+        else:
+            self._say(PLAY, INVITATION)
+
+    async def _kill_and_restart(self, client: Client) -> None:
+        while (leader := newest_view(msgspec.to_builtins(await client.admin.status()))[1]) not in self.members:
+            await anyio.sleep(POLL_S)
+        assert leader is not None
+        self._say(KILL, f"The leader {leader} is killed. Commands wait until another member leads.")
+        await super().stop(leader)
+        await self._new_commits()
+        self._say(KILL, f"The leader {leader} was killed. The others have taken over, and commit without it.")
+        await anyio.sleep(READ_S)
+        self._say(RETURN, f"{leader} starts again from its disk, and fetches the blocks that it has missed.")
+        await super().start(leader)
+        await _all_take_part(client)
+        self._say(RETURN, f"{leader} is back: it has fetched the blocks that it had missed, and votes again.")
+        await anyio.sleep(READ_S)
+
+    async def _swap(self, old: str, new: str) -> None:
+        self._say(SWAP, f"The engine changes from {old} to {new}, under load.")
+        await super().change_engine(new, allow_downgrade=True)
+        await self._new_commits()
+        self._say(SWAP, f"The engine {new} has replaced {old}, under load and without a restart.")
+        await anyio.sleep(READ_S)
+
+    async def _new_commits(self) -> None:
+        """Wait for more results than there are commands under way."""
+        enough = self.load.committed + AT_ONCE * len(PAYERS)
+        while self.load.committed <= enough:
+            await anyio.sleep(POLL_S)
+
+
+async def _all_take_part(client: Client) -> None:
+    while True:
+        statuses = await client.admin.status()
+        if not diagnose(statuses).causes and all(getattr(each, "activity", True) is None for each in statuses):
+            return
+        await anyio.sleep(POLL_S)

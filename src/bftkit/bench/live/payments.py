@@ -1,0 +1,95 @@
+"""The application of `bftkit demo --web`, and a steady load that notices each lost or repeated command."""
+
+from random import Random
+
+import anyio
+import msgspec
+
+from bftkit.client.client import Client
+from bftkit.errors import OutcomeUnknown, Overloaded
+from bftkit.execution.context import caller
+from bftkit.typed.calls import value_in
+from bftkit.typed.events import emit
+from bftkit.typed.procedures import command, encode_call, procedure_of, query
+from bftkit.typed.replicated import Replicated
+from bftkit.typed.table import Table
+
+APPLICATION = "bftkit.bench.live.payments:Payments"
+PAYERS = ("ada", "bo", "cy", "dee")
+AT_ONCE = 50
+"""Payments that a payer submits together."""
+EVERY_S = 0.2
+"""How often each payer does so: 1,000 commands a second in all, which a laptop bears for hours."""
+PATIENCE_S = 86_400.0
+"""How long a payment waits: the user may leave the cluster without a quorum."""
+
+
+class Credited(msgspec.Struct, frozen=True):
+    """An account has received a payment."""
+
+    account: str
+    balance: int
+
+
+class Payments(Replicated):
+    """Accounts that may be overdrawn."""
+
+    balances: Table[str, int]
+    made: Table[tuple[bytes, str], int]
+
+    @command
+    def pay(self, payer: str, to: str, amount: int) -> int:
+        """Move an amount; return how many payments this client has made for this payer."""
+        self.balances[payer] = self.balances.get(payer, 0) - amount
+        self.balances[to] = balance = self.balances.get(to, 0) + amount
+        emit(Credited(to, balance))
+        self.made[caller(), payer] = made = self.made.get((caller(), payer), 0) + 1
+        return made
+
+    @query
+    def balance(self, account: str) -> int:
+        """Return the balance of an account."""
+        return self.balances.get(account, 0)
+
+
+class PaymentLoad:
+    """Pays until it is cancelled. Each result must be one more than the payer's last one."""
+
+    def __init__(self) -> None:
+        self.committed: int = 0
+        self.lost: int = 0
+        self.duplicated: int = 0
+        self._made: dict[str, int] = dict.fromkeys(PAYERS, 0)
+        """The last result of each payer, unless a later payment has an unknown outcome."""
+
+    def __str__(self) -> str:
+        return f"{self.committed:,} commands committed, {self.lost:,} lost, {self.duplicated:,} duplicated"
+
+    def note(self, payer: str, made: int) -> None:
+        """Count the result of a payer's next payment."""
+        surplus = made - self._made.get(payer, made - 1) - 1
+        self._made[payer] = made
+        self.committed += 1
+        self.lost += max(0, -surplus)
+        self.duplicated += max(0, surplus)
+
+    async def run(self, client: Client) -> None:
+        """Let all payers pay."""
+        async with anyio.create_task_group() as tasks:
+            for payer in PAYERS:
+                tasks.start_soon(self._pay, client, payer)
+
+    async def _pay(self, client: Client, payer: str) -> None:
+        random, others = Random(payer), [name for name in PAYERS if name != payer]
+        phase = EVERY_S * PAYERS.index(payer) / len(PAYERS)
+        while True:
+            # The payers take turns, and make up for no turn that they have missed.
+            await anyio.sleep((phase - anyio.current_time()) % EVERY_S)
+            calls = [encode_call(Payments.pay, payer, random.choice(others), random.randint(1, 99)) for _ in range(AT_ONCE)]
+            try:
+                receipts = await client.submit_many(calls, timeout=PATIENCE_S)
+            except (Overloaded, OutcomeUnknown):  # some of them may have been executed
+                self._made.pop(payer, None)
+                continue
+            for receipt in receipts:
+                self.note(payer, value_in(procedure_of(Payments.pay), receipt.result))

@@ -1,0 +1,95 @@
+"""The last few blocks, each cut down to some lines of text."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from bftkit.client.following.subscriptions import Block, Subscriptions
+from bftkit.errors import BftkitError, HistoryTrimmed
+from bftkit.web.documents import BlockDocuments, CommandDocument, EventDocument, to_json
+from bftkit.wire.sanitize import printable
+
+BLOCKS_SHOWN = 5
+LINES_SHOWN = 2
+"""Of the commands of a block, and of its events."""
+LONGEST_LINE = 160
+
+
+class BlockExcerpt(msgspec.Struct, frozen=True):
+    """The first commands and events of a block, as text for people."""
+
+    height: int
+    time: float
+    hash: str
+    command_count: int
+    commands: list[str]
+    event_count: int
+    events: list[str]
+
+
+class LastBlocks:
+    """Fetches the newest blocks when asked, and skips all between."""
+
+    def __init__(self, source: Subscriptions, documents: BlockDocuments) -> None:
+        self.excerpts: list[BlockExcerpt] = []
+        """The newest first."""
+        self.problem: str | None = None
+        """Why the last attempt has failed."""
+        self._source = source
+        self._documents = documents
+
+    async def refresh(self, height: int) -> None:
+        """Fetch the blocks up to a height that are not here yet."""
+        known, excerpts = {each.height: each for each in self.excerpts}, []
+        try:
+            for each in range(height, max(0, height - BLOCKS_SHOWN), -1):
+                excerpts.append(known.get(each) or excerpt_of(await self._source.block_at(each), self._documents))
+        except BftkitError as error:
+            if not (excerpts and isinstance(error, HistoryTrimmed)):
+                self.problem = _line(str(error))
+                return
+        self.excerpts, self.problem = excerpts, None
+
+
+def excerpt_of(block: Block, documents: BlockDocuments) -> BlockExcerpt:
+    """Return the excerpt of a block; only what it shows is decoded."""
+    first = {name: getattr(block, name)[:LINES_SHOWN] for name in ("commands", "callers", "results", "events")}
+    document = documents.block(msgspec.structs.replace(block, **first))
+    return BlockExcerpt(
+        block.height,
+        block.time.timestamp(),
+        document.hash,
+        len(block.commands),
+        [_line(_command(each)) for each in document.commands],
+        len(block.events),
+        [_line(_event(each)) for each in document.events],
+    )
+
+
+def _command(command: CommandDocument) -> str:
+    call = _value(command.data) if command.arguments is None else f"{command.name}({_named(command.arguments)})"
+    if command.raised is not None:
+        return f"{call} raised {command.raised}" + (f": {command.reason}" if command.reason else "")
+    result = "null" if command.result in (msgspec.UNSET, b"") else _value(command.result)
+    return call if result == "null" else f"{call} → {result}"
+
+
+def _event(event: EventDocument) -> str:
+    if isinstance(event.data, msgspec.Raw) and memoryview(event.data)[:1] == b"{":
+        return f"{event.kind}({_named(msgspec.json.decode(event.data, type=dict[str, msgspec.Raw]))})"
+    return f"{event.kind} {_value(event.data)}".lstrip()
+
+
+def _named(values: Mapping[str, Any]) -> str:
+    return ", ".join(f"{name}={_value(value)}" for name, value in values.items())
+
+
+def _value(value: Any) -> str:
+    if isinstance(value, bytes):
+        return repr(value[:LONGEST_LINE])
+    return to_json(value)[: 4 * LONGEST_LINE].decode(errors="ignore")
+
+
+def _line(text: str) -> str:
+    return printable(text if len(text) <= LONGEST_LINE else text[: LONGEST_LINE - 1] + "…")

@@ -1,0 +1,245 @@
+"""What the live page shows of the members, worked out from successive surveys of their status.
+
+A faulty member may report any figure. So each figure of the cluster is a median, or what most members say.
+"""
+
+from collections import Counter, deque
+from collections.abc import Collection, Iterator, Sequence
+from statistics import median, median_low
+from typing import Literal
+
+import msgspec
+
+from bftkit.core.quorum import FaultModel
+from bftkit.errors import ActivityCode
+from bftkit.observability.causes import Diagnosis, Survey, diagnose
+from bftkit.observability.node_status import NodeStatus, SilentNode
+
+POINTS_KEPT = 600
+MARKS_KEPT = 100
+LONGEST_TEXT = 600
+"""Members choose the words of their problems, and their length."""
+
+_JOINING = {ActivityCode.REPLAYING, ActivityCode.FETCHING_SNAPSHOT, ActivityCode.CATCHING_UP, ActivityCode.LEARNING}
+
+MemberRole = Literal["leader", "follower", "joining", "busy", "stalled", "frozen", "down"]
+MarkKind = Literal["down", "back", "view", "engine", "epoch", "quorum_lost", "quorum_back"]
+
+
+class MemberRow(msgspec.Struct, frozen=True):
+    """One member. If it does not answer, `height` is the last that it has reported."""
+
+    id: str
+    role: MemberRole
+    votes: bool
+    view: int | None
+    height: int | None
+    lag: int | None
+    """Blocks that it has executed fewer than the cluster."""
+
+
+class TimelinePoint(msgspec.Struct, frozen=True):
+    """The period that ends at `time`, in seconds since 1970."""
+
+    time: float
+    throughput_tx_s: float | None
+    latency_ms: float | None
+    """Mean time from the making of a batch to its decision; null if none was decided."""
+
+
+class TimelineMark(msgspec.Struct, frozen=True):
+    """A change between two surveys."""
+
+    time: float
+    kind: MarkKind
+    title: str
+    text: str
+
+
+class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster at `time`, and its recent past. `summary` and `can_decide` are those of `bftkit cluster status`."""
+
+    time: float
+    cluster: str
+    application: str
+    engine: str
+    fault_model: FaultModel | None
+    leaders_rotate: bool
+    epoch: int
+    height: int
+    health: Literal["healthy", "degraded", "no_quorum"]
+    headline: str
+    detail: str
+    summary: str
+    can_decide: bool
+    tolerates: int
+    """How many more members may stop."""
+    members: list[MemberRow]
+    timeline: list[TimelinePoint]
+    marks: list[TimelineMark]
+
+
+class Chronicle:
+    """Compares each survey with the one before, and keeps the newest points and marks."""
+
+    def __init__(self) -> None:
+        self._points: deque[TimelinePoint] = deque(maxlen=POINTS_KEPT)
+        self._marks: deque[TimelineMark] = deque(maxlen=MARKS_KEPT)
+        self._last: ClusterOverview | None = None
+        self._answers: dict[str, NodeStatus] = {}
+        """Those of the last survey."""
+        self._usual: NodeStatus | None = None
+        """A status with the epoch and the engine that most members report."""
+        self._lead: tuple[int, int, str] | None = None
+        """The last epoch, view and leader that a quorum has reported."""
+
+    def add(self, time: float, statuses: Sequence[NodeStatus | SilentNode], killed: Collection[str]) -> ClusterOverview:
+        """Take the next survey, and return the overview. `killed` are members that were stopped on purpose."""
+        survey, diagnosis, last = Survey(statuses), diagnose(statuses), self._last
+        self._follow_epoch(survey.answering)
+        usual, lead_before = self._usual, self._lead
+        applied = [status.applied for status in survey.answering]
+        height = median_low(applied) if applied else last.height if last else 0
+        members = list(self._rows(survey, diagnosis, height, killed))
+        self._follow_leader(survey, members)
+        health, headline, detail = _health(survey, diagnosis)
+        now = ClusterOverview(
+            time=time,
+            cluster=_cut(usual.cluster) if usual else "",
+            application=_cut(usual.application) if usual else "",
+            engine=_cut(usual.engine) if usual else "",
+            fault_model=usual.fault_model if usual else None,
+            leaders_rotate=usual.view_for_each_position if usual else False,
+            epoch=usual.epoch if usual else 0,
+            height=height,
+            health=health,
+            headline=headline,
+            detail=_cut(detail),
+            summary=_cut(diagnosis.summary),
+            can_decide=diagnosis.can_decide,
+            tolerates=diagnosis.tolerates,
+            members=members,
+            timeline=[],
+            marks=[],
+        )
+        if last is not None:
+            self._points.append(self._point(time, time - last.time, survey.answering))
+            self._marks += _member_marks(last, now, killed, lead_before[2] if lead_before else "")
+            self._marks += _cluster_marks(last, now, lead_before, self._lead)
+        self._last, self._answers = now, {status.id: status for status in survey.answering}
+        return msgspec.structs.replace(now, timeline=list(self._points), marks=list(self._marks))
+
+    def _follow_epoch(self, answering: Sequence[NodeStatus]) -> None:
+        """Follow a majority of all members: a few that still answer may be those that lag."""
+        for kind, count in Counter(map(_kind_of, answering)).most_common(1):
+            status = next(status for status in answering if _kind_of(status) == kind)
+            is_backed = 2 * count > len(self._last.members) if self._last else False
+            if self._usual is None or is_backed:
+                self._usual = status
+
+    def _follow_leader(self, survey: Survey, members: Sequence[MemberRow]) -> None:
+        present = {member.id for member in members if member.role != "down"}
+        leads = Counter((each.epoch, each.view, each.leader) for each in survey.answering)
+        for (epoch, view, leader), count in leads.most_common(1):
+            if count >= survey.quorum and leader is not None and leader in present:
+                self._lead = epoch, view, leader
+
+    def _rows(self, survey: Survey, diagnosis: Diagnosis, height: int, killed: Collection[str]) -> Iterator[MemberRow]:
+        unable = {name for cause in diagnosis.causes for name in cause.members}
+        answers = {status.id: status for status in survey.answering}
+        heights = {member.id: member.height for member in self._last.members} if self._last else {}
+        leaders = Counter(status.leader for status in survey.answering if diagnosis.can_decide).most_common(1)
+        for name in survey.names:
+            status = answers.get(name)
+            role: MemberRole
+            if name in survey.stalls:
+                role = "stalled"
+            elif status is None:
+                role = "busy" if name in survey.heard and name not in killed else "down"
+            elif status.frozen is not None:
+                role = "frozen"
+            elif status.awaits_confirmation or (status.activity and status.activity.code in _JOINING):
+                role = "joining"
+            else:
+                role = "leader" if leaders and leaders[0][0] == name else "follower"
+            own = heights.get(name) if status is None else status.applied
+            lag = None if own is None else max(0, height - own)
+            yield MemberRow(name, role, name not in unable, None if status is None else status.view, own, lag)
+
+    def _point(self, time: float, seconds: float, answering: Sequence[NodeStatus]) -> TimelinePoint:
+        commands, delays = [], []
+        for status in answering:
+            before = self._answers.get(status.id)
+            if before is None:
+                continue
+            # Sums begin again when a member restarts.
+            if (count := _growth(before.counters.get("commands", 0), status.counters.get("commands", 0))) is not None:
+                commands.append(count)
+            batches = _growth(before.decided_batches, status.decided_batches)
+            if batches and (total_ms := _growth(before.deciding_ms, status.deciding_ms)) is not None:
+                delays.append(total_ms / batches)
+        throughput = round(median_low(commands) / seconds, 1) if commands and seconds > 0 else None
+        return TimelinePoint(time, throughput, round(median(delays), 1) if delays else None)
+
+
+def _growth(before: int, after: int) -> int | None:
+    """Return by how much a sum has grown; None if it has begun again, or is too large to be true."""
+    return after - before if 0 <= after - before < 1 << 53 else None
+
+
+def _kind_of(status: NodeStatus) -> tuple[object, ...]:
+    names = status.cluster, status.application, status.engine
+    return *names, status.epoch, status.fault_model, status.view_for_each_position
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= LONGEST_TEXT else text[: LONGEST_TEXT - 1] + "…"
+
+
+def _health(survey: Survey, diagnosis: Diagnosis) -> tuple[Literal["healthy", "degraded", "no_quorum"], str, str]:
+    """Return the state, a headline, and the reasons."""
+    if not diagnosis.can_decide:
+        return "no_quorum", "No quorum: nothing can be committed", _capital(diagnosis.summary, survey.names)
+    spare = diagnosis.tolerates
+    failures = {0: "no more failures", 1: "one more failure"}.get(spare, f"{spare} more failures")
+    votes = f"{spare + survey.quorum} of {len(survey.names)} members vote, and a decision needs {survey.quorum}"
+    if not diagnosis.causes:
+        return "healthy", f"Healthy: tolerates {failures}", f"{votes}."
+    causes = "; ".join(cause.text for cause in diagnosis.causes)
+    return "degraded", f"Degraded: tolerates {failures}", f"{votes}; {causes}."
+
+
+def _capital(text: str, names: Sequence[str]) -> str:
+    return text if text.startswith(tuple(names)) else text[:1].upper() + text[1:]
+
+
+def _member_marks(
+    last: ClusterOverview, now: ClusterOverview, killed: Collection[str], leader: str
+) -> Iterator[TimelineMark]:
+    """A failure is marked where the member was last heard, and so stands before its consequences."""
+    before = {member.id: member.role for member in last.members}
+    changed = [each for each in now.members if each.id in before and (each.role == "down") != (before[each.id] == "down")]
+    for member in sorted(changed, key=lambda member: member.role != "down"):
+        if member.role == "down":
+            who = f"Leader {member.id}" if member.id == leader and not last.leaders_rotate else member.id
+            how, text = ("killed", "Its process was ended.") if member.id in killed else ("down", "It does not answer.")
+            yield TimelineMark(last.time, "down", f"{who} {how}", text)
+        else:
+            yield TimelineMark(now.time, "back", f"{member.id} is back", "It fetches the blocks that it has missed.")
+
+
+def _cluster_marks(
+    last: ClusterOverview, now: ClusterOverview, led: tuple[int, int, str] | None, leads: tuple[int, int, str] | None
+) -> Iterator[TimelineMark]:
+    if last.can_decide and not now.can_decide:
+        yield TimelineMark(now.time, "quorum_lost", "Quorum lost", "Too few members vote. Commands wait.")
+    elif now.can_decide and not last.can_decide:
+        yield TimelineMark(now.time, "quorum_back", "Quorum regained", "Enough members vote again.")
+    if led and leads and led[0] == leads[0] and led[1] < leads[1] and not now.leaders_rotate:
+        yield TimelineMark(now.time, "view", f"{leads[2]} leads", f"The view has changed from {led[1]} to {leads[1]}.")
+    if last.engine and now.epoch > last.epoch:
+        if now.engine == last.engine:
+            yield TimelineMark(now.time, "epoch", f"Epoch {now.epoch}", "The configuration has changed.")
+        else:
+            text = f"The engine has changed from {last.engine} to {now.engine}, in epoch {now.epoch}."
+            yield TimelineMark(now.time, "engine", f"Engine {now.engine}", text)

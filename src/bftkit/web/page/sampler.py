@@ -1,0 +1,111 @@
+"""Ask the members for their status again and again, once for all viewers of the page."""
+
+import math
+import time
+from collections.abc import Callable, Collection
+
+import anyio
+from anyio.abc import TaskStatus
+
+from bftkit.client.client import Client
+from bftkit.embedding.background import BackgroundTask
+from bftkit.errors import NotReady
+from bftkit.web.page.last_blocks import LastBlocks
+from bftkit.web.page.overview import Chronicle, ClusterOverview
+
+WATCHED_S = 0.5
+"""From one survey to the next while the page has a viewer."""
+UNWATCHED_S = 2.0
+"""The same without a viewer, at least."""
+UNWATCHED_SHARE = 0.1
+"""Without a viewer, surveys take at most this share of the time: a status needs the state root, which may be costly."""
+BLOCKS_S = 2.0
+"""From one fetch of the last blocks to the next. Without a viewer, none is fetched."""
+VIEWER_S = 5.0
+"""How long after its last request a viewer counts as present."""
+
+
+class ClusterSampler:
+    """Keeps the overview and the last blocks up to date, in a task of its own that ends with the client."""
+
+    def __init__(self, client: Client, blocks: LastBlocks, killed: Callable[[], Collection[str]]) -> None:
+        self._client = client
+        self._blocks = blocks
+        self._killed = killed
+        self._chronicle = Chronicle()
+        self._overview: ClusterOverview | None = None
+        self._task: BackgroundTask | None = None
+        self._viewed_at = self._blocks_viewed_at = -math.inf
+        self._viewed: anyio.Event | None = None
+        self._sampled: anyio.Event | None = None
+        self._problem = "the gateway stops"
+        # The timeline must not jump when the machine's clock is set.
+        self._wall_offset = time.time() - time.monotonic()
+
+    async def start(self) -> None:
+        """Begin to sample, unless that is under way. Raises the defect that has ended the task before, if any."""
+        ended = self._task
+        if ended is None or ended.ended.is_set():
+            self._task = None
+            if ended is not None and ended.failure is not None:
+                raise ended.failure
+            self._overview, self._sampled, self._task = None, anyio.Event(), BackgroundTask(self._run)
+            await self._task.start()
+
+    async def close(self) -> None:
+        """End the sampling."""
+        if self._task is not None:
+            await self._task.cancel()
+
+    async def view(self, *, with_blocks: bool) -> ClusterOverview:
+        """Note a viewer, and return the newest overview; raise NotReady if the client is not open."""
+        now = time.monotonic()
+        if self._viewed is not None and now - self._viewed_at > VIEWER_S:
+            self._viewed.set()
+        self._viewed_at = now
+        if with_blocks:
+            self._blocks_viewed_at = now
+        await self.start()
+        if self._sampled is not None:
+            await self._sampled.wait()
+        if self._overview is None:
+            raise NotReady(self._problem)
+        return self._overview
+
+    async def _run(self, *, task_status: TaskStatus[None]) -> None:
+        sampled = self._sampled or anyio.Event()
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._follow_blocks, sampled)
+                task_status.started()
+                try:
+                    while True:
+                        await self._sample(sampled)
+                except NotReady as error:
+                    self._problem = str(error)
+                    tasks.cancel_scope.cancel()
+        finally:
+            self._overview = None
+            sampled.set()
+
+    async def _sample(self, sampled: anyio.Event) -> None:
+        """Make one survey, and wait until the next one is due."""
+        began = time.monotonic()
+        statuses = await self._client.admin.status()
+        now = time.monotonic()
+        self._overview = self._chronicle.add(round(now + self._wall_offset, 3), statuses, self._killed())
+        sampled.set()
+        self._viewed = anyio.Event()
+        await anyio.sleep(max(WATCHED_S / 2, began + WATCHED_S - now))
+        if time.monotonic() - self._viewed_at > VIEWER_S:
+            with anyio.move_on_after(max(UNWATCHED_S, (now - began) / UNWATCHED_SHARE) - WATCHED_S):
+                await self._viewed.wait()
+
+    async def _follow_blocks(self, sampled: anyio.Event) -> None:
+        await sampled.wait()
+        while True:
+            if self._overview is None or time.monotonic() - self._blocks_viewed_at > VIEWER_S:
+                await anyio.sleep(WATCHED_S)
+            else:
+                await self._blocks.refresh(self._overview.height)
+                await anyio.sleep(BLOCKS_S)
