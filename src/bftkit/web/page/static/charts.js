@@ -5,7 +5,8 @@ import { MARKS } from "./marks.js";
 import uPlot from "./vendor/uplot.js";
 
 const SHORTEST_S = 40;
-const AXIS_PX = 46;
+const AXIS_PX = 58;
+const LABEL_PX = 16;
 const FLAG_ROWS = 2;
 const FLAG_ROW_PX = 23;
 const FONT = "11px system-ui, sans-serif";
@@ -14,8 +15,28 @@ const compact = new Intl.NumberFormat("en", { notation: "compact", maximumFracti
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
 const CHARTS = [
-  { id: "throughput", key: "throughput_tx_s", tone: "accent", height: 150, unit: "commands per second" },
-  { id: "latency", key: "latency_ms", tone: "latency", height: 150, unit: "ms to decide a block", hasTimes: true },
+  {
+    id: "throughput",
+    pick: (point) => point.throughput_tx_s,
+    tone: "accent",
+    height: 140,
+    unit: "commands/s",
+    scale: { range: (_, low, high) => [0, Math.max(high ?? 0, 4) * 1.08] },
+  },
+  {
+    id: "latency",
+    pick: (point) => (point.latency_ms === null ? null : Math.max(1, point.latency_ms)),
+    tone: "latency",
+    height: 140,
+    unit: "latency, ms",
+    hasTimes: true,
+    // Logarithmic: a change of the leader takes a hundred times as long as a usual block.
+    scale: { distr: 3, range: (_, low, high) => [1, 10 ** Math.ceil(Math.log10(Math.max(high ?? 0, 100)))] },
+    axis: {
+      splits: (plot, _, low, high) => Array.from({ length: Math.round(Math.log10(high)) + 1 }, (_, power) => 10 ** power),
+      filter: (_, splits) => splits,
+    },
+  },
 ];
 
 export class Charts {
@@ -54,7 +75,7 @@ export class Charts {
       const plot = this.#plots[index];
       plot.batch(() => {
         if (plot.width !== width) plot.setSize({ width, height: chart.height });
-        plot.setData([times, this.#timeline.map((point) => point[chart.key])]);
+        plot.setData([times, this.#timeline.map(chart.pick)]);
       });
       this.#showReading(chart, plot);
     });
@@ -66,12 +87,12 @@ export class Charts {
     const options = {
       width: 300,
       height: chart.height,
-      padding: [28, 0, chart.hasTimes ? 0 : 14, 0],
+      padding: [8, 0, chart.hasTimes ? 0 : 14, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: false, y: false }, sync: { key: "time" } },
       scales: {
         x: { range: () => this.#period },
-        y: { range: (_, low, high) => [0, Math.max(high ?? 0, 4) * 1.08] },
+        y: chart.scale,
       },
       axes: [
         {
@@ -85,7 +106,11 @@ export class Charts {
         },
         {
           ...axis,
-          size: AXIS_PX,
+          ...chart.axis,
+          label: chart.unit,
+          labelFont: FONT,
+          labelSize: LABEL_PX,
+          size: AXIS_PX - LABEL_PX,
           space: 26,
           grid: { stroke: () => colour("line"), width: 1 },
           values: (_, values) => values.map(compact.format),
@@ -106,15 +131,13 @@ export class Charts {
         setCursor: [(plot) => this.#showReading(chart, plot)],
       },
     };
-    return new uPlot(options, [[], []], byId(chart.id).querySelector(".plot"));
+    return new uPlot(options, [[], []], byId(`${chart.id}-plot`));
   }
 
   /** Show the value under the pointer, or else the newest. */
   #showReading(chart, plot) {
-    const pointed = this.#timeline[plot.cursor.idx];
-    const value = (pointed ?? this.#timeline.at(-1))?.[chart.key];
-    const reading = value == null ? "no block decided" : `${number(value)} ${chart.unit}`;
-    setText(byId(chart.id).querySelector(".reading"), pointed ? `${reading}, ${clock(pointed.time)}` : reading);
+    const point = this.#timeline[plot.cursor.idx] ?? this.#timeline.at(-1);
+    setText(byId(chart.id), number(point && chart.pick(point)));
   }
 
   #visibleMarks() {

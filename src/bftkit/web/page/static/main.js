@@ -72,7 +72,9 @@ function setUpTheme() {
   const apply = () => {
     const theme = localStorage.getItem("bftkit theme") ?? (system.matches ? "dark" : "light");
     document.documentElement.dataset.theme = theme;
-    setText(byId("theme"), theme === "dark" ? "Light theme" : "Dark theme");
+    const other = theme === "dark" ? "Light" : "Dark";
+    setText(byId("theme"), other);
+    byId("theme").setAttribute("aria-label", `${other} theme`);
     charts.draw();
   };
   system.addEventListener("change", apply);

@@ -30,7 +30,8 @@ export function showTour({ tour }) {
   if (tour === null) return;
   const steps = tour.steps.map((title, index) => [title, Math.sign(index - tour.step)]);
   setList(byId("steps"), steps, ([title, order], index) => {
-    const step = element("li", order < 0 ? "done" : "", `${order < 0 ? "✓" : `${index + 1}.`} ${title}`);
+    const label = element("span", "", `${order < 0 ? "✓" : `${index + 1}.`} ${title}`);
+    const step = element("li", order < 0 ? "done" : "", label);
     if (order === 0) step.setAttribute("aria-current", "step");
     return step;
   });
