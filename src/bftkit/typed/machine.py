@@ -17,6 +17,7 @@ from bftkit.state.rows import LAST_KEY, Rows, StateFailure
 from bftkit.typed.checks import Check, checks_of, run_check
 from bftkit.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.typed.hooks import end_of_block_hooks
+from bftkit.typed.idempotency import IdempotencyKeys, keyed_call_in
 from bftkit.typed.keys import FIELD_ROWS, decode_key, shown_key
 from bftkit.typed.procedures import Procedure, procedures_of, sampler_of
 from bftkit.typed.program import Program, describe_program
@@ -194,6 +195,7 @@ class TypedMachine:
         """The state. The executor adds its own rows, and the node moves all of them into its database."""
         self.__bftkit_rows__: Rows = self.rows
         self.timers: Timers = Timers(self._state, self.interface.commands.decode)
+        self._keys = IdempotencyKeys(self._state)
         self.at_end: list[Hook] = [
             Hook(partial(self._run_hook, hook, part.of(application))) for part, hook in self.interface.hooks
         ]
@@ -218,12 +220,17 @@ class TypedMachine:
         """Execute an encoded call of a command; return its encoded result."""
         commands = self.interface.commands
         procedure, arguments = commands.decode(command)
+        keyed = None
+        if procedure is None and (keyed := keyed_call_in(command)) is not None:
+            procedure, arguments = commands.decode(keyed.call)
         context, version = current_context(), None
         if context is not None:
             version, self._state.limits = context.application_version, context.limits
         if procedure is None or procedure.is_internal or (version is not None and procedure.since > version):
             # A program that does not know the command yet must give the same answer as one that does.
             raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
+        if keyed is not None:
+            return self._keys.apply(keyed, partial(self._run, procedure, arguments))
         return self._run(procedure, arguments)
 
     def query(self, request: bytes) -> bytes:
@@ -240,6 +247,10 @@ class TypedMachine:
     def _check(self, command: bytes) -> None:
         """Run the checks of an encoded call. `apply` refuses one that is malformed, internal, or of a later version."""
         procedure, _ = self.interface.commands.decode(command)
+        # A repeat gets the outcome of the first call, whose effect may be the reason for a check to refuse it.
+        if procedure is None and (keyed := keyed_call_in(command)) is not None and not self._keys.knows(keyed):
+            command = keyed.call
+            procedure, _ = self.interface.commands.decode(command)
         version = command_context().application_version
         if procedure is not None and not procedure.is_internal and procedure.since <= version:
             for part, check in self.interface.checks.get(procedure.name, ()):
