@@ -18,7 +18,7 @@ import anyio
 import msgspec
 
 from bftkit.client.admin import ClientAdmin
-from bftkit.client.config import ClientSettings, client_parts
+from bftkit.client.config import ClientSettings, client_parts, parts_with_key
 from bftkit.client.connector import Connector
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
@@ -26,10 +26,11 @@ from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.runtime import ClientRuntime
+from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.embedding.background import BackgroundTask
 from bftkit.embedding.lifetime import Openable
-from bftkit.errors import NotReady
+from bftkit.errors import ConfigurationError, NotReady
 from bftkit.typed.calls import RowProofs, TypedCalls
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
@@ -57,6 +58,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         """The folder that `Client.open` was given."""
         self.is_operator: bool = False
         """Whether it was opened `as_operator`."""
+        self._parts: dict[str, Any] | None = None
+        """What `Client.open` has read."""
         self._runtime = ClientRuntime(key, domain, quorum, connector, settings or ClientSettings())
         self._task: BackgroundTask | None = None
 
@@ -71,9 +74,30 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         time.
         """
         parts = client_parts(Path(where), address, as_operator=as_operator)
-        client = cls(**parts | {"settings": msgspec.structs.replace(parts["settings"], **options)})
-        client.folder, client.is_operator = Path(where), as_operator
+        return cls._from_parts(parts, options, Path(where), as_operator)
+
+    @classmethod
+    def _from_parts(cls, parts: dict[str, Any], options: dict[str, Any], folder: Path, is_operator: bool) -> Self:
+        parts = parts | {"settings": msgspec.structs.replace(parts["settings"], **options)}
+        client = cls(**parts)
+        client._parts, client.folder, client.is_operator = parts, folder, is_operator
         return client
+
+    def with_key(self, key: SigningKey, **options: Any) -> Self:
+        """Return a further client with the same certificate, whose commands have another `caller()`; enter it.
+
+        It begins with the members and addresses that this one knows. `options` are those of `open`. Raises
+        ConfigurationError unless this client comes from `open`.
+        """
+        if self._parts is None or self.folder is None:
+            raise ConfigurationError("only a client from `Client.open` can make a further one")
+        parts = parts_with_key(self._parts, key, self._runtime.links)
+        return self._from_parts(parts, options, self.folder, self.is_operator)
+
+    @property
+    def limits(self) -> Limits:
+        """The limits of the newest epoch that this client knows."""
+        return self._runtime.limits
 
     async def __aenter__(self) -> Self:
         if self._task is not None:

@@ -41,6 +41,7 @@ from bftkit.network.credentials import CredentialFiles, read_credentials, read_s
 from bftkit.plugins import load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.storage.plain_file import reading_files
+from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 
 DIALS_AT_ONCE = 4
@@ -223,7 +224,7 @@ def client_parts(where: Path, address: str = "", *, as_operator: bool = False) -
         for_clients = [pair[1] for known in hints for pair in known.values() if pair[0] == address and pair[1]]
         endpoint = Authenticator(lambda: identity, {}, credentials=credentials, checks_members=False)
         introduction = partial(introduce, endpoint, [*for_clients[:1], address], book, config.epoch)
-    dial = partial(_dial, book, identity, credentials)
+    dial = _Dialer(book, identity, credentials)
     return {
         "key": key,
         "domain": client_domain(first),
@@ -236,6 +237,31 @@ def client_parts(where: Path, address: str = "", *, as_operator: bool = False) -
             genesis=first,
             links=links,
         ),
+    }
+
+
+class _Dialer(msgspec.Struct, frozen=True):
+    """The `Dial` of a client from files."""
+
+    book: AddressBook
+    identity: LocalIdentity
+    credentials: CredentialFiles | None
+
+    async def __call__(self, member: Member) -> FramedConnection:
+        return await _dial(self.book, self.identity, self.credentials, member)
+
+
+def parts_with_key(parts: dict[str, Any], key: SigningKey, links: Sequence[EpochTransition]) -> dict[str, Any]:
+    """Return what `client_parts` has returned, for another key and from the last of these epochs; reads no file."""
+    settings: ClientSettings = msgspec.structs.replace(parts["settings"], links=tuple(links))
+    config = links[-1].config if links else parts["settings"].genesis.config
+    members, first = config.membership().members, parts["connector"].dial
+    dial = _Dialer(first.book, msgspec.structs.replace(first.identity, key=key), first.credentials)
+    return parts | {
+        "key": key,
+        "quorum": Quorum.of(config.fault_model, len(members)),
+        "connector": RemoteConnector(members, dial, first.book, config.learners),
+        "settings": msgspec.structs.replace(settings, names=tuple(member.name for member in members)),
     }
 
 

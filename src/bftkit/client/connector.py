@@ -170,7 +170,7 @@ class RemoteConnector:
         self._untried = {member.name for member in (*members, *self._guides)}
         self._informed: anyio.Event | None = None
         """Set once a replica has sent its records, or none will soon."""
-        self._dial = dial
+        self.dial: Dial = dial
         self._introduce = introduce
         self._members = tuple(members)
         self._links: dict[int, _Link] = {}
@@ -222,10 +222,10 @@ class RemoteConnector:
     async def _connect(self, member: Member) -> FramedConnection:
         """Dial a member. While the client opens, a failure counts only if no other member knows a newer address."""
         if self._informed is None or self._informed.is_set():
-            return await self._dial(member)
+            return await self.dial(member)
         known = self.book.candidates(member.name, member.public_key)
         try:
-            return await self._dial(member)
+            return await self.dial(member)
         except BftkitError:
             self._on_tried(member)
             with anyio.move_on_after(FIRST_RECORDS_S):
@@ -233,7 +233,7 @@ class RemoteConnector:
             self._informed.set()
             if set(self.book.candidates(member.name, member.public_key)) <= set(known):
                 raise
-        return await self._dial(member)
+        return await self.dial(member)
 
     async def _ask_for_records(self, learner: Member) -> None:
         """Fetch the records from a learner that `[peers]` names: it may be the only replica that the client finds."""
@@ -244,7 +244,7 @@ class RemoteConnector:
 
         # Without its records, the members are dialled at the known addresses, and their failures are reported.
         with suppress(BftkitError):
-            connection = await self._dial(learner)
+            connection = await self.dial(learner)
             await connection.run(lambda frames: None, on_addresses)
         self._on_tried(learner)
 

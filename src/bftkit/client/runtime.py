@@ -41,6 +41,7 @@ from bftkit.embedding.home import Home
 from bftkit.embedding.scheduled_call import ScheduledCall
 from bftkit.errors import NotReady, Rejected
 from bftkit.execution.requests import Busy, ReadReply, Reason, RefusalCode
+from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
@@ -338,6 +339,11 @@ class ClientRuntime:
             self._on_availability(replica, is_available=answer.refusal is None)
         else:
             self._queries.on_answer(replica, answer)
+
+    @property
+    def links(self) -> Sequence[EpochTransition]:
+        """The epoch transitions that the client has verified."""
+        return self._epochs.links
 
     def _follow_limits(self) -> None:
         if self._epochs.links:
