@@ -109,6 +109,7 @@ class Bftkit(LazyGroup):
         "up": "up:up",
         "down": "up:down",
         "node": "node:node",
+        "gateway": "gateway:gateway",
         "call": "call:call",
         "submit": "submit:submit",
         "query": "query:query",

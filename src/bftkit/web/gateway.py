@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware.cors import CORSMiddleware
-from starlette.requests import HTTPConnection
+from starlette.requests import HTTPConnection, Request
 from starlette.responses import Response
-from starlette.routing import BaseRoute
+from starlette.routing import BaseRoute, Route, WebSocketRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from bftkit.client.client import Client
@@ -17,10 +17,14 @@ from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
 from bftkit.typed.machine import Interface, interface_of
 from bftkit.typed.replicated import Replicated
-from bftkit.web.guard import VISIT, Guard
+from bftkit.web.calls import CallRoutes, json_response
+from bftkit.web.description import API, describe
+from bftkit.web.documents import BlockDocuments, json_calls_of
+from bftkit.web.guard import VISIT, Guard, require
 from bftkit.web.problems import Problem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
-from bftkit.web.tokens import Tokens
+from bftkit.web.streams import StreamEndpoint, StreamRoutes
+from bftkit.web.tokens import Right, Tokens
 
 
 class Gateway:
@@ -36,8 +40,20 @@ class Gateway:
     ) -> None:
         self.settings: GatewaySettings = settings
         self._guard = Guard(tokens, settings)
+        calls, documents = json_calls_of(interface), BlockDocuments(interface)
+        self._calls = CallRoutes(client, interface, calls, documents, settings)
+        self._streams = StreamRoutes(client, calls, documents, tokens, settings)
+        self._description = describe(interface, calls, is_open=not settings.require_token)
+        streams = {"blocks": self._streams.blocks, "events": self._streams.events, "watch/{name}": self._streams.watch}
         self._routes = Starlette(
             routes=[
+                Route(f"{API}/commands/{{name}}", self._calls.command, methods=["POST"]),
+                Route(f"{API}/queries/{{name}}", self._calls.query, methods=["GET", "POST"]),
+                Route(f"{API}/blocks/{{height}}", self._calls.block),
+                Route(f"{API}/proofs/{{table}}/{{key:path}}", self._calls.proof),
+                *(Route(f"{API}/{path}", StreamEndpoint(each), methods=["GET"]) for path, each in streams.items()),
+                *(WebSocketRoute(f"{API}/{path}", StreamEndpoint(each)) for path, each in streams.items()),
+                Route("/openapi.json", self._describe),
                 *routes,
             ],
             exception_handlers=dict.fromkeys((Problem, BftkitError, HTTPException, Exception), _refuse),
@@ -60,6 +76,12 @@ class Gateway:
 
     async def close(self) -> None:
         """End the streams, and close the clients of the tokens. A program that mounts the gateway calls this."""
+        await self._streams.close()
+        await self._calls.clients.close()
+
+    async def _describe(self, request: Request) -> Response:
+        require(request, Right.READ)
+        return json_response(self._description | {"servers": [{"url": request.scope.get("root_path") or "/"}]})
 
     @asynccontextmanager
     async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:

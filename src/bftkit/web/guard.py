@@ -92,7 +92,6 @@ class Guard:
 
     def __init__(self, tokens: Tokens, settings: GatewaySettings) -> None:
         self.calls: Places = Places(settings.calls, "requests under way")
-        self.streams: Places = Places(settings.streams, "readers of streams")
         self._tokens = tokens
         self._settings = settings
         self._hosts = {"localhost", *map(str.lower, settings.hosts)}

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from starlette.responses import Response
 
-from bftkit.errors import BftkitError, CommandFailed, NotReady, OutcomeUnknown, Overloaded, Rejected
+from bftkit.errors import BftkitError, CommandFailed, HistoryTrimmed, NotReady, OutcomeUnknown, Overloaded, Rejected
 
 PROBLEM_JSON = "application/problem+json"
 
@@ -75,6 +75,8 @@ def problem_of(error: Problem | BftkitError) -> Problem:
             return Problem(ProblemCode.REJECTED, error.reason)
         case CommandFailed():
             return Problem(ProblemCode.FAILED, str(error), exception=error.kind)
+        case HistoryTrimmed():
+            return Problem(ProblemCode.TRIMMED, str(error), oldest=error.oldest)
         case Overloaded():
             return Problem(ProblemCode.UNAVAILABLE, str(error), retry_after=error.retry_after)
         case NotReady():
@@ -82,3 +84,8 @@ def problem_of(error: Problem | BftkitError) -> Problem:
         case OutcomeUnknown():
             return Problem(ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}")
     return Problem(ProblemCode.DEFECT, str(error))
+
+
+def block_problem(error: BftkitError) -> Problem:
+    """Return the problem for an error in reading blocks, where a refusal is about the gateway's certificate."""
+    return Problem(ProblemCode.FORBIDDEN, error.reason) if isinstance(error, Rejected) else problem_of(error)

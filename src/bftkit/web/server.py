@@ -173,7 +173,7 @@ class _Server:
                 stalls = stalls + 1 if 0 < last_unsent <= unsent else 0
                 if stalls >= STALL_TIMEOUTS or (awaits_request and cycle is last_cycle and not unsent):
                     connection.transport.abort()
-                seen[connection] = cycle, unsent, stalls
+                seen[connection] = cycle if awaits_request else self, unsent, stalls
             before = seen
 
     async def stop(self) -> None:

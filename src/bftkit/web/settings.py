@@ -6,7 +6,7 @@ from bftkit.errors import ConfigurationError
 
 
 class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Who may reach a gateway, and its limits. One token gets at most half of `calls` and of `streams`."""
+    """Who may reach a gateway, and its limits. One token gets at most half of `calls`, `streams` and `watches`."""
 
     require_token: bool = False
     """Whether a program on this machine needs a token for reading too. Set it behind a proxy."""
@@ -22,7 +22,7 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
     """Requests that are handled at a time, apart from streams."""
     streams: int = 12_000
     """Readers of watches, events and blocks at a time."""
-    watches: int = 256
+    watches: int = 1_024
     """Different queries that are watched at a time."""
     clients: int = 32
     """Tokens that have a client at a time. Each client has a session, and a connection to every member."""

@@ -1,0 +1,204 @@
+"""The routes that answer once: commands, queries, one block, and the proof of a row."""
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from importlib.util import find_spec
+from typing import Any, get_args, get_origin
+from urllib.parse import unquote
+
+import anyio
+import msgspec
+from starlette.requests import ClientDisconnect, HTTPConnection, Request
+from starlette.responses import Response
+
+from bftkit.client.client import Client
+from bftkit.client.replies import value_of
+from bftkit.clock import SystemClock
+from bftkit.errors import ClientError, Rejected
+from bftkit.execution.blocks import milliseconds_of
+from bftkit.typed.calls import value_in
+from bftkit.typed.idempotency import DELAY_MS, KeyedCall, KeyedOutcome, KeyState, decode_outcome
+from bftkit.typed.machine import Interface
+from bftkit.typed.samples import key_from_words
+from bftkit.web.clients import TokenClients
+from bftkit.web.documents import BlockDocuments, JsonCalls, to_json
+from bftkit.web.guard import require
+from bftkit.web.problems import Problem, ProblemCode, block_problem, problem_of
+from bftkit.web.settings import GatewaySettings
+from bftkit.web.tokens import Right
+
+KEY_PATTERN = "^[!-~]{1,255}$"
+"""Of an `Idempotency-Key`."""
+NO_ROOM_S = 60
+"""`Retry-After` while the state has no room for another key."""
+
+_HAS_OTEL = find_spec("opentelemetry") is not None and find_spec("opentelemetry.propagate") is not None
+
+
+def json_response(document: Any) -> Response:
+    """Return a response that no cache keeps."""
+    return Response(to_json(document), headers={"Cache-Control": "no-store"}, media_type="application/json")
+
+
+def named_call(calls: Mapping[str, JsonCalls], request: HTTPConnection, *, is_query: bool) -> JsonCalls:
+    """Return the command or query in the path of a request, or raise the problem."""
+    name = request.path_params["name"]
+    if name not in calls or calls[name].procedure.is_query != is_query:
+        known = ", ".join(other for other, each in calls.items() if each.procedure.is_query == is_query)
+        kind = "query" if is_query else "command"
+        raise Problem(ProblemCode.NOT_FOUND, f"there is no {kind} {name!r}; there are: {known or 'none'}")
+    return calls[name]
+
+
+def require_fitting(call: bytes, client: Client) -> None:
+    """Raise the problem if the members would refuse an encoded call as too long."""
+    if len(call) > (most := client.limits.max_command_bytes):
+        raise Problem(ProblemCode.TOO_LARGE, f"the call has {len(call):,} bytes, and max_command_bytes is {most:,}")
+
+
+@contextmanager
+def _traced(request: Request) -> Iterator[None]:
+    """Make the W3C trace context of a request the current one, which the client passes on."""
+    if not (_HAS_OTEL and "traceparent" in request.headers):
+        yield
+        return
+    from opentelemetry import context, trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    # The program around a mounted gateway may have begun a span of this trace, which is the better parent.
+    sent = TraceContextTextMapPropagator().extract(request.headers, context.get_current())
+    sent_id, own_id = (trace.get_current_span(each).get_span_context().trace_id for each in (sent, None))
+    token = context.attach(context.get_current() if sent_id == own_id else sent)
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
+class CallRoutes:
+    """The handlers."""
+
+    def __init__(
+        self,
+        client: Client,
+        interface: Interface | None,
+        calls: Mapping[str, JsonCalls],
+        documents: BlockDocuments,
+        settings: GatewaySettings,
+    ) -> None:
+        self.clients: TokenClients = TokenClients(client, settings)
+        self._client = client
+        self._tables = {name: each for name, each in (interface.fields if interface else {}).items() if each.keys}
+        self._calls = calls
+        self._documents = documents
+        self._settings = settings
+        self._newest = 0
+        """A height that the group has reached."""
+
+    async def command(self, request: Request) -> Response:
+        """Execute a command with the key of the request's token."""
+        token = require(request, Right.WRITE).token
+        if token is None:
+            raise Problem(ProblemCode.UNAUTHORIZED, "a command needs a token")
+        calls, keys = named_call(self._calls, request, is_query=False), request.headers.getlist("idempotency-key")
+        if len(keys) > 1 or not all(re.fullmatch(KEY_PATTERN, key) for key in keys):
+            raise Problem(ProblemCode.MALFORMED, "an Idempotency-Key is one text of 1 to 255 visible ASCII characters")
+        call = calls.from_body(await self._body(request))
+        if keys:
+            call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
+        require_fitting(call, self._client)
+        with _traced(request):
+            receipt = await self.clients.submit(token, call)
+        if keys:
+            return _keyed_response(calls, decode_outcome(receipt.result))
+        return json_response({"result": value_in(calls.procedure, receipt.result), "height": receipt.height})
+
+    async def query(self, request: Request) -> Response:
+        """Answer a query, linearizably."""
+        require(request, Right.READ)
+        calls = named_call(self._calls, request, is_query=True)
+        if request.method == "POST":
+            call = calls.from_body(await self._body(request))
+        else:
+            call = calls.from_parameters(request.query_params.multi_items())
+        require_fitting(call, self._client)
+        with _traced(request):
+            found = await self._client.read(call, timeout=self._settings.timeout_s)
+        return json_response({"result": value_in(calls.procedure, found.answer), "height": found.height})
+
+    async def block(self, request: Request) -> Response:
+        """Return one block."""
+        require(request, Right.BLOCKS)
+        text, timeout = request.path_params["height"], self._settings.timeout_s
+        if not re.fullmatch("[1-9][0-9]{0,18}", text):
+            raise Problem(ProblemCode.MALFORMED, f"a block has a height from 1, not {text!r}")
+        if (height := int(text)) > self._newest:
+            self._newest = max(await self._client.newest_height(timeout=timeout), self._newest)
+        if height > self._newest:
+            raise Problem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest}")
+        try:
+            return json_response(self._documents.block(await self._client.block_at(height, timeout=timeout)))
+        except ClientError as error:
+            raise block_problem(error) from None
+
+    async def proof(self, request: Request) -> Response:
+        """Return a row, or its absence, with what `bftkit verify-proof` takes."""
+        require(request, Right.READ)
+        name, text = request.path_params["table"], request.path_params["key"]
+        if (field := self._tables.get(name)) is None:
+            known = ", ".join(self._tables) or "none"
+            raise Problem(ProblemCode.NOT_FOUND, f"there is no table {name!r}; there are: {known}")
+        kind = get_args(field.annotation)[0]
+        try:
+            key = key_from_words(kind, _segments(request, text) if get_origin(kind) is tuple else [text])
+            row = field.row_of(key)
+        except (Rejected, OverflowError, TypeError, RecursionError) as error:
+            raise Problem(ProblemCode.MALFORMED, str(error)) from None
+        evidence = await self._client._prove_row(row, self._settings.timeout_s)
+        data, height = evidence.value(), evidence.checkpoint.checkpoint.height
+        value = None if data is None else field.values.decode(data)
+        return json_response({"exists": data is not None, "row": value, "height": height, "proof": evidence})
+
+    async def _body(self, request: Request) -> bytes:
+        """Read a JSON body, within the limits of its length and its time."""
+        body, most, timeout_s = bytearray(), self._settings.max_body_bytes, self._settings.timeout_s
+        try:
+            with anyio.fail_after(timeout_s):
+                async for chunk in request.stream():
+                    body += chunk
+                    if len(body) > most:
+                        raise Problem(ProblemCode.TOO_LARGE, f"a body has at most {most:,} bytes")
+        except (TimeoutError, ClientDisconnect):
+            raise Problem(ProblemCode.TOO_SLOW, f"the body has not arrived within {timeout_s:g} s") from None
+        if body and request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
+            raise Problem(ProblemCode.NOT_JSON, "send the arguments with `Content-Type: application/json`")
+        return bytes(body)
+
+
+def _segments(request: Request, tail: str) -> list[str]:
+    """Return the segments of the end of a path; one may hold a slash as %2F, which `tail` no longer shows."""
+    segments = [unquote(each) for each in (request.scope.get("raw_path") or b"").decode("latin-1").split("/")]
+    endings = (segments[-count:] for count in range(1, len(segments)))
+    return next((each for each in endings if sum(map(len, each)) + len(each) > len(tail)), tail.split("/"))
+
+
+def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome) -> Response:
+    match outcome.state:
+        case KeyState.REUSED:
+            raise Problem(ProblemCode.KEY_REUSED, "this token has used the key for another command or other arguments")
+        case KeyState.NO_ROOM:
+            raise Problem(ProblemCode.TOO_MANY, "the group keeps no further keys for now", retry_after=NO_ROOM_S)
+        case KeyState.LATE:
+            detail = f"the call was ordered over {DELAY_MS // 1000} s after it was sent: is the gateway's clock right?"
+            raise Problem(ProblemCode.UNAVAILABLE, detail, retry_after=1)
+    if outcome.result is None:
+        raise Problem(ProblemCode.RESULT_NOT_KEPT, "the command was executed before", height=outcome.height)
+    try:
+        result = value_in(calls.procedure, value_of(outcome.result))
+        response = json_response({"result": result, "height": outcome.height})
+    except ClientError as error:
+        response = problem_of(error).response()
+    if outcome.state is KeyState.REPEATED:
+        response.headers["Idempotent-Replayed"] = "true"
+    return response

@@ -1,0 +1,165 @@
+"""The OpenAPI description of a gateway, from the annotations of its application."""
+
+import inspect
+from collections.abc import Mapping
+from typing import Any, get_args, get_origin
+from uuid import UUID
+
+import msgspec
+
+from bftkit.typed.idempotency import REPEAT_MS
+from bftkit.typed.machine import Interface
+from bftkit.web.calls import KEY_PATTERN
+from bftkit.web.documents import BlockDocument, JsonCalls, is_composite
+from bftkit.web.problems import PROBLEM_JSON, ProblemCode
+from bftkit.web.streams import PLACE_PATTERN
+
+API = "/api/v1"
+
+Schema = dict[str, Any]
+
+_INTEGER, _TEXT = {"type": "integer"}, {"type": "string"}
+_BASE64 = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
+_KEY_PARTS: dict[Any, Schema] = {
+    bytes: _TEXT | {"pattern": "^([0-9a-fA-F]{2})+$"},
+    int: _INTEGER | {"minimum": -(1 << 1000), "maximum": 1 << 1000},
+    UUID: _TEXT | {"format": "uuid"},
+}
+_PROBLEM = {
+    "type": "object",
+    "description": "A problem of RFC 9457.",
+    "required": ["status", "title", "code", "detail"],
+    "properties": {
+        "status": _INTEGER,
+        "title": _TEXT,
+        "code": {"enum": [code.name.lower() for code in ProblemCode]},
+        "detail": _TEXT,
+        "retry_after": _INTEGER,
+    },
+}
+_IDEMPOTENCY_KEY = {
+    "name": "Idempotency-Key",
+    "in": "header",
+    "description": f"For {REPEAT_MS // 60_000} minutes, a repeat with this key and token gets the first outcome.",
+    "schema": _TEXT | {"pattern": KEY_PATTERN},
+}
+_RESUME = {"description": "A height, or the id of a message.", "schema": _TEXT | {"pattern": PLACE_PATTERN}}
+_AFTER, _LAST_ID = _RESUME | {"name": "after", "in": "query"}, _RESUME | {"name": "Last-Event-ID", "in": "header"}
+_KIND = {"name": "kind", "in": "query", "description": "Only these.", "schema": {"type": "array", "items": _TEXT}}
+_STREAM = "text/event-stream", _TEXT | {"description": "JSON objects, which a WebSocket at this address gets too."}
+
+
+def describe(interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_open: bool) -> dict[str, Any]:
+    """Return the description; `is_open` says that its reader needs no token for reading."""
+    tables = {
+        name: get_args(each.annotation) for name, each in (interface.fields if interface else {}).items() if each.keys
+    }
+    kinds = [BlockDocument, *(kind for each in calls.values() for kind in (each.arguments, each.procedure.result))]
+    kinds += [row for _, row in tables.values()]
+    found, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    schemas = iter(found)
+    height = {"name": "height", "in": "path", "required": True, "schema": _INTEGER | {"minimum": 1, "maximum": 1 << 62}}
+    paths = {
+        f"{API}/blocks/{{height}}": {"get": _operation("block", "One block.", _json(next(schemas)), [height])},
+        f"{API}/blocks": {"get": _operation("blocks", "Each further block.", _STREAM, [_AFTER, _LAST_ID])},
+        f"{API}/events": {"get": _operation("events", "Each further event.", _STREAM, [_AFTER, _LAST_ID, _KIND])},
+    }
+    for each in calls.values():
+        body, result = next(schemas), next(schemas)
+        arguments = components[body["$ref"].rpartition("/")[2]]
+        _narrow(arguments)
+        paths |= _paths_of(each, body, arguments, result)
+    for name, (key, _) in tables.items():
+        paths |= _proof_path(name, key, next(schemas))
+    return {
+        "openapi": "3.1.0",
+        "info": {
+            "title": interface.name if interface else "bftkit",
+            "version": str(interface.version if interface else 1),
+        },
+        "paths": paths,
+        "security": [{"token": []}, *([{}] if is_open else [])],
+        "components": {
+            "schemas": components | {"bftkit.Problem": _PROBLEM},
+            "responses": {str(code.status): _problem_response(code.status) for code in ProblemCode},
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+    }
+
+
+def _paths_of(calls: JsonCalls, body: Schema, arguments: Schema, result: Schema) -> dict[str, Any]:
+    name, text = calls.procedure.name, inspect.getdoc(calls.procedure.method) or ""
+    answer = _json(_object(result=result, height=_INTEGER))
+    content = {"application/json": {"schema": body}}
+    posted = {"requestBody": {"required": bool(arguments["required"]), "content": content}}
+    if not calls.procedure.is_query:
+        operation = _operation(f"command_{name}", text, answer, [_IDEMPOTENCY_KEY])
+        return {f"{API}/commands/{name}": {"post": operation | posted | {"security": [{"token": []}]}}}
+    parameters = []
+    for field in calls.fields.values():
+        schema = {"schema": arguments["properties"][field.name]}
+        form = {"content": {"application/json": schema}} if is_composite(field.type) else schema
+        parameters.append({"name": field.name, "in": "query", "required": field.required, **form})
+    resume = [_LAST_ID] if "after" in calls.fields else [_LAST_ID, _AFTER]
+    return {
+        f"{API}/queries/{name}": {
+            "get": _operation(f"query_{name}", text, answer, parameters),
+            "post": _operation(f"post_query_{name}", text, answer, []) | posted,
+        },
+        f"{API}/watch/{name}": {"get": _operation(f"watch_{name}", text, _STREAM, parameters + resume)},
+    }
+
+
+def _proof_path(table: str, key: Any, row: Schema) -> dict[str, Any]:
+    parts = get_args(key) if get_origin(key) is tuple else (key,)
+    kinds = {"key": parts[0]} if len(parts) == 1 or ... in parts else {f"key{n}": each for n, each in enumerate(parts)}
+    parameters = [
+        {"name": name, "in": "path", "required": True, "schema": _KEY_PARTS.get(kind, _TEXT)}
+        for name, kind in kinds.items()
+    ]
+    proof = {"type": "object", "description": "As a file, `bftkit verify-proof` verifies it without the cluster."}
+    answer = _object(exists={"type": "boolean"}, row={"anyOf": [row, {"type": "null"}]}, height=_INTEGER, proof=proof)
+    operation = _operation(f"prove_{table}", "A row, or its absence, with the proof.", _json(answer), parameters)
+    return {f"{API}/proofs/{table}" + "".join(f"/{{{name}}}" for name in kinds): {"get": operation}}
+
+
+def _operation(name: str, text: str, answer: tuple[str, Schema], parameters: list[Any]) -> dict[str, Any]:
+    problems = {str(code.status): {"$ref": f"#/components/responses/{code.status}"} for code in ProblemCode}
+    success = {"description": "Done.", "content": {answer[0]: {"schema": answer[1]}}}
+    return {
+        "operationId": name,
+        "description": text,
+        "parameters": parameters,
+        "responses": {"200": success} | problems,
+    }
+
+
+def _problem_response(status: int) -> dict[str, Any]:
+    text = " ".join(f"`{code.name.lower()}`: {code.meaning}" for code in ProblemCode if code.status == status)
+    headers = {"headers": {"Retry-After": {"required": True, "schema": _INTEGER}}} if status in (429, 503) else {}
+    content = {PROBLEM_JSON: {"schema": {"$ref": "#/components/schemas/bftkit.Problem"}}}
+    return {"description": text, "content": content, **headers}
+
+
+def _json(schema: Schema) -> tuple[str, Schema]:
+    return "application/json", schema
+
+
+def _object(**properties: Schema) -> Schema:
+    return {"type": "object", "required": list(properties), "properties": properties}
+
+
+def _narrow(schema: Any) -> None:
+    """Add to the schema of arguments what their annotations leave unsaid: msgpack's integers, and base64."""
+    if isinstance(schema, dict):
+        if schema.get("type") == "integer":
+            if "exclusiveMinimum" not in schema:
+                schema.setdefault("minimum", -(1 << 63))
+            if "exclusiveMaximum" not in schema:
+                schema.setdefault("maximum", (1 << 64) - 1)
+        if schema.get("contentEncoding") == "base64":
+            schema["pattern"] = _BASE64
+        schema = [value for name, value in schema.items() if name != "default"]
+    if isinstance(schema, list):
+        for each in schema:
+            _narrow(each)

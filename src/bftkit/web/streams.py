@@ -1,0 +1,324 @@
+"""The routes that push: watches, events and blocks, as Server-Sent Events and over WebSocket."""
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import lru_cache, partial
+
+import anyio
+from anyio.abc import TaskStatus
+from starlette.requests import HTTPConnection
+from starlette.types import Receive, Scope, Send
+
+from bftkit.client.client import Client
+from bftkit.embedding.background import BackgroundTask
+from bftkit.errors import BftkitError
+from bftkit.web.calls import named_call, require_fitting
+from bftkit.web.documents import BlockDocuments, JsonCalls
+from bftkit.web.guard import TOKEN_PARAMETER, Places, Visit, require
+from bftkit.web.problems import Problem, ProblemCode, problem_of
+from bftkit.web.settings import GatewaySettings
+from bftkit.web.tokens import Right, Tokens
+from bftkit.web.upstream import WHOLE, Backlog, BlockUpstream, Place, PushMessage, Upstream, WatchUpstream, id_of
+
+TICK_S = 0.5
+"""How often the readers are checked. A timer for each message would cost as much as sending it."""
+QUIET_TICKS = 30
+"""After so many ticks without a message a reader gets its position, which also keeps proxies from closing."""
+LINGER_TICKS = 20
+"""How long a subscription outlasts its readers. The members cannot be told that it has ended, so few may end."""
+MESSAGES_AT_ONCE = 64
+CATCHING_UP = 32
+"""Readers that get a page of old blocks at a time; the others wait."""
+FAREWELL_TIMEOUTS = 3
+"""How long the reason waits for a dropped reader."""
+
+PLACE_PATTERN = r"^([0-9]{1,18})(?:\.([0-9]{1,18}))?$"
+_SSE_HEADERS = [
+    (b"content-type", b"text/event-stream"),
+    (b"cache-control", b"no-store"),
+    (b"x-accel-buffering", b"no"),
+]
+
+
+@lru_cache(maxsize=16)
+def _position(place: Place) -> PushMessage:
+    return PushMessage(place, "position", {})
+
+
+class _Reader:
+    """One stream. Its response begins with its first message, so that an earlier problem has a status."""
+
+    def __init__(self, request: HTTPConnection, visit: Visit, send: Send, place: Place) -> None:
+        self.visit = visit
+        self.place = place
+        """It has been sent all messages up to here."""
+        self.kinds: frozenset[str] = frozenset()
+        self.scope = anyio.CancelScope()
+        self.problem: Problem | None = None
+        self.has_begun = False
+        self.is_sending = False
+        self.tick = 0
+        """When it has last begun to send."""
+        self._is_websocket = request.scope["type"] == "websocket"
+        self._send = send
+
+    def drop(self, problem: Problem) -> None:
+        self.problem = problem
+        self.scope.cancel()
+
+    async def begin(self) -> None:
+        head = {"type": "http.response.start", "status": 200, "headers": _SSE_HEADERS}
+        await self._send({"type": "websocket.accept"} if self._is_websocket else head)
+        self.has_begun = True
+
+    async def push(self, messages: list[PushMessage], end: Place, tick: int) -> None:
+        """Send the wanted ones of the messages that reach up to `end`; without any, now and then the position."""
+        self.is_sending, is_quiet, last_tick, self.tick = True, True, self.tick, tick
+        if not self.has_begun:
+            await self.begin()
+            if self.place[0] >= 0:
+                messages = [_position(self.place), *messages]
+        for message in messages:
+            if not self.kinds or message.kind is None or message.kind in self.kinds:
+                await self._send(message.websocket if self._is_websocket else message.sse)
+                self.place, is_quiet = message.place, False
+        self.place = max(self.place, end)
+        if is_quiet and tick - last_tick >= QUIET_TICKS:
+            await self._send(_position(self.place).websocket if self._is_websocket else _position(self.place).sse)
+        elif is_quiet:
+            self.tick = last_tick
+        self.is_sending = False
+
+    async def end(self, problem: Problem) -> None:
+        """Send the reason, with the place to resume from, and close."""
+        message = PushMessage(None, "problem", problem.document() | {"after": id_of(max(self.place, (0, WHOLE)))})
+        if self._is_websocket:
+            await self._send(message.websocket)
+            code, reason = 4000 + problem.code.status, problem.code.name.lower()
+            await self._send({"type": "websocket.close", "code": code, "reason": reason})
+        else:
+            await self._send(message.sse | {"more_body": False})
+
+    async def await_disconnect(self, receive: Receive) -> None:
+        while not (kind := (await receive())["type"]).endswith(".disconnect"):
+            if kind == "websocket.receive":
+                self.drop(Problem(ProblemCode.MALFORMED, "a reader sends no messages"))
+                return
+        self.scope.cancel()
+
+
+class StreamEndpoint:
+    """A handler as an ASGI application, for a route of either kind."""
+
+    def __init__(self, handle: Callable[[HTTPConnection, Receive, Send], Awaitable[None]]) -> None:
+        self._handle = handle
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle a request."""
+        if scope["type"] == "websocket":
+            await receive()  # websocket.connect
+        await self._handle(HTTPConnection(scope), receive, send)
+
+
+class _Shared:
+    """A subscription, and who uses it."""
+
+    def __init__(self, upstream: Upstream, payer: str | None) -> None:
+        self.upstream = upstream
+        self.payer = payer
+        """The user in whose share a watch counts."""
+        self.readers = 0
+        self.idle_ticks = 0
+
+
+class StreamRoutes:
+    """The handlers, and the subscriptions that they share."""
+
+    def __init__(
+        self,
+        client: Client,
+        calls: Mapping[str, JsonCalls],
+        documents: BlockDocuments,
+        tokens: Tokens,
+        settings: GatewaySettings,
+    ) -> None:
+        self._client = client
+        self._calls = calls
+        self._documents = documents
+        self._tokens = tokens
+        self._timeout_s = settings.timeout_s
+        self._places = Places(settings.streams, "readers of streams")
+        self._watches = Places(settings.watches, "different watches")
+        self._catching_up = anyio.Semaphore(CATCHING_UP)
+        self._shared: dict[bytes, _Shared] = {}
+        """By their query; the blocks have an empty one."""
+        self._readers: set[_Reader] = set()
+        self._ticker: BackgroundTask | None = None
+        self._tick = 0
+        self._is_closed = False
+
+    async def blocks(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
+        """Push the blocks behind a height."""
+        await self._follow("block", require(request, Right.BLOCKS), request, receive, send)
+
+    async def events(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
+        """Push the events behind a place."""
+        await self._follow("event", require(request, Right.EVENTS), request, receive, send)
+
+    async def _follow(self, name: str, visit: Visit, request: HTTPConnection, receive: Receive, send: Send) -> None:
+        place = _place_in(request, request.query_params.get("after"))
+        reader = _Reader(request, visit, send, place or (0, WHOLE))
+        reader.kinds = frozenset(request.query_params.getlist("kind"))
+        make = partial(BlockUpstream, self._client, self._documents, self._timeout_s)
+        async with self._reading(reader, request, receive), self._joined(b"", make, name, None) as (upstream, backlog):
+            reader.place = place or backlog.top
+            while reader.place < backlog.floor and isinstance(upstream, BlockUpstream):
+                async with self._catching_up:
+                    if reader.place < backlog.floor:
+                        await reader.push(*await upstream.page(name, reader.place), self._tick)
+            await self._push(reader, upstream, backlog)
+
+    async def watch(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
+        """Push the answer to a query, now and whenever it has changed."""
+        visit, calls = require(request, Right.READ), named_call(self._calls, request, is_query=True)
+        own = {"after", TOKEN_PARAMETER} - calls.fields.keys()
+        query = calls.from_parameters(each for each in request.query_params.multi_items() if each[0] not in own)
+        require_fitting(query, self._client)
+        known = _place_in(request, request.query_params.get("after") if "after" in own else None)
+        reader = _Reader(request, visit, send, (-1, WHOLE))
+        make = partial(WatchUpstream, self._client, calls.procedure, query)
+        async with self._reading(reader, request, receive), self._joined(query, make, "answer", visit.user) as joined:
+            if known == joined[1].top:  # of any other height, the answer may have been another one
+                reader.place = joined[1].top
+            await self._push(reader, *joined)
+
+    async def _push(self, reader: _Reader, upstream: Upstream, backlog: Backlog) -> None:
+        """Send the messages of a backlog as they come, until cancelled; or raise the problem."""
+        while True:
+            news = backlog.news
+            if reader.place < backlog.floor:
+                raise Problem(ProblemCode.TOO_SLOW, "the reader lags by more than the gateway keeps")
+            messages = backlog.after(reader.place, MESSAGES_AT_ONCE)
+            has_more = len(messages) == MESSAGES_AT_ONCE
+            problem = upstream.problem
+            await reader.push(messages, messages[-1].place if has_more else backlog.top, self._tick)
+            if has_more:
+                await anyio.lowlevel.checkpoint()
+            elif problem is not None:
+                raise problem.with_traceback(None)
+            else:
+                await news.wait()
+
+    @asynccontextmanager
+    async def _reading(self, reader: _Reader, request: HTTPConnection, receive: Receive) -> AsyncIterator[None]:
+        """Run the block until the reader leaves, is dropped or has a problem; then tell it the reason."""
+        if request.scope.get("method") == "HEAD":
+            raise Problem(ProblemCode.MALFORMED, "a stream is read with GET")
+        reader.visit.move_to(self._places)
+        self._readers.add(reader)
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(reader.await_disconnect, receive)
+                # A server raises OSError at a message for a reader that has left.
+                with reader.scope, suppress(OSError):
+                    try:
+                        yield
+                    except (Problem, BftkitError) as error:
+                        reader.problem = problem_of(error)
+                tasks.cancel_scope.cancel()
+        finally:
+            self._readers.discard(reader)
+        if not reader.has_begun:
+            raise (reader.problem or Problem(ProblemCode.TOO_SLOW, "the reader has left")).with_traceback(None)
+        if reader.problem is not None:
+            with anyio.move_on_after(FAREWELL_TIMEOUTS * self._timeout_s), suppress(OSError):
+                await reader.end(reader.problem)
+
+    @asynccontextmanager
+    async def _joined(
+        self, query: bytes, make: Callable[[], Upstream], name: str, payer: str | None
+    ) -> AsyncIterator[tuple[Upstream, Backlog]]:
+        """Yield the subscription for a query and one of its backlogs; begin it if there is none."""
+        if self._is_closed:
+            raise Problem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
+        shared = self._shared.get(query)
+        if is_new := shared is None or shared.upstream.problem is not None:
+            self._forget(query)
+            if payer is not None:
+                self._watches.take(payer)
+            self._shared[query] = _Shared(make(), payer)
+        shared = self._shared[query]
+        upstream, backlog = shared.upstream, None
+        shared.readers += 1
+        try:
+            if is_new:
+                with anyio.CancelScope(shield=True):  # other readers rely on it
+                    await upstream.task.start()
+                    if self._ticker is None:
+                        self._ticker = BackgroundTask(self._check_readers)
+                        await self._ticker.start()
+            with anyio.move_on_after(self._timeout_s + 1):
+                backlog = await upstream.join(name)
+            if upstream.problem is not None:
+                raise upstream.problem.with_traceback(None)
+            if backlog is None:
+                raise Problem(ProblemCode.UNAVAILABLE, "the cluster has not answered in time", retry_after=1)
+            backlog.readers += 1
+            try:
+                yield upstream, backlog
+            finally:
+                backlog.readers -= 1
+        finally:
+            shared.readers, shared.idle_ticks = shared.readers - 1, 0
+
+    def _forget(self, query: bytes) -> _Shared | None:
+        shared = self._shared.pop(query, None)
+        if shared is not None and shared.payer is not None:
+            self._watches.release(shared.payer)
+        return shared
+
+    async def _check_readers(self, *, task_status: TaskStatus[None]) -> None:
+        """Drop readers that are slow or have lost their token, and end the subscriptions without readers."""
+        task_status.started()
+        while self._shared:
+            await anyio.sleep(TICK_S)
+            self._tick += 1
+            self._tokens.refresh()
+            overdue = self._tick - 1 - self._timeout_s / TICK_S
+            for reader in self._readers:
+                if reader.is_sending and reader.tick <= overdue:
+                    reader.drop(Problem(ProblemCode.TOO_SLOW, f"the reader has stalled for {self._timeout_s:g} s"))
+                elif reader.visit.token is not None and reader.visit.token not in self._tokens:
+                    reader.drop(Problem(ProblemCode.UNAUTHORIZED, "the token was withdrawn"))
+            for query, shared in list(self._shared.items()):
+                shared.idle_ticks += 1
+                if not shared.readers and shared.idle_ticks > LINGER_TICKS and self._shared.get(query) is shared:
+                    self._forget(query)
+                    await shared.upstream.task.cancel()
+                for backlog in shared.upstream.backlogs.values():
+                    backlog.quiet_ticks += 1
+                    if backlog.quiet_ticks >= QUIET_TICKS:
+                        backlog.wake()
+        self._ticker = None
+
+    async def close(self) -> None:
+        """End all streams and subscriptions, and refuse further ones."""
+        self._is_closed = True
+        for reader in self._readers:
+            reader.drop(Problem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1))
+        if self._ticker is not None:
+            await self._ticker.cancel()
+        while self._shared:
+            await self._shared.popitem()[1].upstream.task.cancel()
+
+
+def _place_in(request: HTTPConnection, after: str | None) -> Place | None:
+    """Return where a reader resumes. An EventSource repeats its first URL, so its header counts more."""
+    text = request.headers.get("last-event-id", after)
+    if text is None:
+        return None
+    if (found := re.fullmatch(PLACE_PATTERN, text)) is None:
+        raise Problem(ProblemCode.MALFORMED, f"a stream resumes after a height, or the id of a message, not {text!r}")
+    height = int(found[1])
+    return height, WHOLE if found[2] is None or not height else int(found[2])

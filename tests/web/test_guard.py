@@ -1,0 +1,108 @@
+"""Who is admitted, with which rights."""
+
+import pytest
+from starlette.requests import HTTPConnection
+
+from bftkit import ConfigurationError
+from bftkit.web import GatewaySettings, Right, Tokens
+from bftkit.web.guard import RATES_KEPT, Guard
+from bftkit.web.problems import Problem
+
+
+def outcome(guard, peer="127.0.0.1", query="", **headers):
+    pairs = [
+        (name.replace("_", "-").encode(), text.encode()) for name, text in ({"host": "localhost:80"} | headers).items()
+    ]
+    try:
+        visit = guard.admit(
+            HTTPConnection({"type": "http", "client": (peer, 1), "headers": pairs, "query_string": query.encode()})
+        )
+    except Problem as problem:
+        return problem.code.status
+    return sorted(visit.rights)
+
+
+def guard_of(tokens=None, **settings):
+    return Guard(tokens or Tokens(), GatewaySettings(**settings))
+
+
+def test_only_this_machine_reads_without_a_token_and_never_writes():
+    guard = guard_of(hosts=("shop.example",))
+    assert outcome(guard) == outcome(guard, "::1", host="[::1]:80") == ["blocks", "events", "read"]
+    assert outcome(guard, "10.0.0.1") == []
+    assert outcome(guard, host="shop.example") == outcome(guard, x_forwarded_for="10.0.0.1") == []
+    assert outcome(guard_of(require_token=True)) == []
+
+
+def test_another_name_is_refused():
+    for host in ("evil.example", "localhost.evil.example:80", "", "[::1"):
+        assert outcome(guard_of(), host=host) == 421
+
+
+def test_another_site_is_refused():
+    guard = guard_of(origins=("https://shop.example",))
+    assert [outcome(guard, origin=each) for each in ("null", "http://localhost:81", "http://shop.example")] == [403] * 3
+    assert (
+        outcome(guard, origin="http://localhost:80") == outcome(guard, origin="https://shop.example") == outcome(guard)
+    )
+
+
+def test_a_token_has_its_rights_and_stands_in_the_url_of_streams_only():
+    tokens = Tokens()
+    text, guard = tokens.add("eve", [Right.WRITE]), guard_of(tokens, require_token=True)
+    assert outcome(guard, authorization=f"bearer {text}") == ["write"]
+    assert outcome(guard, authorization=f"Bearer {text}x") == outcome(guard, authorization=f"Basic {text}") == 401
+    assert outcome(guard, query=f"access_token={text}") == []
+    assert outcome(guard, query=f"access_token={text}", accept="text/event-stream") == ["write"]
+
+
+def test_the_rate_counts_for_each_address_with_guesses_of_tokens_and_in_bounded_memory():
+    guard = guard_of(rate=0.001, calls=10**6)
+    assert [outcome(guard, authorization="Bearer guess") for _ in range(2)] == [401, 429]
+    for number in range(RATES_KEPT + 1):
+        assert outcome(guard, f"peer {number}") == []
+    assert len(guard._paid_until) == RATES_KEPT
+
+
+def test_one_user_gets_half_of_the_places():
+    guard = guard_of(calls=4)
+    assert [outcome(guard, peer) for peer in "aaabbc"] == [[], [], 429, [], [], 503]
+
+
+def test_a_running_gateway_follows_its_file(tmp_path):
+    file = tmp_path / "tokens.json"
+    running, text = Tokens(file), Tokens(file).add("eve")
+    assert running.find(text).name == "eve"
+    assert text not in file.read_text()
+    stale = Tokens(file)
+    Tokens(file).withdraw("eve")
+    stale.add("bob")
+    assert running.find(text) is None
+
+
+def test_a_file_that_is_open_or_damaged_admits_no_token(tmp_path, caplog):
+    file = tmp_path / "tokens.json"
+    tokens = Tokens(file)
+    text = tokens.add("eve")
+    file.chmod(0o644)
+    assert [tokens.find(text), tokens.find(text), len(caplog.records)] == [None, None, 1]
+    with pytest.raises(ConfigurationError, match="chmod 600"):
+        Tokens(file)
+    file.chmod(0o600)
+    assert tokens.find(text) is not None
+    file.write_text("{")
+    assert tokens.find(text) is None
+
+
+def test_bad_names_and_settings_are_refused():
+    tokens = Tokens()
+    tokens.add("eve")
+    for bad in (
+        lambda: tokens.add("eve"),
+        lambda: tokens.add("two words"),
+        lambda: tokens.withdraw("bob"),
+        lambda: GatewaySettings(rate=0),
+        lambda: GatewaySettings(origins=("*",)),
+    ):
+        with pytest.raises(ConfigurationError):
+            bad()

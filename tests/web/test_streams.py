@@ -1,0 +1,184 @@
+"""Watches, events and blocks as Server-Sent Events and over WebSocket."""
+
+import json
+from contextlib import AsyncExitStack
+
+import anyio
+import pytest
+from websockets.asyncio.client import connect
+from websockets.exceptions import ConnectionClosed, InvalidStatus
+
+from bftkit import Client
+from bftkit.admin.clients import add_client
+from bftkit.web import Right, Tokens, streams, upstream
+from tests.web.market import code_of, site_of, until
+
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+
+def socket_of(site, path, **options):
+    return connect(f"ws{site.url[4:]}/api/v1{path}", proxy=None, open_timeout=60, **options)
+
+
+async def take(messages, count):
+    with anyio.fail_after(60):
+        return [await anext(messages) for _ in range(count)]
+
+
+class Stalled:
+    """A reader that calls the application itself, and takes nothing behind its first message until it is let go."""
+
+    def __init__(self, gateway):
+        self.gateway, self.messages, self.go = gateway, [], anyio.Event()
+
+    async def read(self):
+        scope = {"type": "http", "method": "GET", "path": "/api/v1/events", "query_string": b""}
+        scope |= {"headers": [(b"host", b"localhost")], "client": ("127.0.0.1", 1)}
+        await self.gateway(scope, anyio.sleep_forever, self.send)
+
+    async def send(self, event):
+        if self.messages:
+            await self.go.wait()
+        if "body" in event:
+            self.messages.append(json.loads(event["body"].partition(b"data: ")[2]))
+
+
+async def test_events_resume_within_a_block_and_from_before_the_gateway_has_followed(site, folder, client):
+    async with site.stream("/events") as messages:
+        (position,) = await take(messages, 1)
+        first = await site.deposit("a", times=3)
+        await site.command("offer", name="a", number=1, offer={"price": 1}, picture="AAE=")
+        last = await site.deposit("b")
+        events = await take(messages, 5)
+    assert position["type"] == "position"
+    assert [each["id"] for each in events] == [f"{first}.0", f"{first}.1", f"{first}.2", events[3]["id"], f"{last}.0"]
+    assert [(each["kind"], each["data"]) for each in events[3:]] == [
+        ("", "AAE="),
+        ("Paid", {"name": "b", "amount": 1, "note": "none"}),
+    ]
+    async with site_of(folder, client) as restarted:
+        for where in (site, restarted):
+            async with where.stream("/events?after=0", **{"Last-Event-ID": f"{first}.0"}) as messages:
+                assert (await take(messages, 5))[1:] == events[1:]
+            async with where.stream(f"/events?after={position['id']}&kind=Paid") as messages:
+                assert (await take(messages, 5))[1:] == [*events[:3], events[4]]
+
+
+async def test_blocks_come_in_order_through_several_pages_and_then_live(site, folder, client, monkeypatch):
+    monkeypatch.setattr(upstream, "PAGE_BLOCKS", 2)
+    for _ in range(5):
+        await site.deposit("c")
+    async with site_of(folder, client) as new, socket_of(new, "/blocks?after=0") as reader:
+        last = await site.deposit("c")
+        blocks = [json.loads(await reader.recv()) for _ in range(last + 1)][1:]
+    assert [block["height"] for block in blocks] == list(range(1, last + 1))
+    assert [block["parent"] for block in blocks[1:]] == [block["hash"] for block in blocks[:-1]]
+
+
+async def test_a_watch_sends_the_answer_and_its_changes_until_the_query_raises(site):
+    async with site.stream("/watch/positive?name=w") as messages:
+        answers = await take(messages, 1)
+        await site.deposit("other")
+        await site.deposit("w", 4)
+        answers += await take(messages, 1)
+        async with socket_of(site, "/watch/positive?name=w&after=0") as late:
+            assert json.loads(await late.recv()) == answers[1]
+        async with site.stream("/watch/positive?name=w", **{"Last-Event-ID": answers[1]["id"]}) as resumed:
+            assert (await take(resumed, 1))[0]["type"] == "position"
+        await site.deposit("w", 6)
+        assert [each["code"] async for each in messages] == ["rejected"]
+    assert [each["result"] for each in answers] == [0, 4]
+    assert code_of(await site.http.get("/watch/positive?name=w")) == (409, "rejected")
+
+
+async def test_many_readers_cost_the_members_and_the_encoder_as_much_as_one(site, folder, client, monkeypatch):
+    calls = []
+
+    def counted(owner, name):
+        function = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *args, **more: calls.append(name) or function(*args, **more))
+
+    async with Client.open(folder, sessions=0) as own, site_of(folder, own) as new, AsyncExitStack() as stack:
+        counted(own, "blocks")
+        paths = ["/events", "/watch/balance?name=many"] * 10
+        readers = [await stack.enter_async_context(socket_of(new, path)) for path in paths]
+        for reader in readers:
+            await reader.recv()
+        counted(new.gateway._streams._documents, "event")
+        counted(upstream, "value_in")
+        await site.deposit("many")
+        assert [json.loads(await reader.recv())["type"] for reader in readers] == ["event", "answer"] * 10
+        assert len(new.gateway._streams._shared) == 2
+    assert sorted(calls) == ["blocks", "event", "value_in"]
+
+
+@pytest.mark.parametrize("cause", ["lags", "stalled"])
+async def test_a_slow_reader_is_dropped_with_a_reason_delays_no_other_and_can_resume(
+    site, folder, client, cause, monkeypatch
+):
+    monkeypatch.setattr(streams, "TICK_S", 0.01)
+    monkeypatch.setattr(upstream, "BACKLOG_BYTES", 1_000 if cause == "lags" else 1 << 20)
+    async with site_of(folder, client) as new, new.stream("/events") as quick:
+        slow, events = Stalled(new.gateway), []
+        await take(quick, 1)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(slow.read)
+            await until(lambda: slow.messages)
+            for _ in range(4):
+                await site.deposit("slow", times=3)
+                events += await take(quick, 3)
+            if cause == "stalled":
+                new.gateway._streams._tick += 1_000_000
+                await until(lambda: len(new.gateway._streams._readers) == 1)
+            slow.go.set()
+        _, *received, problem = slow.messages
+        assert (problem["code"], cause in problem["detail"]) == ("too_slow", True)
+        async with new.stream(f"/events?after={problem['after']}") as resumed:
+            assert received + (await take(resumed, 13 - len(received)))[1:] == events
+
+
+async def test_a_quiet_stream_gets_its_position_and_an_unused_subscription_ends(site, folder, client, monkeypatch):
+    monkeypatch.setattr(streams, "TICK_S", 0.005)
+    async with site_of(folder, client) as new:
+        async with new.stream("/events?kind=Other") as messages:
+            height = await site.deposit("quiet")
+            while int((await take(messages, 1))[0]["id"]) < height:
+                pass
+        await until(lambda: new.gateway._streams._ticker is None)
+        assert not new.gateway._streams._shared
+        assert new.gateway._streams._places.taken == new.gateway._guard.calls.taken == 0
+
+
+async def test_a_stream_ends_with_its_token_and_with_the_gateway(folder, client):
+    tokens = Tokens.of_client(folder)
+    text = tokens.add("reader", [Right.EVENTS])
+    async with site_of(folder, client, require_token=True) as site:
+        for path, options, status in [
+            ("/events", {}, 401),
+            (f"/events?access_token={text}", {"origin": "http://a"}, 403),
+        ]:
+            with pytest.raises(InvalidStatus, match=str(status)):
+                await socket_of(site, path, **options)
+        async with socket_of(site, f"/events?access_token={text}") as reader, site.stream("/events") as other:
+            await reader.recv()
+            tokens.withdraw("reader")
+            assert json.loads(await reader.recv())["code"] == "unauthorized"
+            with pytest.raises(ConnectionClosed, match="4401"):
+                await reader.recv()
+            await site.gateway.close()
+            assert [each async for each in other][-1]["code"] == "unavailable"
+
+
+async def test_a_token_has_its_share_of_streams_and_of_watches(folder, client):
+    async with site_of(folder, client, streams=4, watches=2) as site, site.stream("/watch/balance?name=a"):
+        assert code_of(await site.http.get("/watch/balance?name=b")) == (429, "too_many")
+        async with site.stream("/watch/balance?name=a"):
+            assert code_of(await site.http.get("/events")) == (429, "too_many")
+
+
+async def test_a_gateway_that_the_members_deny_their_blocks_says_so(site, folder):
+    await site.deposit("denied")
+    own = add_client(folder, "outsider").folder
+    async with Client.open(own, sessions=0) as client, site_of(folder / "clients/outsider", client) as new:
+        for path in ("/events", "/blocks", "/blocks/1"):
+            assert code_of(await new.http.get(path)) == (403, "forbidden")
