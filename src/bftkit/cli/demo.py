@@ -34,7 +34,9 @@ ROOT_DIGITS = 12
 @click.option("--no-kill", is_flag=True, help="Do not kill the leader.")
 @web_options(default_port=0)
 @json_option
-def demo(*, engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, web: bool, port: int, as_json: bool) -> int:
+def demo(
+    *, engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, web: bool, port: int, as_json: bool
+) -> int:
     """Start a cluster under load, kill and restart its leader, swap its engine, and check that nothing was lost."""
     from bftkit.bench.demo import Demo, DemoPlan
     from bftkit.plugins import load_engine

@@ -15,8 +15,9 @@ if (_missing := missing_extra("the gateway", "starlette", "uvicorn", "websockets
     raise ConfigurationError(_missing)
 
 from bftkit.web.gateway import Gateway, app
+from bftkit.web.page.owner import ClusterOwner, Tour
 from bftkit.web.server import serving
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Tokens
 
-__all__ = ["Gateway", "GatewaySettings", "Right", "Tokens", "app", "serving"]
+__all__ = ["ClusterOwner", "Gateway", "GatewaySettings", "Right", "Tokens", "Tour", "app", "serving"]

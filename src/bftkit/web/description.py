@@ -11,6 +11,7 @@ from bftkit.typed.idempotency import REPEAT_MS
 from bftkit.typed.machine import Interface
 from bftkit.web.calls import KEY_PATTERN
 from bftkit.web.documents import BlockDocument, JsonCalls, is_composite
+from bftkit.web.page.routes import ClusterDocument
 from bftkit.web.problems import PROBLEM_JSON, ProblemCode
 from bftkit.web.streams import PLACE_PATTERN
 
@@ -54,13 +55,15 @@ def describe(interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_
     tables = {
         name: get_args(each.annotation) for name, each in (interface.fields if interface else {}).items() if each.keys
     }
-    kinds = [BlockDocument, *(kind for each in calls.values() for kind in (each.arguments, each.procedure.result))]
+    kinds = [BlockDocument, ClusterDocument]
+    kinds += [kind for each in calls.values() for kind in (each.arguments, each.procedure.result)]
     kinds += [row for _, row in tables.values()]
     found, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     schemas = iter(found)
     height = {"name": "height", "in": "path", "required": True, "schema": _INTEGER | {"minimum": 1, "maximum": 1 << 62}}
     paths = {
         f"{API}/blocks/{{height}}": {"get": _operation("block", "One block.", _json(next(schemas)), [height])},
+        f"{API}/cluster": {"get": _operation("cluster", "All members, and the recent past.", _json(next(schemas)), [])},
         f"{API}/blocks": {"get": _operation("blocks", "Each further block.", _STREAM, [_AFTER, _LAST_ID])},
         f"{API}/events": {"get": _operation("events", "Each further event.", _STREAM, [_AFTER, _LAST_ID, _KIND])},
     }

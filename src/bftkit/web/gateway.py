@@ -21,6 +21,8 @@ from bftkit.web.calls import CallRoutes, json_response
 from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of
 from bftkit.web.guard import VISIT, Guard, require
+from bftkit.web.page.owner import ClusterOwner
+from bftkit.web.page.routes import PageRoutes
 from bftkit.web.problems import Problem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.streams import StreamEndpoint, StreamRoutes
@@ -37,6 +39,7 @@ class Gateway:
         tokens: Tokens,
         settings: GatewaySettings,
         routes: Sequence[BaseRoute],
+        owner: ClusterOwner | None = None,
     ) -> None:
         self.settings: GatewaySettings = settings
         self._guard = Guard(tokens, settings)
@@ -44,6 +47,7 @@ class Gateway:
         self._calls = CallRoutes(client, interface, calls, documents, settings)
         self._streams = StreamRoutes(client, calls, documents, tokens, settings)
         self._description = describe(interface, calls, is_open=not settings.require_token)
+        self._page = PageRoutes(client, documents, owner)
         streams = {"blocks": self._streams.blocks, "events": self._streams.events, "watch/{name}": self._streams.watch}
         self._routes = Starlette(
             routes=[
@@ -55,6 +59,7 @@ class Gateway:
                 *(WebSocketRoute(f"{API}/{path}", StreamEndpoint(each)) for path, each in streams.items()),
                 Route("/openapi.json", self._describe),
                 *routes,
+                *self._page.routes,
             ],
             exception_handlers=dict.fromkeys((Problem, BftkitError, HTTPException, Exception), _refuse),
             lifespan=self._lifespan,
@@ -74,8 +79,13 @@ class Gateway:
         """Handle a request, or the server's lifespan."""
         await (self._routes if scope["type"] == "lifespan" else self._entrance)(scope, receive, send)
 
+    async def start(self) -> None:
+        """Begin the timeline of the live page. Without this call, it begins with the first viewer."""
+        await self._page.sampler.start()
+
     async def close(self) -> None:
         """End the streams, and close the clients of the tokens. A program that mounts the gateway calls this."""
+        await self._page.sampler.close()
         await self._streams.close()
         await self._calls.clients.close()
 
@@ -86,6 +96,7 @@ class Gateway:
     @asynccontextmanager
     async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:
         try:
+            await self.start()
             yield
         finally:
             await self.close()
@@ -120,13 +131,14 @@ def app(
     tokens: Tokens | None = None,
     settings: GatewaySettings | None = None,
     routes: Sequence[BaseRoute] = (),
+    owner: ClusterOwner | None = None,
 ) -> Gateway:
     """Return the gateway to a client's cluster, as an ASGI application.
 
     The client comes from `Client.open`, and must be open while requests arrive, in their event loop. It does all
     reading, and needs no session. By default `application` is the class in the cluster's genesis file, and `tokens` are
     those in the client's folder. An application that is not typed has only blocks and events here. Further `routes`
-    stand behind the same checks of `Host`, `Origin` and rates.
+    stand behind the same checks of `Host`, `Origin` and rates. With an `owner`, the live page has controls.
 
     Raises ConfigurationError if the application or the tokens cannot be loaded, or if the client is an operator's.
     """
@@ -135,4 +147,4 @@ def app(
     kind = application or import_application(cluster_of(client.folder).cluster.application or DEFAULT_APPLICATION)
     interface = interface_of(kind) if isinstance(kind, type) and issubclass(kind, Replicated) else None
     tokens = Tokens.of_client(client.folder) if tokens is None else tokens
-    return Gateway(client, interface, tokens, settings or GatewaySettings(), routes)
+    return Gateway(client, interface, tokens, settings or GatewaySettings(), routes, owner)

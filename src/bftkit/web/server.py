@@ -73,6 +73,7 @@ async def serving(
         task = BackgroundTask(server.run)
         await task.start()
         try:
+            await gateway.start()
             shown = f"[{host}]" if ":" in host else host
             yield f"{'http' if tls is None else 'https'}://{shown}:{listener.getsockname()[1]}"
         finally:

@@ -63,6 +63,12 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return SigningKey(self.seed).public_key
 
 
+def _new_token(name: str, rights: Iterable[Right]) -> tuple[str, Token]:
+    text = "bft_" + secrets.token_urlsafe(32)
+    held = tuple(sorted(set(map(Right, rights))))
+    return text, Token(name, sha256(text.encode()).digest(), held, SigningKey.generate().seed())
+
+
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: Literal["bftkit tokens 1"]
     tokens: list[Token]
@@ -75,6 +81,7 @@ class Tokens:
         """A file that does not exist has no tokens. Raises ConfigurationError if it is malformed, or not private."""
         self.path: Path | None = None if path is None else Path(path)
         self._by_digest: dict[bytes, Token] = {}
+        self._lent: dict[bytes, Token] = {}
         self._stamp: object = None
         self._load()
 
@@ -87,12 +94,13 @@ class Tokens:
         return iter(self._by_digest.values())
 
     def __contains__(self, token: Token) -> bool:
-        return self._by_digest.get(token.digest) == token
+        return token in (self._by_digest.get(token.digest), self._lent.get(token.digest))
 
     def find(self, text: str) -> Token | None:
         """Return the token that a user has shown, or None."""
         self.refresh()
-        return self._by_digest.get(sha256(text.encode(errors="replace")).digest())
+        digest = sha256(text.encode(errors="replace")).digest()
+        return self._by_digest.get(digest) or self._lent.get(digest)
 
     def refresh(self) -> None:
         """Read the file if it has changed. If it cannot be used, log that, and accept no token until it can."""
@@ -108,12 +116,17 @@ class Tokens:
         """Make a token and return its text, which is stored nowhere; ConfigurationError for a bad or used name."""
         if not re.fullmatch(r"[\w.@-]{1,64}", name):
             raise ConfigurationError(f"{name!r} is no name for a token: use up to 64 letters, digits and . _ - @")
-        text = "bft_" + secrets.token_urlsafe(32)
-        digest = sha256(text.encode()).digest()
+        text, new = _new_token(name, rights)
         with self._changing() as tokens:
             if any(token.name == name for token in self):
                 raise ConfigurationError(f"there is a token named {name}: withdraw it first, or choose another name")
-            tokens[digest] = Token(name, digest, tuple(sorted(set(map(Right, rights)))), SigningKey.generate().seed())
+            tokens[new.digest] = new
+        return text
+
+    def lend(self, name: str, rights: Iterable[Right]) -> str:
+        """Make a token that only this object knows, and return its text; it is neither listed nor written."""
+        text, new = _new_token(name, rights)
+        self._lent[new.digest] = new
         return text
 
     def withdraw(self, name: str) -> None:

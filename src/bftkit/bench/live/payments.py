@@ -85,7 +85,9 @@ class PaymentLoad:
         while True:
             # The payers take turns, and make up for no turn that they have missed.
             await anyio.sleep((phase - anyio.current_time()) % EVERY_S)
-            calls = [encode_call(Payments.pay, payer, random.choice(others), random.randint(1, 99)) for _ in range(AT_ONCE)]
+            calls = [
+                encode_call(Payments.pay, payer, random.choice(others), random.randint(1, 99)) for _ in range(AT_ONCE)
+            ]
             try:
                 receipts = await client.submit_many(calls, timeout=PATIENCE_S)
             except (Overloaded, OutcomeUnknown):  # some of them may have been executed

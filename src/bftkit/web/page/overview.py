@@ -218,7 +218,9 @@ def _member_marks(
 ) -> Iterator[TimelineMark]:
     """A failure is marked where the member was last heard, and so stands before its consequences."""
     before = {member.id: member.role for member in last.members}
-    changed = [each for each in now.members if each.id in before and (each.role == "down") != (before[each.id] == "down")]
+    changed = [
+        each for each in now.members if each.id in before and (each.role == "down") != (before[each.id] == "down")
+    ]
     for member in sorted(changed, key=lambda member: member.role != "down"):
         if member.role == "down":
             who = f"Leader {member.id}" if member.id == leader and not last.leaders_rotate else member.id
