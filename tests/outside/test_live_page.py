@@ -1,0 +1,165 @@
+"""The live page in Chromium. The tests leave screenshots in their temporary folders."""
+
+import importlib
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import asynccontextmanager, contextmanager
+from importlib.util import find_spec
+
+import anyio
+import pytest
+import uvicorn
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from bftkit import Client
+from bftkit.web import GatewaySettings, Right, Tokens, app
+from tests.web.market import Market, running, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.network, pytest.mark.anyio]
+
+PATIENCE_MS = 90_000
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@asynccontextmanager
+async def browsing(**options):
+    """Yield a page, and the list of all that the browser complains of, violations of the policy included."""
+    program = shutil.which("chromium") or shutil.which("chromium-browser")
+    if program is None or find_spec("playwright") is None:
+        pytest.fail("this test needs Chromium and Playwright: apt-get install chromium, and run `nox -s outside`")
+    async with importlib.import_module("playwright.async_api").async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=program)
+        page, complaints = await browser.new_page(**options), []
+        page.set_default_timeout(PATIENCE_MS)
+        page.on("console", lambda message: complaints.append(message.text))
+        page.on("pageerror", lambda error: complaints.append(str(error)))
+        yield page, complaints
+        await browser.close()
+
+
+async def see(page, selector, text):
+    await page.locator(selector, has_text=text).first.wait_for()
+
+
+async def press_button(page, name):
+    """Reach a button with the tab key only, and press it."""
+    button = page.get_by_role("button", name=name, exact=True)
+    await button.wait_for()
+    for _ in range(30):
+        if await button.evaluate("button => button === document.activeElement"):
+            return await page.keyboard.press("Enter")
+        await page.keyboard.press("Tab")
+    return pytest.fail(f"the keyboard does not reach {name}")
+
+
+async def confirm(page, name):
+    assert await page.evaluate("document.activeElement.textContent") == "Cancel"
+    await page.keyboard.press("Tab")
+    assert await page.evaluate("document.activeElement.textContent") == name
+    await page.keyboard.press("Enter")
+    await page.locator("dialog").wait_for(state="hidden")
+
+
+@contextmanager
+def demo():
+    command = [sys.executable, "-m", "bftkit", "demo", "--web"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process, next(line.strip() for line in process.stdout if "http://" in line)
+        finally:
+            process.terminate()
+
+
+async def watch_the_tour(page, folder):
+    await see(page, "#headline", "Healthy: tolerates one more failure")
+    await see(page, "#blocks .commands", re.compile(r'pay\(payer="\w+", to="\w+", amount=\d+\) → \d+'))
+    await see(page, "#blocks .events", "Credited(account=")
+    await see(page, "#marks li", re.compile(r"Leader n\d killed"))
+    await see(page, "#marks li", re.compile(r"n\d leads"))
+    await page.screenshot(path=folder / "leader-down.png")
+    await see(page, "#marks li", re.compile(r"n\d is back"))
+    await see(page, "#marks li", "from pbft to hotstuff")
+    await see(page, "#engine", "hotstuff")
+    await see(page, "#flags span", "⇄")
+    await see(page, "#latency", re.compile(r"\d"))
+    await see(page, "#throughput", re.compile("[1-9]"))
+    await see(page, "#steps [aria-current]", "Your turn")
+    await page.screenshot(path=folder / "tour.png")
+
+
+async def play(page, folder):
+    await press_button(page, "Stop n3")
+    await page.keyboard.press("Escape")
+    assert await page.evaluate("document.activeElement.ariaLabel") == "Stop n3"
+    await press_button(page, "Stop n1")
+    await confirm(page, "Stop n1")
+    await see(page, "#headline", "Degraded: tolerates no more failures")
+    await press_button(page, "Stop n2")
+    await see(page, "#warning", "no quorum")
+    await confirm(page, "Stop n2")
+    await see(page, "#headline", "No quorum")
+    assert await page.locator(".member:has(.role:text-is('down')) h3").all_inner_texts() == ["n1", "n2"]
+    await press_button(page, "Dark theme")
+    await page.screenshot(path=folder / "no-quorum.png", full_page=True)
+    for name in ("n1", "n2"):
+        await press_button(page, f"Start {name}")
+        await confirm(page, f"Start {name}")
+    await see(page, "#headline", "Healthy")
+    await press_button(page, "Change engine…")
+    await page.keyboard.press("ArrowDown")
+    await see(page, "#warning", "With raft")
+    await press_button(page, "Change to raft")
+    await see(page, "#marks li", "from hotstuff to raft")
+    await page.set_viewport_size({"width": 360, "height": 740})
+    await page.wait_for_function("() => document.documentElement.scrollWidth <= 360")
+    await page.screenshot(path=folder / "phone.png", full_page=True)
+
+
+@pytest.mark.processes
+async def test_the_demo_shows_a_death_a_return_and_a_new_engine_and_then_obeys_the_keyboard(tmp_path):
+    with demo() as (process, address):
+        async with browsing(viewport={"width": 1200, "height": 836}) as (page, complaints):
+            origin, requested = address.partition("#")[0], []
+            page.on("request", lambda request: requested.append(request.url))
+            await page.goto(address)
+            await watch_the_tour(page, tmp_path)
+            await play(page, tmp_path)
+            assert complaints == []
+            assert page.url == origin, "the token stays in the address"
+            assert all(url.startswith(origin) for url in requested)
+            process.send_signal(signal.SIGINT)
+            await see(page, "#offline", "The gateway does not answer")
+        assert re.search(r"verdict ok: [\d,]{3,} commands committed, 0 lost, 0 duplicated", process.stdout.read())
+        assert process.wait() == 0
+
+
+async def test_under_a_prefix_the_page_asks_for_a_token_and_shows_markup_and_commands_as_text(tmp_path):
+    tokens = Tokens()
+    token = tokens.add("viewer", (Right.READ, Right.BLOCKS))
+    async with running(tmp_path / "net", Market, "raft", 1), Client.open(tmp_path / "net") as client:
+        await client.call(Market.deposit, MARKUP, 5)
+        gateway = app(client, tokens=tokens, settings=GatewaySettings(require_token=True))
+        site = Starlette(routes=[Mount("/inner/cluster", gateway)])
+        server = uvicorn.Server(uvicorn.Config(site, port=0, ws="none", log_config=None))
+        async with anyio.create_task_group() as tasks, browsing() as (page, complaints):
+            tasks.start_soon(server.serve)
+            await until(lambda: server.started)
+            await page.goto(f"http://127.0.0.1:{server.servers[0].sockets[0].getsockname()[1]}/inner/cluster")
+            for text, selector, outcome in (("wrong", "#login-problem", "unknown"), (token, "#blocks", MARKUP)):
+                await page.get_by_label("Token").fill(text)
+                await page.keyboard.press("Enter")
+                await see(page, selector, outcome)
+            await press_button(page, "Stop n0")
+            await see(page, "#command", "bftkit down net/n0")
+            assert [each for each in complaints if "401" not in each] == []
+            server.should_exit = True
+        await gateway.close()
