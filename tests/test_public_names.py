@@ -14,7 +14,7 @@ import pytest
 from tests.house.signatures import named_types
 
 ROOT = Path(__file__).parent.parent
-PUBLIC = ("bftkit", "bftkit.admin", "bftkit.blocking", "bftkit.testing")
+PUBLIC = ("bftkit", "bftkit.admin", "bftkit.blocking", "bftkit.testing", "bftkit.web")
 ALSO = re.compile(r"bftkit\.(batteries|core)\.")
 """Ready state machines, and the vocabulary for authors of engines."""
 IMPORT = re.compile(r"^[\s\"]*(?:from (bftkit(?:\.\w+)*) import|import (bftkit\.[\w.]+))", re.MULTILINE)

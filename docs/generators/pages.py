@@ -21,6 +21,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "configuration": configuration.file_keys,
     "engine-options": configuration.engine_options,
     "failpoints": tables.failpoints,
+    "http-problems": tables.http_problems,
     "metrics": tables.metrics,
 }
 GENERATE = re.compile(r"^<!-- generate (.+) -->$", re.MULTILINE)

@@ -1,10 +1,11 @@
-"""The tables of metrics and of failpoints."""
+"""The tables of metrics, of failpoints and of the gateway's problems."""
 
 import re
 
 from bftkit.failpoints.registry import registered
 from bftkit.node.monitoring.metrics import COUNTERS, GAUGES, NodeMetrics
 from bftkit.testing.faults.plan import NOT_SIMULATED
+from bftkit.web.problems import ProblemCode
 from docs.generators.markdown import escaped
 
 
@@ -25,3 +26,9 @@ def failpoints() -> str:
         notes = " Takes `full`." * each.may_be_full + " Not in simulations." * (each.name in NOT_SIMULATED)
         lines.append(f"| `{each.name}` | {escaped(each.sentence)}{notes} |")
     return "\n".join(lines)
+
+
+def http_problems() -> str:
+    """List every problem of the gateway."""
+    lines = [f"| {code.status} | `{code.name.lower()}` | {code.meaning} |" for code in ProblemCode]
+    return "\n".join(["| status | `code` | meaning |", "|---|---|---|", *lines])

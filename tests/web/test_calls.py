@@ -21,7 +21,7 @@ JSON = {"Content-Type": "application/json"}
 
 
 async def test_a_command_and_a_query_take_arguments_by_name(site):
-    done = (await site.command("deposit", name="7", amount=5)).json()
+    done = (await site.command("deposit", name="7", amount=5.0)).json()
     assert done["result"] == 5
     for answer in (
         await site.http.get("/queries/balance?name=7"),
@@ -47,6 +47,7 @@ async def test_a_command_and_a_query_take_arguments_by_name(site):
             "POST", "/commands/deposit", '{"name": "' + "a" * 70_000 + '", "amount": 1}', (413, "too_large"), id="call"
         ),
         pytest.param("POST", "/commands/deposit", " " * 140_000, (413, "too_large"), id="body"),
+        ("POST", "/commands/deposit", '{"name": "a", "amount": 1.5}', (400, "malformed")),
         ("POST", "/commands/close", "", (404, "not_found")),
         ("POST", "/commands/balance", '{"name": "a"}', (404, "not_found")),
         ("GET", "/queries/who", "", (404, "not_found")),

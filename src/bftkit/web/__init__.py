@@ -17,6 +17,6 @@ if (_missing := missing_extra("the gateway", "starlette", "uvicorn", "websockets
 from bftkit.web.gateway import Gateway, app
 from bftkit.web.server import serving
 from bftkit.web.settings import GatewaySettings
-from bftkit.web.tokens import Right, Tokens
+from bftkit.web.tokens import Right, Token, Tokens
 
-__all__ = ["Gateway", "GatewaySettings", "Right", "Tokens", "app", "serving"]
+__all__ = ["Gateway", "GatewaySettings", "Right", "Token", "Tokens", "app", "serving"]

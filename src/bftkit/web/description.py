@@ -22,7 +22,7 @@ _INTEGER, _TEXT = {"type": "integer"}, {"type": "string"}
 _BASE64 = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 _KEY_PARTS: dict[Any, Schema] = {
     bytes: _TEXT | {"pattern": "^([0-9a-fA-F]{2})+$"},
-    int: _INTEGER | {"minimum": -(1 << 1000), "maximum": 1 << 1000},
+    int: _INTEGER | {"minimum": 1 - (1 << 1016), "maximum": (1 << 1016) - 1},
     UUID: _TEXT | {"format": "uuid"},
 }
 _PROBLEM = {
@@ -67,7 +67,7 @@ def describe(interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_
     for each in calls.values():
         body, result = next(schemas), next(schemas)
         arguments = components[body["$ref"].rpartition("/")[2]]
-        _narrow(arguments)
+        _narrow(arguments, components)
         paths |= _paths_of(each, body, arguments, result)
     for name, (key, _) in tables.items():
         paths |= _proof_path(name, key, next(schemas))
@@ -149,9 +149,11 @@ def _object(**properties: Schema) -> Schema:
     return {"type": "object", "required": list(properties), "properties": properties}
 
 
-def _narrow(schema: Any) -> None:
+def _narrow(schema: Any, components: Mapping[str, Schema]) -> None:
     """Add to the schema of arguments what their annotations leave unsaid: msgpack's integers, and base64."""
     if isinstance(schema, dict):
+        if isinstance(reference := schema.get("$ref"), str):
+            _narrow(components[reference.rpartition("/")[2]], components)
         if schema.get("type") == "integer":
             if "exclusiveMinimum" not in schema:
                 schema.setdefault("minimum", -(1 << 63))
@@ -162,4 +164,4 @@ def _narrow(schema: Any) -> None:
         schema = [value for name, value in schema.items() if name != "default"]
     if isinstance(schema, list):
         for each in schema:
-            _narrow(each)
+            _narrow(each, components)

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
+from decimal import Decimal
 from typing import Any
 
 import msgspec
@@ -36,6 +37,15 @@ _COMPOSITE = (
 )
 
 _log = logging.getLogger("bftkit")
+
+
+def _number(text: str) -> int | float:
+    value = float(text)
+    is_whole = 1 <= abs(value) <= 1 << 64 and Decimal(text) == Decimal(text).to_integral_value()
+    return int(Decimal(text)) if is_whole else value or 0
+
+
+_decode_whole_numbers = msgspec.json.Decoder(float_hook=_number).decode
 
 
 def to_json(value: Any) -> bytes:
@@ -81,7 +91,7 @@ class JsonCalls:
     def from_body(self, body: bytes) -> bytes:
         """Return the encoded call for a JSON object, or raise the problem."""
         try:
-            call = msgspec.msgpack.encode((self.procedure.name, *msgspec.structs.astuple(self._decode(body or b"{}"))))
+            call = msgspec.msgpack.encode((self.procedure.name, *msgspec.structs.astuple(self._arguments_in(body))))
         except (ValueError, OverflowError, RecursionError, TypeError) as error:
             raise Problem(ProblemCode.MALFORMED, f"{self.procedure.name}: {error}") from None
         except Exception as error:  # of a `__post_init__` of the application
@@ -90,6 +100,13 @@ class JsonCalls:
         if self._interface.procedure_in(call) is None:
             raise Problem(ProblemCode.MALFORMED, f"{self.procedure.name}: the members cannot decode these arguments")
         return call
+
+    def _arguments_in(self, body: bytes) -> msgspec.Struct:
+        try:
+            return self._decode(body or b"{}")
+        except msgspec.ValidationError:
+            # JSON Schema counts 5.0 as an integer, and some languages write every number so.
+            return self._decode(msgspec.json.encode(_decode_whole_numbers(body or b"{}")))
 
     def from_parameters(self, parameters: Iterable[tuple[str, str]]) -> bytes:
         """Return the encoded call for the parameters of a URL, or raise the problem."""

@@ -1,0 +1,272 @@
+"""One gateway with many readers, or with too much load: `python -m benchmarks.gateway --help`.
+
+`readers`: how late WebSocket readers get an event, and what the members spend on it, first for one reader.
+`overload`: the gateway's memory, and another client's calls, at ten times the load that it serves, half malformed.
+Members and gateway are processes. This process is all users, and needs a processor of its own.
+"""
+
+import argparse
+import itertools
+import json
+import os
+import re
+import resource
+import subprocess
+import sys
+import tempfile
+import time
+from asyncio import Protocol, gather, get_running_loop, run, sleep  # noqa: TID251 - a user must cost next to nothing
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import msgspec
+
+from bftkit import Client, ClientError, Replicated, command, emit
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.web import Right, Tokens
+
+ROOT = Path(__file__).resolve().parents[1]
+TOKENS = 8
+"""So many that the gateway's processor is the limit, and not the rate of a token."""
+SOCKET_BYTES = 65_536
+"""A request is not sent to a connection on which so much waits."""
+
+
+class Rung(msgspec.Struct):
+    number: int
+
+
+class Bell(Replicated):
+    rings: int = 0
+
+    @command
+    def ring(self, number: int) -> None:
+        self.rings += 1
+        emit(Rung(number))
+
+
+class Processes(msgspec.Struct):
+    folder: Path
+    members: list[int]
+    gateway: int
+    port: int
+    tokens: list[str]
+
+
+@contextmanager
+def processes(engine, replicas, application="benchmarks.gateway:Bell", directory=ROOT, *flags):
+    """Run a cluster and `bftkit gateway`; the application is imported from the directory."""
+    with tempfile.TemporaryDirectory() as temporary, ExitStack() as stack:
+
+        def start(*arguments, **options):
+            process = stack.enter_context(
+                subprocess.Popen([sys.executable, "-m", *arguments], cwd=directory, **options)
+            )
+            stack.callback(process.terminate)
+            return process
+
+        folder = Path(temporary) / "net"
+        write_testnet(folder, NewCluster(replicas=replicas, engine=engine, base_port=0, application=application))
+        tokens = [Tokens.of_client(folder).add(f"user{number}", Right) for number in range(TOKENS)]
+        node = ("bftkit.node.process", "--parent", str(os.getpid()))
+        members = [start(*node, folder / f"n{index}", stderr=subprocess.DEVNULL).pid for index in range(replicas)]
+        run(await_cluster(folder))
+        flags += ("--cluster", folder, "--listen", "127.0.0.1:0")
+        gateway = start("bftkit", "gateway", *flags, stdout=subprocess.PIPE)
+        yield Processes(folder, members, gateway.pid, int(re.findall(rb":(\d+)", gateway.stdout.readline())[0]), tokens)
+
+
+async def await_cluster(folder):
+    async with Client.open(folder, open_timeout_s=120):
+        pass
+
+
+def processor_s(pids):
+    fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+    return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
+
+
+def resident_mib(pid):
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * resource.getpagesize() / 2**20
+
+
+def percentile_ms(seconds, share):
+    return 1_000 * sorted(seconds)[int(share * (len(seconds) - 1))] if seconds else float("nan")
+
+
+def post(token, body):
+    head = f"POST /api/v1/commands/ring HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n"
+    return f"{head}Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+
+
+async def connect(port, kind):
+    return (await get_running_loop().create_connection(kind, "127.0.0.1", port))[1]
+
+
+class Reader(Protocol):
+    """A WebSocket that notes when what arrives; the messages here are short, and are decoded afterwards."""
+
+    def __init__(self, token):
+        self.token, self.arrivals, self.rest, self.is_open = token, [], b"", False
+
+    def connection_made(self, transport):
+        self.transport = transport
+        transport.write(
+            f"GET /api/v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {self.token}\r\n"
+            "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+            "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n".encode()
+        )
+
+    def data_received(self, data):
+        now, data = time.monotonic(), self.rest + data
+        if not self.is_open and b"\r\n\r\n" in data:
+            if not data.startswith(b"HTTP/1.1 101"):
+                raise SystemExit(f"a reader was refused: {data.decode()}")
+            self.is_open, data = True, data.partition(b"\r\n\r\n")[2]
+        while self.is_open and len(data) >= 4:
+            start, length = (4, int.from_bytes(data[2:4])) if data[1] == 126 else (2, data[1])
+            if len(data) < start + length:
+                break
+            kind, payload, data = data[0], data[start : start + length], data[start + length :]
+            if kind == 0x89:  # a ping; the pong has a mask of zeros
+                self.transport.write(bytes([0x8A, 0x80 | length, 0, 0, 0, 0]) + payload)
+            elif kind == 0x81:
+                self.arrivals.append((now, payload))
+        self.rest = data
+
+
+class Caller(Protocol):
+    """An HTTP connection that counts statuses; with a request of its own it repeats that after each response."""
+
+    def __init__(self, statuses, request=None):
+        self.statuses, self.request = statuses, request
+
+    def connection_made(self, transport):
+        self.transport = transport
+        if self.request:
+            transport.write(self.request)
+
+    def data_received(self, data):
+        found = re.findall(rb"HTTP/1.1 (\d\d\d)", data)
+        self.statuses.update(map(int, found))
+        if found and self.request:
+            self.transport.write(self.request)
+
+
+async def follow(running, count, rate, seconds):
+    readers, tokens = [], itertools.cycle(running.tokens)
+    while len(readers) < count:
+        new = range(min(100, count - len(readers)))
+        readers += await gather(*(connect(running.port, lambda: Reader(next(tokens))) for _ in new))
+        while not all(reader.arrivals for reader in readers[-100:]):
+            await sleep(0.01)
+    statuses, sent = Counter(), []
+    sender = await connect(running.port, lambda: Caller(statuses))
+    sender.transport.write(post(running.tokens[0], '{"number": -1}'))  # the first command opens the token's client
+    while len(readers[-1].arrivals) < 2:
+        await sleep(0.1)
+    await sleep(1)
+    members_s, gateway_s, began = processor_s(running.members), processor_s([running.gateway]), time.monotonic()
+    for number in range(round(rate * seconds)):
+        sent.append(time.monotonic())
+        sender.transport.write(post(running.tokens[0], f'{{"number": {number}}}'))
+        await sleep(began + (number + 1) / rate - time.monotonic())
+    members_s, gateway_s = processor_s(running.members) - members_s, processor_s([running.gateway]) - gateway_s
+    await sleep(2)
+    memory, times = resident_mib(running.gateway), [[] for _ in sent]
+    for reader in (*readers, sender):
+        reader.transport.abort()
+    for moment, payload in (arrival for reader in readers for arrival in reader.arrivals):
+        if (number := json.loads(payload).get("data", {}).get("number", -1)) >= 0:
+            times[number].append(moment)
+    delays = [moment - start for start, moments in zip(sent, times, strict=True) for moment in moments]
+    spreads = [moment - first for moments in filter(None, times) for first in [min(moments)] for moment in moments]
+    print(
+        f"{count} readers: {len(delays)} of {count * len(sent)} events; from the request p50 "
+        f"{percentile_ms(delays, 0.5):.1f} ms, p99 {percentile_ms(delays, 0.99):.1f} ms; from the first reader p99 "
+        f"{percentile_ms(spreads, 0.99):.1f} ms; processor: members {members_s:.2f} s, gateway {gateway_s:.2f} s; "
+        f"gateway {memory:.0f} MiB"
+    )
+
+
+async def readers(running, options):
+    for count in (1, options.readers):
+        await follow(running, count, options.rate, options.seconds)
+
+
+async def served_per_second(running, seconds):
+    statuses, requests = Counter(), [post(token, '{"number": 1}') for token in running.tokens]
+    callers = [await connect(running.port, lambda each=each: Caller(statuses, each)) for each in requests * 16]
+    while statuses[200] < 2 * len(callers):
+        await sleep(0.1)
+    statuses.clear()
+    await sleep(seconds)
+    for caller in callers:
+        caller.transport.abort()
+    return statuses[200] / seconds
+
+
+async def flood(running, per_second, options, statuses):
+    """Send requests when they are due, without waiting for responses; return how many the sockets have taken."""
+    good = [post(token, '{"number": 1}') for token in running.tokens]
+    bodies = ['{"number": "x"}', "{{{", "[" * 2_000, '{"other": 1}']
+    bad = [*map(post, running.tokens, bodies), post("guess", "{}"), b"GET /none HTTP/1.1\r\nHost: evil\r\n\r\n"]
+    bad = [*bad * 50, b"\x00 no HTTP\r\n\r\n", post(running.tokens[0], " " * 200_000)]
+    requests = itertools.chain.from_iterable(zip(itertools.cycle(good), itertools.cycle(bad)))
+    callers = [await connect(running.port, lambda: Caller(statuses)) for _ in range(options.connections)]
+    began, due, sent = time.monotonic(), 0, 0
+    while (elapsed := time.monotonic() - began) < options.seconds:
+        for _ in range(min(1_000, int(elapsed * per_second) - due)):
+            place, due = due // 2 % len(callers), due + 1
+            if callers[place].transport.is_closing():
+                callers[place] = await connect(running.port, lambda: Caller(statuses))
+            request = next(requests)
+            if callers[place].transport.get_write_buffer_size() < SOCKET_BYTES:
+                callers[place].transport.write(request)
+                sent += 1
+        await sleep(0.002)
+    for caller in callers:
+        caller.transport.abort()
+    return sent
+
+
+async def overload(running, options):
+    capacity = await served_per_second(running, min(5, options.seconds))
+    memory, statuses, delays, failures = [resident_mib(running.gateway)], Counter(), [], 0
+    async with Client.open(running.folder) as other:
+        flooding = get_running_loop().create_task(flood(running, 10 * capacity, options, statuses))
+        while not flooding.done():
+            began = time.monotonic()
+            try:
+                await other.call(Bell.ring, 0)
+                delays.append(time.monotonic() - began)
+            except ClientError:
+                failures += 1
+            memory.append(resident_mib(running.gateway))
+            await sleep(0.05)
+    fifths = (f"{memory[len(memory) * part // 5]:.0f}" for part in range(5))
+    print(f"served {capacity:.0f} commands/s; then sent {await flooding / options.seconds:.0f} requests/s")
+    print(f"statuses: {dict(sorted(statuses.items()))}")
+    print(f"gateway MiB over time: {' '.join(fifths)} {memory[-1]:.0f}; at most {max(memory):.0f}")
+    print(f"another client: {len(delays)} calls, {failures} failed, p99 {percentile_ms(delays, 0.99):.1f} ms")
+    print(f"afterwards it serves {await served_per_second(running, min(5, options.seconds)):.0f} commands/s")
+
+
+def report(arguments):
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=["readers", "overload"])
+    parser.add_argument("--engine", default="pbft")
+    parser.add_argument("--replicas", type=int, default=4)
+    parser.add_argument("--seconds", type=float, default=30)
+    parser.add_argument("--readers", type=int, default=5_000)
+    parser.add_argument("--rate", type=float, default=2, help="events a second, for readers")
+    parser.add_argument("--connections", type=int, default=1_000, help="for overload")
+    options = parser.parse_args(arguments)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    with processes(options.engine, options.replicas) as running:
+        run({"readers": readers, "overload": overload}[options.what](running, options))
+
+
+if __name__ == "__main__":
+    report(sys.argv[1:])

@@ -1,0 +1,28 @@
+"""An application that emits events; till.mjs calls it from Node.js, and says how to run both."""
+
+import msgspec
+
+from bftkit import Rejected, Replicated, Table, command, emit, query
+
+
+class Sold(msgspec.Struct):
+    item: str
+    count: int
+
+
+class Till(Replicated):
+    sold: Table[str, int]
+
+    @command
+    def sell(self, item: str, count: int = 1) -> int:
+        """Record a sale, and return how many of the item were sold."""
+        if count < 1:
+            raise Rejected("a sale has at least one piece")
+        self.sold[item] = self.sold.get(item, 0) + count
+        emit(Sold(item, count))
+        return self.sold[item]
+
+    @query
+    def total(self, item: str) -> int:
+        """Return how many of an item were sold."""
+        return self.sold.get(item, 0)
