@@ -18,6 +18,6 @@ from bftkit.web.gateway import Gateway, app
 from bftkit.web.page.owner import ClusterOwner, Tour
 from bftkit.web.server import serving
 from bftkit.web.settings import GatewaySettings
-from bftkit.web.tokens import Right, Tokens
+from bftkit.web.tokens import Right, Token, Tokens
 
-__all__ = ["ClusterOwner", "Gateway", "GatewaySettings", "Right", "Tokens", "Tour", "app", "serving"]
+__all__ = ["ClusterOwner", "Gateway", "GatewaySettings", "Right", "Token", "Tokens", "Tour", "app", "serving"]
