@@ -12,7 +12,7 @@ import msgspec
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.demo import DemoPlan, chosen_successor, newest_view, no_kill_reason
 from bftkit.bench.live.owner import ProcessOwner, serving_page
-from bftkit.bench.live.payments import APPLICATION, AT_ONCE, PAYERS, PaymentLoad
+from bftkit.bench.live.payments import APPLICATION, AT_ONCE, PAYERS, RATE, PaymentLoad
 from bftkit.bench.load.cluster import LocalCluster, process_age_s
 from bftkit.client.client import Client
 from bftkit.errors import BftkitError
@@ -53,7 +53,7 @@ class WebDemo(ProcessOwner):
         kills = (KILL, RETURN) if no_kill_reason(plan) is None else ()
         self._steps = (LOAD, *kills, *((SWAP,) if self._successor else ()), PLAY)
         self._step = LOAD
-        self._caption = "Each member is a process on this machine. A client sends payments, and checks every result."
+        self._caption = f"Each member is a real process. A client sends {RATE} payments a second, and checks each result."
         self._is_viewed = False
         self._tour: anyio.CancelScope | None = None
 

@@ -16,10 +16,12 @@ from bftkit.typed.table import Table
 
 APPLICATION = "bftkit.bench.live.payments:Payments"
 PAYERS = ("ada", "bo", "cy", "dee")
-AT_ONCE = 50
+AT_ONCE = 25
 """Payments that a payer submits together."""
 EVERY_S = 0.2
-"""How often each payer does so: 1,000 commands a second in all, which a laptop bears for hours."""
+"""How often each payer does so."""
+RATE = round(len(PAYERS) * AT_ONCE / EVERY_S)
+"""Commands a second: so few that a laptop bears them for hours, and that only events show in the chart."""
 PATIENCE_S = 86_400.0
 """How long a payment waits: the user may leave the cluster without a quorum."""
 

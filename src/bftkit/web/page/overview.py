@@ -95,6 +95,10 @@ class Chronicle:
 
     def add(self, time: float, statuses: Sequence[NodeStatus | SilentNode], killed: Collection[str]) -> ClusterOverview:
         """Take the next survey, and return the overview. `killed` are members that were stopped on purpose."""
+        statuses = [
+            SilentNode(each.id, "killed") if isinstance(each, SilentNode) and each.id in killed else each
+            for each in statuses
+        ]
         survey, diagnosis, last = Survey(statuses), diagnose(statuses), self._last
         self._follow_epoch(survey.answering)
         usual, lead_before = self._usual, self._lead

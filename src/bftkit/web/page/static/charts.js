@@ -7,7 +7,9 @@ import uPlot from "./vendor/uplot.js";
 const SHORTEST_S = 40;
 const AXIS_PX = 58;
 const LABEL_PX = 16;
-const FLAG_ROWS = 2;
+const FLAG_ROWS = [1, 0];
+const FLAG_PADDING_PX = 12;
+const CROWD_PX = 130;
 const FLAG_ROW_PX = 23;
 const FONT = "11px system-ui, sans-serif";
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
@@ -44,24 +46,28 @@ export class Charts {
   #marks = [];
   #timeline = [];
   #period = [0, SHORTEST_S];
-  #longest = Infinity;
+  #longest = null;
 
   constructor() {
     this.#plots = CHARTS.map((chart) => this.#create(chart));
     new ResizeObserver(() => requestAnimationFrame(() => this.draw())).observe(byId("flags"));
-    const buttons = [...byId("spans").children];
-    for (const button of buttons) {
-      button.addEventListener("click", () => {
-        for (const each of buttons) each.setAttribute("aria-pressed", each === button);
-        this.#longest = Number(button.dataset.seconds);
-        this.draw();
-      });
+    for (const button of byId("spans").children) {
+      button.addEventListener("click", () => this.#showLast(Number(button.dataset.seconds)));
     }
   }
 
-  show({ timeline, marks }) {
+  /** The page opens with the last minute, unless that would soon hide a mark. */
+  show({ time, timeline, marks }) {
     this.#timeline = timeline;
     this.#marks = marks;
+    this.#showLast(this.#longest ?? (marks.some((mark) => mark.time < time - 30) ? Infinity : 60));
+  }
+
+  #showLast(seconds) {
+    this.#longest = seconds;
+    for (const button of byId("spans").children) {
+      button.setAttribute("aria-pressed", Number(button.dataset.seconds) === seconds);
+    }
     this.draw();
   }
 
@@ -79,7 +85,7 @@ export class Charts {
       });
       this.#showReading(chart, plot);
     });
-    this.#placeFlags(width);
+    this.#showFlags(width);
   }
 
   #create(chart) {
@@ -159,39 +165,49 @@ export class Charts {
     ctx.restore();
   }
 
-  /** Give each mark a flag in a row that has room. If the words do not all fit, the flags show only signs. */
-  #placeFlags(width) {
+  #showFlags(width) {
     const [start, end] = this.#period;
-    const place = (textOf) => {
-      byId("flags").replaceChildren();
-      const taken = Array.from({ length: FLAG_ROWS }, () => []);
-      return this.#visibleMarks().map((mark) => {
-        const x = Math.floor(AXIS_PX + ((mark.time - start) / (end - start)) * (width - AXIS_PX));
-        const [flag, pole] = [element("span", "", textOf(mark)), element("i")];
-        flag.dataset.tone = pole.dataset.tone = MARKS[mark.kind].tone;
-        flag.title = mark.title;
-        byId("flags").append(flag);
-        const size = flag.offsetWidth;
-        const spots = [x - size + 1, x].flatMap((left) => taken.map((_, row) => ({ left, row })).reverse());
-        const isFree = ({ left, row }) =>
-          left >= 0 && left + size <= width && taken[row].every(([from, to]) => left > to + 2 || left + size < from - 2);
-        const spot = spots.find(isFree);
-        if (!spot) {
-          flag.remove();
-          return false;
-        }
-        taken[spot.row].push([spot.left, spot.left + size]);
-        flag.style.left = `${spot.left}px`;
-        pole.style.left = `${x}px`;
-        flag.style.top = `${spot.row * FLAG_ROW_PX}px`;
-        pole.style.top = `${spot.row * FLAG_ROW_PX + 4}px`;
-        byId("flags").append(pole);
-        return true;
-      });
-    };
-    const signOf = (mark) => MARKS[mark.kind].sign;
-    if (place((mark) => `${signOf(mark)} ${mark.title}`).includes(false)) place(signOf);
+    const { ctx } = this.#plots[0];
+    ctx.save();
+    ctx.font = `600 12px ${getComputedStyle(byId("flags")).fontFamily}`;
+    const poles = this.#visibleMarks().map((mark) => ({
+      mark,
+      x: Math.floor(AXIS_PX + ((mark.time - start) / (end - start)) * (width - AXIS_PX)),
+    }));
+    const flags = arrangeFlags(poles, width, (text) => Math.ceil(ctx.measureText(text).width) + FLAG_PADDING_PX);
+    ctx.restore();
+    const parts = flags.flatMap(({ mark, x, text, left, size, row }) => {
+      const [flag, pole] = [element("span", "", text), element("i")];
+      flag.dataset.tone = pole.dataset.tone = MARKS[mark.kind].tone;
+      flag.title = mark.title;
+      Object.assign(flag.style, { left: `${left}px`, width: `${size}px`, top: `${row * FLAG_ROW_PX}px` });
+      Object.assign(pole.style, { left: `${x}px`, top: `${row * FLAG_ROW_PX + 4}px` });
+      return [flag, pole];
+    });
+    byId("flags").replaceChildren(...parts);
   }
+}
+
+/** Place a flag beside each pole. Where words leave no room, the flags around show only their signs. */
+function arrangeFlags(poles, width, sizeOf) {
+  const place = (isBrief) => {
+    const flags = [];
+    const homeless = [];
+    for (const { mark, x } of poles) {
+      const text = isBrief(x) ? MARKS[mark.kind].sign : `${MARKS[mark.kind].sign} ${mark.title}`;
+      const size = sizeOf(text);
+      const isFree = ({ left, row }) =>
+        left >= 0 &&
+        left + size <= width &&
+        flags.every((other) => other.row !== row || left > other.left + other.size + 2 || left + size < other.left - 2);
+      const spot = [x - size + 1, x].flatMap((left) => FLAG_ROWS.map((row) => ({ left, row }))).find(isFree);
+      if (spot) flags.push({ mark, x, text, size, ...spot });
+      else homeless.push(x);
+    }
+    return { flags, homeless };
+  };
+  const { homeless } = place(() => false);
+  return place((x) => homeless.some((crowded) => Math.abs(x - crowded) < CROWD_PX)).flags;
 }
 
 function lonePoints(plot, series) {

@@ -43,7 +43,10 @@ export function askAboutEngine(cluster) {
       path: `engine/${encodeURIComponent(engine.name)}?allow_downgrade=${isDowngrade}`,
       question: `Change the engine from ${cluster.engine}?`,
       consequence: "The members agree on a last block, and continue with the new engine. State and waiting commands stay.",
-      warning: isDowngrade ? `With ${engine.name}, one member that sends false messages can corrupt the state.` : "",
+      warning: [
+        isDowngrade ? `With ${engine.name}, one member that sends false messages can corrupt the state.` : "",
+        cluster.can_decide ? "" : "The change needs a quorum, and there is none now.",
+      ].join(" ").trim(),
       command: `bftkit engine swap ${quoted(engine.name)}${isDowngrade ? " --allow-downgrade" : ""}`,
       where: "Run this where the operator's key is:",
       confirm: `Change to ${engine.name}`,
@@ -98,6 +101,7 @@ async function act(request) {
   } catch (error) {
     const problem = error instanceof Refusal ? `Not done: ${error.message}` : "The gateway has not answered.";
     if (asked !== request) return;
+    if (!dialog.open) open(byId("cancel"));
     request.isBusy = false;
     byId("confirm").removeAttribute("aria-disabled");
     setText(byId("confirm"), request.confirm);
