@@ -9,6 +9,7 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
+import httpx
 import pytest
 
 from bftkit.bench.load.cluster import read_record
@@ -145,6 +146,26 @@ def test_up_in_the_foreground_leaves_nothing_behind(tmp_path):
         assert up.wait(60) == 0
     assert not any(node.is_alive for node in nodes)
     assert not list(directory.glob("*/node.pid"))
+
+
+def test_up_with_the_page_outlives_a_member_that_the_page_stops_and_ends_the_one_that_it_starts(tmp_path):
+    directory = tmp_path / "net"
+    new = bftkit("testnet", "new", directory, "--base-port", "0", "--engine", "raft", "--replicas", "1")
+    assert new.returncode == 0
+    with started("up", directory, "--web", "--port", "0") as up:
+        assert up.stdout.readline() == "1 of 1 nodes are ready\n"
+        url, token = up.stdout.readline().split()[-1].split("#token=")
+        with httpx.Client(base_url=f"{url}api/v1", headers={"Authorization": f"Bearer {token}"}, timeout=60) as http:
+            for action, health in (("stop", "no_quorum"), ("start", "healthy")):
+                assert [http.post(f"/control/members/n0/{action}").status_code for _ in range(2)] == [204, 409]
+                while (cluster := http.get("/cluster").json())["health"] != health:
+                    time.sleep(0.1)
+                assert cluster["controls"] == {"n0": action == "start"}
+        node = running(directory / "n0")
+        up.send_signal(signal.SIGTERM)
+        assert up.wait(60) == 0
+    assert not node.is_alive
+    assert not list(directory.rglob("tokens.json"))
 
 
 def test_an_engine_that_is_written_into_the_genesis_is_proposed(tmp_path):

@@ -53,7 +53,9 @@ class WebDemo(ProcessOwner):
         kills = (KILL, RETURN) if no_kill_reason(plan) is None else ()
         self._steps = (LOAD, *kills, *((SWAP,) if self._successor else ()), PLAY)
         self._step = LOAD
-        self._caption = f"Each member is a real process. A client sends {RATE} payments a second, and checks each result."
+        self._caption = (
+            f"Each member is a real process. A client sends {RATE} payments a second, and checks each result."
+        )
         self._is_viewed = False
         self._tour: anyio.CancelScope | None = None
 

@@ -3,6 +3,7 @@
 A faulty member may report any figure. So each figure of the cluster is a median, or what most members say.
 """
 
+import math
 from collections import Counter, deque
 from collections.abc import Collection, Iterator, Sequence
 from statistics import median, median_low
@@ -17,6 +18,8 @@ from bftkit.observability.node_status import NodeStatus, SilentNode
 
 POINTS_KEPT = 600
 MARKS_KEPT = 100
+SAME_FAILURE_S = 15.0
+"""Where leaders rotate, an absent member fails each of its turns. Failed views so close together get one mark."""
 LONGEST_TEXT = 600
 """Members choose the words of their problems, and their length."""
 
@@ -92,6 +95,9 @@ class Chronicle:
         """A status with the epoch and the engine that most members report."""
         self._lead: tuple[int, int, str] | None = None
         """The last epoch, view and leader that a quorum has reported."""
+        self._failed: tuple[int, int] | None = None
+        """Where leaders rotate: the epoch, and the most views that it has had beyond its positions."""
+        self._failed_at = -math.inf
 
     def add(self, time: float, statuses: Sequence[NodeStatus | SilentNode], killed: Collection[str]) -> ClusterOverview:
         """Take the next survey, and return the overview. `killed` are members that were stopped on purpose."""
@@ -130,6 +136,8 @@ class Chronicle:
             self._points.append(self._point(time, time - last.time, survey.answering))
             self._marks += _member_marks(last, now, killed, lead_before[2] if lead_before else "")
             self._marks += _cluster_marks(last, now, lead_before, self._lead)
+        if now.leaders_rotate:
+            self._note_failed_views(now, survey)
         self._last, self._answers = now, {status.id: status for status in survey.answering}
         return msgspec.structs.replace(now, timeline=list(self._points), marks=list(self._marks))
 
@@ -147,6 +155,18 @@ class Chronicle:
         for (epoch, view, leader), count in leads.most_common(1):
             if count >= survey.quorum and leader is not None and leader in present:
                 self._lead = epoch, view, leader
+
+    def _note_failed_views(self, now: ClusterOverview, survey: Survey) -> None:
+        counts = [status.view - status.position for status in survey.answering if status.epoch == now.epoch]
+        if len(counts) < survey.quorum or not counts:
+            return
+        before, failed = self._failed, (now.epoch, median_low(counts))
+        self._failed = max(before or failed, failed)
+        if before is not None and before[0] == now.epoch and failed > before:
+            if now.time - self._failed_at > SAME_FAILURE_S:
+                text = "A leader has missed its turn, and the next one has taken over."
+                self._marks.append(TimelineMark(now.time, "view", "View failed", text))
+            self._failed_at = now.time
 
     def _rows(self, survey: Survey, diagnosis: Diagnosis, height: int, killed: Collection[str]) -> Iterator[MemberRow]:
         unable = {name for cause in diagnosis.causes for name in cause.members}
