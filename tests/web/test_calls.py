@@ -1,6 +1,7 @@
 """Commands, queries, blocks and proofs over HTTP, and the limits of the server."""
 
 import json
+import socket
 import ssl
 
 import anyio
@@ -9,7 +10,9 @@ import pytest
 import trustme
 from opentelemetry import trace
 from starlette.applications import Starlette
-from starlette.routing import Mount
+from starlette.background import BackgroundTask
+from starlette.responses import StreamingResponse
+from starlette.routing import Mount, Route
 
 from bftkit import Client, ConfigurationError
 from bftkit.typed.row_proof import RowProof
@@ -147,7 +150,7 @@ async def test_the_trace_context_of_a_request_is_current_in_its_call(site, monke
 
 
 async def test_every_route_needs_its_right_where_tokens_are_required(folder, client):
-    reads = {"queries/balance?name=a": "read", "watch/balance?name=a": "read", "proofs/accounts/a": "read"}
+    reads = {"queries/balance?name=a": "read", "watch/balance?name=a": "read", "proofs/accounts/a": "blocks"}
     rights = reads | {"../../openapi.json": "read", "events": "events", "blocks": "blocks", "blocks/1": "blocks"}
     tokens = Tokens.of_client(folder)
     all_but = {right: tokens.add(f"all-but-{right}", set(Right) - {right}) for right in Right}
@@ -212,6 +215,24 @@ async def test_a_slow_head_and_a_slow_body_end_their_connections(folder, client)
         assert await heard_until_closed(site.url, b"GET / HT") == b""
         head = b"POST /api/v1/queries/page HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{"
         assert (await heard_until_closed(site.url, head)).startswith(b"HTTP/1.1 408")
+
+
+async def test_a_peer_that_reads_nothing_is_cut_off(client):
+    ended = []
+
+    async def endless(request):
+        async def chunks():
+            while True:
+                yield bytes(1 << 20)
+                await anyio.lowlevel.checkpoint()
+
+        return StreamingResponse(chunks(), background=BackgroundTask(ended.append, True))
+
+    gateway = app(client, settings=GatewaySettings(timeout_s=0.1), routes=[Route("/endless", endless)])
+    async with serving(gateway, "127.0.0.1:0") as url:
+        with socket.create_connection(("127.0.0.1", httpx.URL(url).port)) as peer:
+            peer.sendall(b"GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            await until(lambda: ended)
 
 
 async def test_a_connection_beyond_the_limit_is_closed(folder, client):

@@ -180,5 +180,5 @@ async def test_a_gateway_that_the_members_deny_their_blocks_says_so(site, folder
     await site.deposit("denied")
     own = add_client(folder, "outsider").folder
     async with Client.open(own, sessions=0) as client, site_of(folder / "clients/outsider", client) as new:
-        for path in ("/events", "/blocks", "/blocks/1"):
+        for path in ("/events", "/blocks", "/blocks/1", "/proofs/accounts/a"):
             assert code_of(await new.http.get(path)) == (403, "forbidden")

@@ -144,7 +144,7 @@ class CallRoutes:
 
     async def proof(self, request: Request) -> Response:
         """Return a row, or its absence, with what `bftkit verify-proof` takes."""
-        require(request, Right.READ)
+        require(request, Right.BLOCKS)
         name, text = request.path_params["table"], request.path_params["key"]
         if (field := self._tables.get(name)) is None:
             known = ", ".join(self._tables) or "none"
@@ -155,7 +155,10 @@ class CallRoutes:
             row = field.row_of(key)
         except (Rejected, OverflowError, TypeError, RecursionError) as error:
             raise Problem(ProblemCode.MALFORMED, str(error)) from None
-        evidence = await self._client._prove_row(row, self._settings.timeout_s)
+        try:
+            evidence = await self._client._prove_row(row, self._settings.timeout_s)
+        except ClientError as error:
+            raise block_problem(error) from None
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
         value = None if data is None else field.values.decode(data)
         return json_response({"exists": data is not None, "row": value, "height": height, "proof": evidence})

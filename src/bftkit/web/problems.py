@@ -87,5 +87,5 @@ def problem_of(error: Problem | BftkitError) -> Problem:
 
 
 def block_problem(error: BftkitError) -> Problem:
-    """Return the problem for an error in reading blocks, where a refusal is about the gateway's certificate."""
+    """Return the problem for an error in reading blocks or proofs, where a refusal is about the gateway's certificate."""
     return Problem(ProblemCode.FORBIDDEN, error.reason) if isinstance(error, Rejected) else problem_of(error)

@@ -30,13 +30,13 @@ class Right(StrEnum):
     """What a token allows."""
 
     READ = "read"
-    """Queries, watches, proofs, the members' status and the description."""
+    """Queries, watches, the members' status and the description."""
     WRITE = "write"
     """Commands."""
     EVENTS = "events"
     """All events that the application emits."""
     BLOCKS = "blocks"
-    """Blocks, which show the commands, results and events of all clients."""
+    """Blocks and proofs, which show the commands, results, events and rows of all clients."""
     CONTROL = "control"
     """The buttons of the live page, where its program owns the cluster."""
 

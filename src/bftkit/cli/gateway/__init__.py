@@ -130,7 +130,7 @@ def token() -> None:
     type=click.Choice(["read", "write", "events", "blocks"]),
     default=("read", "write", "events"),
     show_default=True,
-    help="What it allows; once for each. Blocks show the commands of all clients.",
+    help="What it allows; once for each. blocks includes proofs: both show the data of all clients.",
 )
 @cluster_option
 @_tokens_option
