@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 from functools import partial
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import anyio
 
@@ -15,6 +15,9 @@ from bftkit.node.components import CustomizeComponents
 from bftkit.node.node import Node
 from bftkit.observability.node_status import NodeStatus
 from bftkit.typed.machine import Application
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
 
 
 class BlockingNode(LoopThread[Node]):
@@ -80,6 +83,14 @@ class BlockingNode(LoopThread[Node]):
     def status(self) -> NodeStatus:
         """Return the state of this node as plain values; `mode` is "frozen" for a frozen one."""
         return self._call(self._opened.status)
+
+    def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:
+        """Show this node's metrics in a registry of `prometheus_client`; see `bftkit.Node.export_metrics`."""
+
+        async def export() -> None:
+            self._opened.export_metrics(registry)
+
+        self._call(export)
 
     def run_until_stopped(self) -> None:
         """Wait until the node has stopped; raises why it has failed, if it has. Ctrl-C ends the wait."""

@@ -193,7 +193,7 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MetricsSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[metrics]`: the HTTP server for monitoring."""
+    """`[metrics]`: the HTTP server for `/livez`, `/readyz` and `/metrics`."""
 
     address: Annotated[
         str, key("Address of the HTTP server, host:port. Empty: none.", RESTART, optional_address_rule)

@@ -5,6 +5,7 @@ name itself for ever; and where leaders take turns, its leader changes with ever
 in pings whom they back. Nothing that a group decides depends on this.
 """
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from bftkit.core.ids import ReplicaIndex
@@ -32,6 +33,14 @@ class LeaderReport(Report, frozen=True, tag="leader"):
     view: int
 
 
+class PingResult(NamedTuple):
+    """What the answer to one ping has shown."""
+
+    round_trip_ms: int
+    clock_offset_ms: int
+    """How far the peer's wall clock is ahead of this member's; exact to half of the round trip."""
+
+
 class _Stance(NamedTuple):
     """What a member says in its pings."""
 
@@ -47,26 +56,40 @@ _UNKNOWN = _Stance()
 class Leadership:
     """The only source of the leader in events, status, metrics and announcements."""
 
-    def __init__(self, context: MemberContext, replica: Replica, egress: Egress, requests: Requests) -> None:
+    def __init__(
+        self,
+        context: MemberContext,
+        replica: Replica,
+        egress: Egress,
+        requests: Requests,
+        read_clock: Callable[[], int],
+    ) -> None:
         self._context = context
         self._replica = replica
         self._egress = egress
         self._requests = requests
+        self._read_clock = read_clock
         self.leader: str | None = None
         """The member that a quorum backs; a `LeaderReport` follows each change."""
         self.is_led: bool = False
         """Whether a leader serves this member; a Byzantine engine reaches it through others if need be."""
+        self.tolerated_failures: int = -1
+        """How many more voters may fail, of those that this member hears and that take part; -1 without a quorum."""
+        self.leaders_named: int = 0
+        """How often this member has named a leader after another one, or after none."""
         self.is_due: bool = False
         """Whether this turn must end with `update`."""
         self.unanswered: dict[str, int] = {}
         """The members that owe an answer, each with the time of its oldest open ping."""
+        self.results: dict[str, PingResult] = {}
+        """The last measurement of each connected voter."""
         self._own = _UNKNOWN
         self._stances: dict[str, _Stance] = {}
         self._silent: tuple[str, ...] = ()
         self._can_write = True
         self._findings: object = None
         """What the last `update` has relied on, besides links and pings."""
-        self._pings_at = context.now + PING_MS
+        self._pinged_at, self._pings_at = context.now, context.now + PING_MS
         self._says_it_leads = False
 
     # -- pings ------------------------------------------------------------------------------------
@@ -84,6 +107,7 @@ class Leadership:
         of_engine = None if settings.spec.view_for_each_position else of_engine
         self.is_due |= (silent, of_engine, self._takes_part()) != self._findings
         if context.now >= self._pings_at and not self._replica.halted:
+            self._pinged_at = context.now
             self._pings_at = context.now + max(PING_MS, PING_SPACING_MS * len(settings.other_members))
             for peer in self._connected(settings.other_members):
                 self.unanswered.setdefault(peer, context.now)
@@ -93,6 +117,7 @@ class Leadership:
         """Forget what a peer has said on its last connection, and tell a new one whom this member backs."""
         self._stances.pop(peer, None)
         self.unanswered.pop(peer, None)
+        self.results.pop(peer, None)
         self.is_due = True
         if is_up and self._own != _UNKNOWN:
             self._send(peer)
@@ -103,8 +128,10 @@ class Leadership:
         stance = _Stance(event.epoch, ping.is_fit, ping.backs, ping.leads)
         self.is_due |= stance != self._stances.get(peer)
         self._stances[peer] = stance
-        if ping.answers:
-            self.unanswered.pop(peer, None)
+        # With several open pings it is unknown which one the peer answers.
+        if ping.answers and self.unanswered.pop(peer, None) == self._pinged_at:
+            round_trip_ms = self._context.now - self._pinged_at
+            self.results[peer] = PingResult(round_trip_ms, ping.time_ms + round_trip_ms // 2 - self._read_clock())
         if ping.asks and not self._replica.halted:
             self._send(peer, answers=True)
 
@@ -117,7 +144,8 @@ class Leadership:
 
     def _send(self, peer: str, *, asks: bool = False, answers: bool = False) -> None:
         # Not through the replica: a ping must not wait for the disk.
-        self._egress.answer(peer, Ping(self._own.is_fit, self._own.backs, self._own.leads, asks, answers))
+        own, time_ms = self._own, self._read_clock() if answers else 0
+        self._egress.answer(peer, Ping(own.is_fit, own.backs, own.leads, asks, answers, time_ms))
 
     # -- the leader -------------------------------------------------------------------------------
 
@@ -147,9 +175,13 @@ class Leadership:
         elif leader is None and is_trusting and choice is not None and stances.get(choice, _UNKNOWN).leads:
             leader = choice
         self._name(None if leader is None else members.name(leader))
-        self.is_led = leader is not None or (not is_trusting and len(others) + (choice is not None) >= quorum.weak)
         own = _Stance(settings.epoch, is_fit, choice, leader == settings.own)
         own = own if is_present and settings.has_vote and (is_fit or choice is not None) else _UNKNOWN
+        # A member whose disk hangs still answers pings, but casts no vote.
+        voting = sum(one.is_fit or one.backs is not None for one in (own, *stances.values()))
+        self.tolerated_failures = max(-1, voting - quorum.quorum)
+        is_relayed = not is_trusting and len(others) + (choice is not None) >= quorum.weak
+        self.is_led = leader is not None or (is_relayed and voting >= quorum.quorum)
         if own != self._own:
             self._own = own
             for peer in self._connected(settings.others):
@@ -176,6 +208,7 @@ class Leadership:
         settings, effects = self._replica.settings, self._context.effects
         if leader != self.leader:
             self.leader = leader
+            self.leaders_named += leader is not None
             effects.append(self._report())
         leads = leader == settings.name and settings.spec.fault_model is FaultModel.CRASH
         if leads != self._says_it_leads:

@@ -97,7 +97,7 @@ class MemberMachine:
             context, replica, executor, world.verifier, self.disk, self.lanes, self._checks
         )
         self.handover: Handover = Handover(context, replica, self.disk)
-        self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests)
+        self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests, world.read_clock)
         self.health: Health = Health(
             context, replica, self.egress, self.handover, self.leadership, self.requests, self.disk
         )

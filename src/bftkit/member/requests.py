@@ -4,7 +4,7 @@ Form, size and signature of a request are checked before it costs the other memb
 of a refusal. Clients take turns, so one that sends many requests delays only other clients, and no vote.
 """
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -182,6 +182,8 @@ class Requests:
         self.is_stopping: bool = False
         """Whether it is `closed` for an orderly stop, before which sessions can still be closed."""
         self.last_refusal: str = ""
+        self.refusals: Counter[RefusalCode] = Counter()
+        """Refused requests since the start, by reason."""
 
     # -- connections ------------------------------------------------------------------------------
 
@@ -401,6 +403,7 @@ class Requests:
 
     def _refuse(self, client: _Client, place: "RequestId", reason: Reason, retry_after_ms: int) -> None:
         self.last_refusal = reason.text
+        self.refusals[reason.code] += 1
         self.replies.setdefault(client, []).append(self._frame(place.busy(reason, retry_after_ms)))
 
     def on_refuse(self, refuse: Refuse) -> None:

@@ -99,6 +99,8 @@ class ApplyLoop:
         """Whether it still executes the commands that were in the log at the start."""
         self.commands: int = 0
         """Commands executed since the start, without those of `replay`."""
+        self.snapshot_at_ms: int | None = None
+        """When this run has last written or installed a snapshot, by the monotonic clock."""
         self.answered_at_once = ANSWERED_AT_ONCE
         self._quick_commands, self._quick_until = 0, 0.0
         """Up to how many commands, and until when, the present call of `work` may exceed that."""
@@ -173,12 +175,13 @@ class ApplyLoop:
         while waiting and not self._stopped:
             waiting -= await self._do_next(min(waiting, MAX_TAKEN))
         self.is_replaying = False
+        self.times.first()  # the jobs that have come meanwhile wait from now on
 
     async def _do_next(self, most: int) -> int:
         """Do at most `most` waiting jobs, and return their number."""
         taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), most))]
-        count = len(taken)
-        self.times.take(count)
+        count, times = len(taken), StageTimes() if self.is_replaying else self.times  # a replay counts nothing
+        times.take(count)
         while taken and not self._stopped:
             began = perf_counter()
             self._quick_commands, self._quick_until = self._worker.size_within(BATCH_S) or 0, began + BATCH_S
@@ -187,14 +190,14 @@ class ApplyLoop:
             else:
                 result = await self._worker.do_in_thread(self.work, taken)
             taken = result.undone
-            self.times.done()  # before `_done`: handling the result counts for the member
+            times.done()  # before `_done`: handling the result counts for the member
             self._done(result)
             if result.is_full:
                 # Nothing is lost. Try again until there is space, but spend little time on the attempts.
                 await anyio.sleep(max(FULL_DISK_RETRY_S, FULL_DISK_PAUSE * (perf_counter() - began)))
             if taken:
-                self.times.resume()
-        self.times.done()
+                times.resume()
+        times.done()
         return count
 
     def _next_commands(self, jobs: Iterable[Any]) -> int:
@@ -285,7 +288,8 @@ class ApplyLoop:
                     self._do(written, result)
             case _SnapshotWritten(certificate, head):
                 if self.state.saved(certificate.position):
-                    result.events.append(SnapshotSaved(self._clock.now_ms(), certificate, head))
+                    self.snapshot_at_ms = self._clock.now_ms()
+                    result.events.append(SnapshotSaved(self.snapshot_at_ms, certificate, head))
             case _Upkeep():
                 self.state.upkeep()
             case InstallSnapshot():
@@ -395,7 +399,7 @@ class ApplyLoop:
         if problem:
             snapshots.refuse(incoming)
             return SnapshotInstalled(now, certificate, head, problem)
-        self._roots = None
+        self._roots, self.snapshot_at_ms = None, now
         self._hit("application.after_install")
         executor = self.executor
         return SnapshotInstalled(

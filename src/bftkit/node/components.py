@@ -69,7 +69,7 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     failure_domain: str = ""
     """The operator's name for the rack or zone of this machine."""
     metrics_address: str = ""
-    """Where metrics are served, "host:port"; empty for no metrics."""
+    """Where `/livez`, `/readyz` and `/metrics` are served, "host:port"; empty for nowhere."""
     first_start: FirstStart | None = None
     """Decides whether the node may start without a log; None if it always may."""
     start_file: Path | None = None

@@ -24,6 +24,7 @@ from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.inline_work import BlockingWorker, JobQueue
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
+from bftkit.observability.histograms import Histogram
 from bftkit.replica import outputs
 from bftkit.replica.replica import Replica
 from bftkit.wire.framing import Frame
@@ -33,6 +34,8 @@ LITTLE_BYTES = 32 * 1024
 
 OWN_BATCHES_TIMED = 256
 """Newest own batches whose creation time is kept, for the metric of the finality delay."""
+
+SYNC_BUCKETS_US = (100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000)
 
 LONGEST_SLEEP_MS = 500
 """Longest wait for a deadline: a clock of a program may run at another pace than the event loop's."""
@@ -44,6 +47,7 @@ class DriverCounters(msgspec.Struct):
     messages_sent: int = 0
     dropped: int = 0
     blocks: int = 0
+    batches: int = 0
     fsyncs: int = 0
     sync_us: int = 0
     turn_us: int = 0
@@ -70,6 +74,7 @@ class MemberDriver:
         self.member = member
         self.replica: Replica = member.replica
         self.counters: DriverCounters = DriverCounters()
+        self.sync_times_us: Histogram = Histogram(SYNC_BUCKETS_US)
         self.running_sync: int | None = None
         """A number that tells the sync in progress from others; any thread may read it."""
         self._transport, self._clock, self._hit = parts.transport, parts.clock, parts.hit
@@ -226,13 +231,17 @@ class MemberDriver:
         finally:
             self.running_sync = None
         counters.fsyncs += index is not None
-        counters.sync_us += (perf_counter_ns() - began_ns) // 1_000
+        took_us = (perf_counter_ns() - began_ns) // 1_000
+        counters.sync_us += took_us
+        self.sync_times_us.record(took_us)
         return effects.Synced(index)
 
     # -- the state --------------------------------------------------------------------------------
 
     def _execute(self, output: outputs.Execute) -> None:
-        self.counters.blocks += bool(output.refs) and output.position > self.member.health.replays_to
+        if output.refs and output.position > self.member.health.replays_to:
+            self.counters.blocks += 1
+            self.counters.batches += len(output.refs)
         for ref in output.refs + output.reads:
             made = self._made.pop(ref.digest, None)
             if made is not None:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.clock import Clock
@@ -21,6 +21,9 @@ from bftkit.observability.node_status import NodeStatus
 from bftkit.typed.calls import RowProofs, TypedCalls
 from bftkit.typed.machine import Application, state_machine_of
 from bftkit.typed.row_proof import RowEvidence
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
 
 
 class Node(Openable, TypedCalls, RowProofs):
@@ -135,6 +138,17 @@ class Node(Openable, TypedCalls, RowProofs):
     def events(self) -> EventStream:
         """Return the events from now on, for ``async for``, also before the start; the last one is `Stopped`."""
         return self.runtime.events()
+
+    def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:
+        """Show this node's metrics in a registry of `prometheus_client`, by default its global one, while it runs.
+
+        Call it before or after the start. Any number of nodes may share a registry, and any thread may collect from it.
+        Raises ConfigurationError if the registry has a running node with the same cluster, group and name, or other
+        metrics with one of the names.
+        """
+        from bftkit.node.monitoring.collector import export
+
+        export(self._runtime.metrics, registry)
 
     async def ready(self) -> None:
         """Wait until the next read succeeds, linearizable or stale; this writes nothing to the log.

@@ -48,9 +48,10 @@ from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
 from bftkit.node.monitoring.failure_log import FailureLog
-from bftkit.node.monitoring.http import MetricsServer
+from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.monitoring.machine import machine_report
-from bftkit.node.monitoring.metrics import NodeMetrics
+from bftkit.node.monitoring.metrics import FINALITY_BUCKETS_MS
+from bftkit.node.monitoring.metrics_source import MetricsSource
 from bftkit.node.monitoring.report_events import ReportEvents
 from bftkit.node.reconfig.epoch_history import epoch_notification
 from bftkit.node.reconfig.reconfigure import Changes
@@ -61,6 +62,7 @@ from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
+from bftkit.observability.histograms import Histogram
 from bftkit.observability.node_status import NodeStatus
 from bftkit.replica import reports
 from bftkit.replica.outputs import EnterEpoch, LoadEngine
@@ -92,6 +94,7 @@ class NodeRuntime:
         self._parts = parts
         self._events = NodeEvents(self.name)
         self._reports = ReportEvents(parts.clock)
+        self.metrics: MetricsSource = MetricsSource(parts.settings)
         self._tasks: TaskGroup | None = None
         self._state: StateKeeper | None = None
         self._stopped, self._handed_over = anyio.Event(), anyio.Event()
@@ -114,6 +117,7 @@ class NodeRuntime:
             await self._guarded(self._run_on_disk, task_status)
         finally:
             self._stopped.set()
+            self.metrics.close()
             self._events.stopped(str(self.failure or self._reason), self.failure)
             self.ended.set()
         if self.failure is not None:
@@ -208,18 +212,14 @@ class NodeRuntime:
         executor, disk = self._recover(log, verifier)
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
-        self.metrics: NodeMetrics = NodeMetrics(
-            settings.genesis.config.group, settings.spec.name, replica.commits.height
-        )
+        delays_ms = Histogram(FINALITY_BUCKETS_MS)
         self.member: MemberMachine = MemberMachine(
             replica, executor, _environment(parts, verifier), clock.now_ms(), log.durable_index, lanes=parts.workers
         )
         self.apply_loop: ApplyLoop = ApplyLoop(
             executor, disk.bodies, disk.state, clock, self._on_applied, parts.hit, may_block=parts.may_block
         )
-        driver = MemberDriver(
-            self.member, parts, disk, self.apply_loop, self._on_report, self.metrics.note_final, self._fail
-        )
+        driver = MemberDriver(self.member, parts, disk, self.apply_loop, self._on_report, delays_ms.record, self._fail)
         self.driver: MemberDriver = driver
         self.audit: AuditRecorder = AuditRecorder(parts, replica, executor)
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
@@ -244,8 +244,9 @@ class NodeRuntime:
         }
         fields = () if (typed := typed_machine_in(self._application)) is None else typed.interface.fields
         self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local, fields)
-        self._view = self._make_view(disk)
-        self._admin = AdminHandler(self._view, self.metrics)
+        self._view = self._make_view(disk, delays_ms)
+        self._admin = AdminHandler(self._view)
+        self.metrics.open(self._view)
         if settings.epoch:
             self.changes.follow(settings)
         self._announce(AVAILABILITY, CATCHING_UP)
@@ -253,7 +254,7 @@ class NodeRuntime:
         if self.damage:
             self._events.publish(DiskDamaged(self.damage))
 
-    def _make_view(self, disk: ReplicaDisk) -> NodeView:
+    def _make_view(self, disk: ReplicaDisk, finality_delays_ms: Histogram) -> NodeView:
         return NodeView(
             replica=self.replica,
             member=self.member,
@@ -270,6 +271,8 @@ class NodeRuntime:
             certificate=self._parts.certificate,
             health=HealthMonitor(self._parts, self.driver, self.apply_loop, self._events),
             transport=self._parts.transport,
+            clock=self._parts.clock,
+            finality_delays_ms=finality_delays_ms,
             machine=partial(machine_report, self._parts, self.replica),
             refusals=self._parts.refusals(),
             addresses=self._parts.addresses,
@@ -298,6 +301,8 @@ class NodeRuntime:
         self.member.start(secrets.token_bytes(RUN_BYTES))
         self.driver.turn()
         tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.driver, parts.clock)
+        if parts.metrics_address:  # before the replay, which a supervisor must not take for a dead process
+            await tasks.start(self._monitoring_server().run)
         if loop.state.must_replay_first:
             await loop.replay()
         # Before any peer connects: the epoch decides who the peers are.
@@ -306,10 +311,6 @@ class NodeRuntime:
         await tasks.start(self._guarded, self._run_transport)
         if parts.port is not None:
             await tasks.start(self._guarded, parts.port.run, self.clients, self.on_refused)
-        if parts.metrics_address:
-            await tasks.start(
-                MetricsServer(parts.metrics_address, partial(self.metrics.page, self._view), self.name).run
-            )
         parts.hit("node.after_listen")
         self.is_running = True
         if not self._stopped.is_set():
@@ -317,6 +318,19 @@ class NodeRuntime:
             await loop.replay()
         tasks.start_soon(self._guarded, loop.run)
         self._events.publish(Started(self.settings.spec.name, self.replica.commits.height))
+
+    def _monitoring_server(self) -> MonitoringServer:
+        from bftkit.node.monitoring.collector import page_of  # only a node with metrics loads prometheus_client
+
+        page = page_of(self.metrics)
+        return MonitoringServer(self._parts.metrics_address, page, self._why_not_live, self._why_not_ready, self.name)
+
+    def _why_not_live(self) -> str:
+        return self.member.requests.closed if self.failure is not None else ""
+
+    def _why_not_ready(self) -> str:
+        activity = self.member.health.activity()
+        return activity.text if activity is not None else "" if self.is_running else "it is starting"
 
     async def _run_transport(self, *, task_status: TaskStatus[None]) -> None:
         async with anyio.create_task_group() as tasks:
@@ -417,7 +431,6 @@ class NodeRuntime:
         """Switch all parts to a new epoch, and notify clients."""
         settings = output.settings
         self.workers.settings = settings
-        self.metrics.enter(settings.genesis.config.group, settings.spec.name)
         self.audit.entered(settings.epoch)
         self.changes.enter(output)
         if self._parts.port is not None:

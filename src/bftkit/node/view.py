@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from bftkit.clock import Clock
 from bftkit.member.member import MemberMachine
 from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.certificate_watch import CertificateWatch
@@ -20,6 +21,7 @@ from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.safety.freeze import Freezer
+from bftkit.observability.histograms import Histogram
 from bftkit.observability.machine_report import MachineReport
 from bftkit.replica.replica import Replica
 
@@ -42,6 +44,9 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     certificate: CertificateWatch | None
     health: HealthMonitor
     transport: Transport
+    clock: Clock
+    finality_delays_ms: Histogram
+    """From the creation of each own batch to its decision."""
     machine: Callable[[], MachineReport]
     refusals: Sequence[Refusals]
     """Refused connections, by port."""

@@ -1,1 +1,1 @@
-"""Collect the metrics of a process and sample its CPU time; nothing here depends on the node."""
+"""Describe the state of a process, count its delays and sample its CPU time; nothing here depends on the node."""

@@ -79,6 +79,8 @@ class Ping(ReplicaMessage, frozen=True, tag="ping"):
     asks: bool = False
     """Whether the receiver should answer."""
     answers: bool = False
+    time_ms: int = 0
+    """In an answer, the sender's wall clock in Unix milliseconds. It is not signed, and only metrics show it."""
 
 
 class CheckpointVote(

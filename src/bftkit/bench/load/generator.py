@@ -36,7 +36,7 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, OutcomeUnknown, Overloaded
 from bftkit.node.process import die_with_parent
 from bftkit.node.safety.data_folder import raise_open_files
-from bftkit.observability.metrics import LogLinearHistogram
+from bftkit.observability.histograms import LogLinearHistogram
 
 ENVELOPE_COMMANDS = 100
 """Commands in an envelope with `submit = "batch"`; fewer if they are long."""

@@ -5,6 +5,7 @@ The signature covers the key of the connection: another client that sees the req
 """
 
 from collections import deque
+from datetime import datetime
 
 import anyio.to_thread
 import msgspec
@@ -67,6 +68,8 @@ class BackupServer:
         self._audit = audit
         self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
         """Client, operator and height of the latest downloads that the audit log has."""
+        self.served_at: datetime | None = None
+        """When this run has last served the end of a snapshot."""
 
     async def answer(self, request: GetSnapshot, asker: ClientConnection | None) -> bytes:
         """Return the encoded answer to a request; `asker` is None for the node's own program, which needs no signature.
@@ -107,12 +110,15 @@ class BackupServer:
 
     async def _chunk(self, height: int, number: int) -> ServedChunk:
         chunk = None
-        if any(certificate.checkpoint.height == height for certificate, _ in self._held()):
+        head = next((head for certificate, head in self._held() if certificate.checkpoint.height == height), None)
+        if head is not None:
             self._driver.handle(SnapshotFetched(self._clock.now_ms()))
             try:
                 chunk = await anyio.to_thread.run_sync(self._state.serve, height, number)
             except StorageError as error:
                 raise Rejected(f"its snapshot cannot be read: {error}") from error
-        if chunk is None:
+        if head is None or chunk is None:
             raise Rejected(f"its snapshot of height {height} is replaced or damaged")
+        if number == head.chunks - 1:
+            self.served_at = self._clock.wall_time()
         return chunk

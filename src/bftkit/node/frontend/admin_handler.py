@@ -16,7 +16,7 @@ from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, RemoteReader
 from bftkit.node.health.monitor import CHECK_S
-from bftkit.node.monitoring.metrics import NodeMetrics, counters_of
+from bftkit.node.monitoring.metrics import counters_of
 from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.node.reconfig.dry_run import dry_run
@@ -36,9 +36,8 @@ _ALWAYS_SERVED = (
 class AdminHandler:
     """Answers the administrative requests to one node."""
 
-    def __init__(self, node: NodeView, metrics: NodeMetrics) -> None:
+    def __init__(self, node: NodeView) -> None:
         self._node = node
-        self._metrics = metrics
 
     async def take(self, ask: admin_messages.AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle a request; `asker` is None if it comes from the program that the node runs in.
@@ -112,7 +111,7 @@ class AdminHandler:
                 node.changes.order(operation.command, asker)
                 return b""
             case admin_messages.TryChange():
-                delays = self._metrics.consensus.finality_delay_ms
+                delays = node.finality_delays_ms
                 return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))

@@ -14,8 +14,11 @@ from bftkit.node.events import Stalled, StallEnded
 from bftkit.node.health.stalls import StallSampler
 from bftkit.node.health.stand_in import StandIn
 from bftkit.node.monitoring.event_stream import NodeEvents
+from bftkit.observability.histograms import Histogram
 
 CHECK_S = CHECK_MS / 1_000
+
+PAUSE_BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
 
 
 class HealthMonitor:
@@ -29,6 +32,8 @@ class HealthMonitor:
             lambda: driver.running_sync, lambda: application.executor.runner.running
         )
         """The work of this node that does not end."""
+        self.loop_pauses_ms: Histogram = Histogram(PAUSE_BUCKETS_MS)
+        """How late the event loop has begun each check."""
         self._is_reported = False
 
     async def run(self) -> None:
@@ -44,7 +49,9 @@ class HealthMonitor:
                     self._is_reported = bool(stall)
                     self._events.publish(Stalled(stall) if stall else StallEnded())
                 self._driver.done(Sampled(stall, self.stalls.disk_hangs))
+                due_s = anyio.current_time() + CHECK_S
                 await anyio.sleep(CHECK_S)
+                self.loop_pauses_ms.record(max(0, round(1_000 * (anyio.current_time() - due_s))))
 
     def explain(self) -> list[str]:
         """Return sentences about the problems that the last check has found."""

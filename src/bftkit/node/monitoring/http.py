@@ -1,4 +1,4 @@
-"""HTTP server for the metrics page; it serves nothing else."""
+"""HTTP server of a node for its supervisor and for Prometheus: `/livez`, `/readyz` and `/metrics`."""
 
 import logging
 import socket
@@ -22,16 +22,24 @@ REQUEST_BYTES = 8192
 REQUEST_TIMEOUT_S = 5.0
 """Longest time for a request and its response."""
 
-_PAGE = "text/plain; version=0.0.4; charset=utf-8"
+_METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
-class MetricsServer:
-    """Answers ``GET /metrics``, and all other requests with an error; closes the connection after each."""
+class MonitoringServer:
+    """Answers GET and HEAD for the three paths, and other requests with an error; closes the connection after each."""
 
-    def __init__(self, listen_address: str, page: Callable[[], str], node: str = "") -> None:
-        """Prepare to listen at "host:port"; `page` is called for each request and returns the text."""
+    def __init__(
+        self,
+        listen_address: str,
+        page: Callable[[], bytes],
+        why_not_live: Callable[[], str],
+        why_not_ready: Callable[[], str],
+        node: str = "",
+    ) -> None:
+        """Prepare to listen at "host:port"; `page` returns the metrics, the others a reason or an empty text."""
         self._listen_address = listen_address
         self._page = page
+        self._probes = {b"/livez": why_not_live, b"/readyz": why_not_ready}
         self._node = node
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
@@ -73,12 +81,20 @@ class MetricsServer:
     def _answer(self, head: bytes) -> bytes:
         words = head.split(b"\r\n", 1)[0].split(b" ")
         if len(words) != 3 or not words[2].startswith(b"HTTP/1."):
-            return _response("400 Bad Request", "not an HTTP request\n")
-        if words[0] != b"GET":
-            return _response("405 Method Not Allowed", "only GET\n")
-        if words[1].split(b"?", 1)[0] != b"/metrics":
-            return _response("404 Not Found", "there is only /metrics\n")
-        return _response("200 OK", self._page())
+            return b"".join(_response("400 Bad Request", b"not an HTTP request\n"))
+        if words[0] not in (b"GET", b"HEAD"):
+            return b"".join(_response("405 Method Not Allowed", b"only GET and HEAD\n"))
+        header, body = self._get(words[1].split(b"?", 1)[0])
+        return header + body if words[0] == b"GET" else header
+
+    def _get(self, path: bytes) -> tuple[bytes, bytes]:
+        if path == b"/metrics":
+            return _response("200 OK", self._page(), _METRICS_TYPE)
+        if path not in self._probes:
+            return _response("404 Not Found", b"there are only /livez, /readyz and /metrics\n")
+        if reason := self._probes[path]():
+            return _response("503 Service Unavailable", f"{reason}\n".encode())
+        return _response("200 OK", b"ok\n")
 
 
 async def _read_head(stream: DirectStream) -> bytes:
@@ -89,7 +105,6 @@ async def _read_head(stream: DirectStream) -> bytes:
     return head
 
 
-def _response(status: str, text: str) -> bytes:
-    body = text.encode()
-    head = f"HTTP/1.1 {status}\r\nContent-Type: {_PAGE}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
-    return head.encode() + body
+def _response(status: str, body: bytes, kind: str = "text/plain; charset=utf-8") -> tuple[bytes, bytes]:
+    fields = f"Content-Type: {kind}\r\nContent-Length: {len(body)}\r\nAllow: GET, HEAD\r\nCache-Control: no-store"
+    return f"HTTP/1.1 {status}\r\n{fields}\r\nConnection: close\r\n\r\n".encode(), body

@@ -1,69 +1,58 @@
-"""Metrics that a node exports to Prometheus; most are read from the node's parts when the page is requested."""
+"""The list of a node's metrics, each with the function that reads it from the node's parts.
+
+The parts only keep plain numbers, so a command pays nothing for the export. Values are in seconds and bytes. Only the
+two `_info` metrics have labels that a reconfiguration or an upgrade changes: all other series continue.
+"""
+
+from collections.abc import Callable, Mapping
+from itertools import accumulate
+from typing import Literal, NamedTuple
 
 import msgspec
 
+from bftkit.execution.requests import RefusalCode
+from bftkit.member.leadership import PingResult
+from bftkit.network.transport import LinkStatistics
 from bftkit.node.monitoring.stages import stages_of
+from bftkit.node.monitoring.versions import own_versions
 from bftkit.node.view import NodeView
-from bftkit.observability.metrics import CounterMetric, Gauge, Histogram, Registry
+from bftkit.observability.histograms import Histogram
+
+NODE_LABELS = ("cluster_id", "group", "member")
+"""The labels of every metric."""
 
 FINALITY_BUCKETS_MS = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 200, 500, 1000, 2000, 5000, 10_000, 30_000)
 """Upper bounds of the buckets of the finality delay, in milliseconds."""
 
-_OF_THE_NODE = {
-    "turns": "Turns of the member.",
-    "turn_us": "Microseconds that turns took, with the syncs and commands that ran within them.",
-    "steps": "Inputs that the replica has handled.",
-    "received": "Messages received from peers.",
-    "messages_sent": "Messages sent to peers.",
-    "signatures": "Statements signed.",
-    "verified": "Signatures checked in messages of peers, also those found in the cache.",
-    "fsyncs": "Syncs of the log.",
-    "sync_us": "Microseconds that syncs of the log took.",
-    "blocks": "Decided positions with at least one batch.",
-    "commands": "Commands executed, without those that a restart executes again.",
-    "requests": "Requests of clients.",
-    "reads": "Reads that this node answered without the log.",
-    "rejected": "Invalid messages of peers.",
-    "foreign": "Messages of another group or epoch.",
-    "surplus": "Redundant votes of peers, dropped without verification.",
-    "throttled": "Pauses in reading from a member because it has caused more than its share of work.",
-    "dropped": "Frames dropped because the outbox was full or closed.",
-    "disk_full": "Syncs that failed because the disk was full.",
-    "oversized": "Messages that were too large for a frame.",
-    "deferred": "Messages and requests dropped while the disk lagged; their senders repeat them.",
-}
-"""Help texts of `counters_of`, by name."""
+_MS, _US = 1_000, 1_000_000
+"""Milliseconds and microseconds in a second."""
 
-_STAGE_COUNTERS = {
-    "items": "Items that a stage has taken.",
-    "lists": "Lists in which a stage has taken its items.",
-    "waited_us": "Upper bound of the microseconds for which the first item of each list had waited.",
-    "worked_us": "Microseconds for which a stage was at work.",
-}
-"""Help texts of the sums in `Stage`, by field."""
+_USUAL_REFUSALS = (RefusalCode.INVALID, RefusalCode.OVERLOADED, RefusalCode.UNAVAILABLE, RefusalCode.CHECKED)
+"""These series begin at 0, so that `rate` also sees their first refusals."""
 
-COUNTERS = {
-    **_OF_THE_NODE,
-    "refused_connections": "Connections that either side refused.",
-    **{f"stage_{name}": text for name, text in _STAGE_COUNTERS.items()},
-}
-"""Help texts of the counters `bftkit_NAME_total`, by name."""
 
-GAUGES = {
-    "height": "Batches decided.",
-    "applied_height": "Batches executed.",
-    "peers": "Connected members.",
-    "clients": "Connected clients.",
-    "available": "1 if the node hears a quorum, has caught up, and neither its disk nor a command hangs.",
-    "ready": "1 if the node is ready: a read succeeds.",
-    "leads": "1 if the node names itself as the leader.",
-    "waiting": "1 if the node waits for something, such as votes, a leader or free disk space; 0 if it is idle.",
-    "frozen": "1 if the node is frozen: its state differs from the certified one, or its disk was rolled back.",
-    "certificate_days_left": "Days until the node's certificate expires.",
-    "gate_depth": "Outputs that wait for the disk.",
-    "stage_depth": "Items that wait at a stage.",
-}
-"""Help texts of the gauges `bftkit_NAME`, by name."""
+class Distribution(NamedTuple):
+    """A copy of a histogram, in seconds."""
+
+    buckets: list[tuple[str, int]]
+    """Each upper bound with the number of values up to it."""
+    total: float
+
+
+Value = float | Distribution
+Series = Mapping[tuple[str, ...], Value]
+"""The values of one metric, by the values of its own labels."""
+
+
+class NodeMetric(NamedTuple):
+    """One metric of a node."""
+
+    name: str
+    kind: Literal["counter", "gauge", "histogram"]
+    text: str
+    read: Callable[[NodeView], Series]
+    labels: tuple[str, ...] = ()
+    """Its labels besides `NODE_LABELS`."""
 
 
 def counters_of(node: NodeView) -> dict[str, int]:
@@ -72,77 +61,264 @@ def counters_of(node: NodeView) -> dict[str, int]:
     return msgspec.structs.asdict(node.member.counters) | msgspec.structs.asdict(node.driver.counters) | others
 
 
-class ConsensusMetrics(msgspec.Struct, frozen=True):
-    """The metrics that do not depend on the engine."""
-
-    committed_blocks: CounterMetric
-    current_round: Gauge
-    finality_delay_ms: Histogram
+# -- kinds of metrics -----------------------------------------------------------------------------
 
 
-class NodeMetrics:
-    """The metrics of one node. They start again with each epoch, because their labels name the engine."""
-
-    def __init__(self, group: int, engine: str, recovered_height: int = 0) -> None:
-        """Counters start at 0, so they leave out the batches up to `recovered_height`, which were in the log."""
-        self._recovered_height = recovered_height
-        self.enter(group, engine)
-
-    def enter(self, group: int, engine: str) -> None:
-        """Start the metrics of an epoch."""
-        self.registry: Registry = Registry()
-        self._labels = {"group": str(group), "engine": engine}
-        self.consensus: ConsensusMetrics = ConsensusMetrics(
-            self.registry.counter(
-                "consensus_committed_blocks_total", "Batches committed since the start.", **self._labels
-            ),
-            self.registry.gauge("consensus_current_round", "Term, view or round of the engine.", **self._labels),
-            self.registry.histogram(
-                "consensus_head_finality_delay_ms",
-                "Milliseconds from the creation of a batch until it is final.",
-                FINALITY_BUCKETS_MS,
-                **self._labels,
-            ),
-        )
-
-    def note_final(self, delay_ms: int) -> None:
-        """Count the milliseconds from the creation of a batch to its decision."""
-        self.consensus.finality_delay_ms.record(delay_ms)
-
-    def page(self, node: NodeView) -> str:
-        """Read all numbers from the node and return the page."""
-        replica = node.replica
-        _raise_to(self.consensus.committed_blocks, replica.commits.height - self._recovered_height)
-        self.consensus.current_round.value = replica.engine.view
-        for name, count in counters_of(node).items():
-            self._count(name, count)
-        self._count("refused_connections", node.audit.refusals)
-        self._gauge("height", replica.commits.height)
-        self._gauge("applied_height", node.apply_loop.executor.height)
-        self._gauge("peers", sum(replica.peers.connected))
-        self._gauge("clients", node.member.requests.clients)
-        self._gauge("available", int(not node.member.health.problem))
-        self._gauge("ready", int(node.member.health.activity() is None))
-        self._gauge("leads", int(node.member.leadership.leader == replica.settings.name))
-        self._gauge("waiting", int(bool(replica.status().waiting_for) or node.member.disk.is_full))
-        self._gauge("frozen", int(node.freezer.is_frozen))
-        self._gauge("gate_depth", node.member.disk.gate.depth)
-        if node.certificate is not None:
-            self._gauge("certificate_days_left", node.certificate.days_left())
-        for stage in stages_of(node):
-            self._gauge("stage_depth", stage.depth, stage=stage.name)
-            for name in _STAGE_COUNTERS:
-                if (value := getattr(stage, name)) is not None:
-                    self._count(f"stage_{name}", value, stage=stage.name)
-        return self.registry.exposition()
-
-    def _count(self, name: str, value: int, **labels: str) -> None:
-        _raise_to(self.registry.counter(f"bftkit_{name}_total", COUNTERS[name], **self._labels, **labels), value)
-
-    def _gauge(self, name: str, value: int, **labels: str) -> None:
-        self.registry.gauge(f"bftkit_{name}", GAUGES[name], **self._labels, **labels).value = value
+def _gauge(name: str, text: str, read: Callable[[NodeView], float | None]) -> NodeMetric:
+    """Return a gauge that is absent while `read` returns None."""
+    return NodeMetric(name, "gauge", text, lambda node: {} if (value := read(node)) is None else {(): value})
 
 
-def _raise_to(counter: CounterMetric, value: int) -> None:
-    """Set a counter, which may never fall, to a number that is counted elsewhere."""
-    counter.value = max(counter.value, value)
+def _counter(name: str, text: str, read: Callable[[NodeView], float]) -> NodeMetric:
+    return NodeMetric(name, "counter", text, lambda node: {(): read(node)})
+
+
+def _counted(key: str, text: str) -> NodeMetric:
+    """Return the counter for one key of `counters_of`."""
+    return _counter(f"bftkit_{key}_total", text, lambda node: counters_of(node)[key])
+
+
+def _histogram(name: str, text: str, find: Callable[[NodeView], Histogram], per_second: int) -> NodeMetric:
+    def read(node: NodeView) -> Series:
+        histogram = find(node)
+        bounds = [*(str(bound / per_second) for bound in histogram.bounds), "+Inf"]
+        buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
+        return {(): Distribution(buckets, histogram.total / per_second)}
+
+    return NodeMetric(name, "histogram", text, read)
+
+
+def _of_disk(name: str, text: str, field: str) -> NodeMetric:
+    return _gauge(name, text, lambda node: getattr(node.replica.log_budget.disk, field, None))
+
+
+def _of_stages(name: str, kind: Literal["counter", "gauge"], text: str, field: str, per_unit: int = 1) -> NodeMetric:
+    def read(node: NodeView) -> Series:
+        values = {stage.name: getattr(stage, field) for stage in stages_of(node)}
+        return {(stage,): value / per_unit for stage, value in values.items() if value is not None}
+
+    return NodeMetric(name, kind, text, read, ("stage",))
+
+
+def _of_links(
+    name: str, kind: Literal["counter", "gauge"], text: str, value: Callable[[LinkStatistics], int]
+) -> NodeMetric:
+    def read(node: NodeView) -> Series:
+        links = node.transport.statistics()
+        return {(peer,): value(links.get(peer) or LinkStatistics()) for peer in _peers(node).values()}
+
+    return NodeMetric(name, kind, text, read, ("peer",))
+
+
+def _of_pings(name: str, text: str, value_ms: Callable[[PingResult], int]) -> NodeMetric:
+    def read(node: NodeView) -> Series:
+        results = node.member.leadership.results
+        return {(peer,): value_ms(results[peer]) / _MS for peer in node.member.leadership.heard() if peer in results}
+
+    return NodeMetric(name, "gauge", text, read, ("peer",))
+
+
+# -- single values --------------------------------------------------------------------------------
+
+
+def _peers(node: NodeView) -> dict[int, str]:
+    settings = node.replica.settings
+    return {peer: settings.membership.name(peer) for peer in settings.others}
+
+
+def _peers_up(node: NodeView) -> Series:
+    connected, silent = node.replica.peers.connected, node.member.health.silent_peers
+    return {(name,): connected[peer] and name not in silent for peer, name in _peers(node).items()}
+
+
+def _refusals(node: NodeView) -> Series:
+    counts = node.member.requests.refusals
+    return {(code.name.lower(),): counts[code] for code in (*_USUAL_REFUSALS, *counts)}
+
+
+def _snapshot_time(node: NodeView) -> float:
+    at_ms = node.apply_loop.snapshot_at_ms
+    return 0 if at_ms is None else round(node.clock.wall_time().timestamp() - (node.clock.now_ms() - at_ms) / _MS, 1)
+
+
+def _dropped(link: LinkStatistics) -> int:
+    return link.dropped_unconnected + link.dropped_full + link.dropped_bulk + link.dropped_unsent
+
+
+# -- the list -------------------------------------------------------------------------------------
+
+LIVE = _gauge(
+    "bftkit_live",
+    "1 if the node's event loop answers and the node is not frozen.",
+    lambda node: not node.freezer.is_frozen,
+)
+
+_HEALTH = (
+    LIVE,
+    _gauge("bftkit_ready", "1 if a read succeeds.", lambda node: node.member.health.activity() is None),
+    _gauge(
+        "bftkit_available",
+        "1 if the node hears a quorum, has caught up, and neither its disk nor a command hangs.",
+        lambda node: not node.member.health.problem,
+    ),
+    _gauge(
+        "bftkit_frozen",
+        "1 if the node's state differs from the certified one, or its disk was rolled back.",
+        lambda node: node.freezer.is_frozen,
+    ),
+    _gauge(
+        "bftkit_waiting",
+        "1 if the node waits for something, such as votes, a leader or free disk space; 0 if it is idle.",
+        lambda node: bool(node.replica.status().waiting_for) or node.member.disk.is_full,
+    ),
+    _gauge(
+        "bftkit_tolerated_failures",
+        "Members that may still stop, of those that this node hears and that vote; -1 without a quorum.",
+        lambda node: node.member.leadership.tolerated_failures,
+    ),
+    _gauge("bftkit_members", "Members with a vote.", lambda node: len(node.replica.settings.membership)),
+    _gauge("bftkit_quorum", "Members that decide.", lambda node: node.replica.settings.membership.quorum.quorum),
+)
+
+_CONSENSUS = (
+    _counter("consensus_committed_blocks_total", "Batches committed.", lambda node: node.driver.counters.batches),
+    _gauge("consensus_current_round", "Term, view or round of the engine.", lambda node: node.replica.engine.view),
+    _histogram(
+        "consensus_head_finality_delay_seconds",
+        "From the creation of a batch of this node until it is final.",
+        lambda node: node.finality_delays_ms,
+        _MS,
+    ),
+    _counted("blocks", "Decided positions with at least one batch."),
+    _gauge("bftkit_height", "Height of the last decided batch.", lambda node: node.replica.commits.height),
+    _gauge("bftkit_applied_height", "Height of the last executed batch.", lambda node: node.apply_loop.executor.height),
+    _gauge(
+        "bftkit_leads",
+        "1 if the node names itself as the leader.",
+        lambda node: node.member.leadership.leader == node.replica.settings.name,
+    ),
+    _counter(
+        "bftkit_leader_changes_total",
+        "Times that the node has named a leader, after another one or after none.",
+        lambda node: node.member.leadership.leaders_named,
+    ),
+    _gauge("bftkit_epoch", "The epoch; each reconfiguration begins one.", lambda node: node.replica.settings.epoch),
+    NodeMetric(
+        "bftkit_engine_info",
+        "gauge",
+        "Always 1; the labels name the engine of the epoch.",
+        lambda node: {(node.replica.settings.spec.name, node.replica.settings.spec.version): 1},
+        ("engine", "version"),
+    ),
+    NodeMetric(
+        "bftkit_build_info",
+        "gauge",
+        "Always 1; the label names the release of bftkit.",
+        lambda node: {(own_versions().release,): 1},
+        ("version",),
+    ),
+    _gauge(
+        "bftkit_application_version",
+        "Version of the application that the node executes.",
+        lambda node: node.apply_loop.executor.application_version,
+    ),
+)
+
+_CLIENTS = (
+    _gauge("bftkit_clients", "Connected clients.", lambda node: node.member.requests.clients),
+    _counted("requests", "Requests of clients."),
+    _counted("commands", "Commands executed."),
+    _counted("reads", "Reads that this node answered without the log."),
+    _gauge(
+        "bftkit_waiting_commands",
+        "Commands that this node has accepted, and that are not decided yet.",
+        lambda node: node.replica.mempool.known_commands,
+    ),
+    NodeMetric("bftkit_refusals_total", "counter", "Requests for the log that were refused.", _refusals, ("reason",)),
+    _counter(
+        "bftkit_refused_connections_total", "Connections that either side refused.", lambda node: node.audit.refusals
+    ),
+)
+
+_PEERS = (
+    _gauge("bftkit_peers", "Connected members.", lambda node: sum(node.replica.peers.connected)),
+    NodeMetric("bftkit_peer_up", "gauge", "1 if the peer is connected and answers.", _peers_up, ("peer",)),
+    _of_pings("bftkit_peer_round_trip_seconds", "Round trip of the last ping.", lambda ping: ping.round_trip_ms),
+    _of_pings(
+        "bftkit_peer_clock_offset_seconds",
+        "How far the peer's clock is ahead of this node's, by its own word; exact to half of the round trip.",
+        lambda ping: ping.clock_offset_ms,
+    ),
+    _of_links("bftkit_peer_connections_total", "counter", "Connections to the peer.", lambda link: link.connects),
+    _of_links("bftkit_peer_sent_bytes_total", "counter", "Bytes sent.", lambda link: link.bytes_sent),
+    _of_links("bftkit_peer_received_bytes_total", "counter", "Bytes received.", lambda link: link.bytes_received),
+    _of_links("bftkit_peer_dropped_total", "counter", "Messages for the peer that were never sent.", _dropped),
+    _of_links("bftkit_peer_outbox_bytes", "gauge", "Bytes that wait to be sent.", lambda link: link.outbox_bytes),
+    _counted("received", "Messages received from peers."),
+    _counted("messages_sent", "Messages sent to peers."),
+    _counted("rejected", "Invalid messages of peers."),
+    _counted("foreign", "Messages of another group or epoch."),
+    _counted("surplus", "Redundant votes of peers, dropped without verification."),
+    _counted("throttled", "Pauses in reading from a member because it has caused more than its share of work."),
+    _counted("dropped", "Frames dropped because the outbox was full or closed."),
+    _counted("oversized", "Messages that were too large for a frame."),
+    _gauge(
+        "bftkit_certificate_expiry_timestamp_seconds",
+        "When the node's certificate expires; absent without TLS.",
+        lambda node: None if node.certificate is None else node.certificate.files.expires_at.timestamp(),
+    ),
+)
+
+_DISK = (
+    _histogram("bftkit_sync_seconds", "Syncs of the log.", lambda node: node.driver.sync_times_us, _US),
+    _counted("fsyncs", "Syncs of the log that succeeded."),
+    _counted("disk_full", "Syncs that failed because the disk was full."),
+    _counted("deferred", "Messages and requests dropped while the disk lagged; their senders repeat them."),
+    _gauge("bftkit_gate_depth", "Outputs that wait for the disk.", lambda node: node.member.disk.gate.depth),
+    _of_disk("bftkit_disk_free_bytes", "Free space on the disk of the data folder.", "free_bytes"),
+    _of_disk("bftkit_log_bytes", "Size of the log on the disk.", "log_bytes"),
+    _of_disk("bftkit_state_bytes", "Size of the database and the snapshots on the disk.", "snapshot_bytes"),
+    _gauge("bftkit_snapshot_bytes", "Size of the newest snapshot.", lambda node: node.replica.commits.state_bytes),
+    _gauge(
+        "bftkit_snapshot_timestamp_seconds",
+        "When the node last wrote or fetched a snapshot; 0 if it has not since its start.",
+        _snapshot_time,
+    ),
+    _gauge(
+        "bftkit_backup_timestamp_seconds",
+        "When the node last served the end of a backup; 0 if it has not since its start.",
+        lambda node: 0 if node.backups.served_at is None else node.backups.served_at.timestamp(),
+    ),
+)
+
+_WORK = (
+    _histogram(
+        "bftkit_event_loop_pause_seconds",
+        "How late the event loop runs a timer that is due ten times a second.",
+        lambda node: node.health.loop_pauses_ms,
+        _MS,
+    ),
+    _counted("turns", "Turns of the member."),
+    _counter(
+        "bftkit_turn_seconds_total",
+        "Time that turns took, with the syncs and commands that ran within them.",
+        lambda node: node.driver.counters.turn_us / _US,
+    ),
+    _counted("steps", "Inputs that the replica has handled."),
+    _counted("signatures", "Statements signed."),
+    _counted("verified", "Signatures checked in messages of peers, also those found in the cache."),
+    _of_stages("bftkit_stage_depth", "gauge", "Items that wait at a stage.", "depth"),
+    _of_stages("bftkit_stage_items_total", "counter", "Items that a stage has taken.", "items"),
+    _of_stages("bftkit_stage_lists_total", "counter", "Lists in which a stage has taken its items.", "lists"),
+    _of_stages(
+        "bftkit_stage_waited_seconds_total",
+        "counter",
+        "Upper bound of the time for which the first item of each list had waited.",
+        "waited_us",
+        _US,
+    ),
+    _of_stages("bftkit_stage_worked_seconds_total", "counter", "Time for which a stage was at work.", "worked_us", _US),
+)
+
+METRICS = (*_HEALTH, *_CONSENSUS, *_CLIENTS, *_PEERS, *_DISK, *_WORK)
+"""All metrics of a node, in the order of the page and of the reference."""

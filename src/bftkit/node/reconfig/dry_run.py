@@ -11,7 +11,7 @@ from bftkit.errors import EngineError
 from bftkit.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.reconfig.reconfigure import Changes
-from bftkit.observability.metrics import Histogram
+from bftkit.observability.histograms import Histogram
 from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change, change_problem
 from bftkit.replica.epochs.readiness import check_engines_build, engines_of

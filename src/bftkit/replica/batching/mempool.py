@@ -220,3 +220,8 @@ class Mempool:
     def waiting_commands(self) -> int:
         """Return the number of commands that are not in a batch yet."""
         return self._collecting.commands
+
+    @property
+    def known_commands(self) -> int:
+        """Return the number of commands in progress: those that wait, and those in the own batches in flight."""
+        return self._collecting.commands + self._commands_in_flight

@@ -1,4 +1,4 @@
-"""Metrics: exact counts, quantiles within their error, and text that Prometheus reads."""
+"""Histograms: exact counts, and quantiles within their error."""
 
 import json
 from math import ceil
@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bftkit.errors import ConfigurationError
-from bftkit.observability.metrics import GREATEST_VALUE, Histogram, LogLinearHistogram, Registry
+from bftkit.observability.histograms import GREATEST_VALUE, Histogram, LogLinearHistogram
 
 VALUES = st.lists(st.integers(0, 1 << 40), min_size=1, max_size=200)
 
@@ -75,56 +75,12 @@ def test_fixed_buckets_hold_what_does_not_exceed_their_bound(values):
     histogram = Histogram([1, 10, 20])
     for value in values:
         histogram.record(value)
-    samples = {dict(further).get("le", suffix): value for suffix, further, value in histogram.samples()}
-    for bound in (1, 10, 20):
-        assert samples[str(bound)] == sum(value <= bound for value in values)
-    assert samples["+Inf"] == samples["_count"] == histogram.count == len(values)
-    assert samples["_sum"] == sum(values)
+    for number, bound in enumerate((1, 10, 20), 1):
+        assert sum(histogram.counts[:number]) == sum(value <= bound for value in values)
+    assert (histogram.count, histogram.total) == (len(values), sum(values))
 
 
 @pytest.mark.parametrize("bounds", [[], [1, 1], [2, 1]])
 def test_bounds_must_rise(bounds):
     with pytest.raises(ConfigurationError):
         Histogram(bounds)
-
-
-def test_the_same_name_and_labels_are_the_same_metric():
-    registry = Registry()
-    first = registry.counter("bftkit_messages_total", "Messages.", peer="n1", kind="vote")
-    first.value += 2
-    assert registry.counter("bftkit_messages_total", "Messages.", kind="vote", peer="n1") is first
-    assert registry.counter("bftkit_messages_total", "Messages.", kind="vote", peer="n2") is not first
-    assert registry.snapshot()['bftkit_messages_total{kind="vote",peer="n1"}'] == 2
-
-
-def test_a_name_has_one_kind():
-    registry = Registry()
-    registry.counter("bftkit_things", "Things.")
-    with pytest.raises(ConfigurationError, match="is a counter already"):
-        registry.gauge("bftkit_things", "Things.")
-
-
-def test_the_exposition_is_what_prometheus_reads():
-    registry = Registry()
-    registry.counter("bftkit_odd_total", 'A "text"\nwith a \\.', path='a"b\\c\nd').value = 3
-    registry.gauge("bftkit_depth", "Depth.").value = -1
-    registry.histogram("bftkit_delay_ms", "Delay.", [1, 5], lane="0").record(4)
-    assert registry.exposition() == (
-        '# HELP bftkit_odd_total A "text"\\nwith a \\\\.\n'
-        "# TYPE bftkit_odd_total counter\n"
-        'bftkit_odd_total{path="a\\"b\\\\c\\nd"} 3\n'
-        "# HELP bftkit_depth Depth.\n"
-        "# TYPE bftkit_depth gauge\n"
-        "bftkit_depth -1\n"
-        "# HELP bftkit_delay_ms Delay.\n"
-        "# TYPE bftkit_delay_ms histogram\n"
-        'bftkit_delay_ms_bucket{lane="0",le="1"} 0\n'
-        'bftkit_delay_ms_bucket{lane="0",le="5"} 1\n'
-        'bftkit_delay_ms_bucket{lane="0",le="+Inf"} 1\n'
-        'bftkit_delay_ms_sum{lane="0"} 4\n'
-        'bftkit_delay_ms_count{lane="0"} 1\n'
-    )
-
-
-def test_an_empty_registry_exposes_nothing():
-    assert Registry().exposition() == ""

@@ -1,57 +1,24 @@
-"""Counters, gauges and histograms, and their export in the text format of Prometheus.
-
-The hot path only executes ``counter.value += 1``. There is no lock: one event loop writes and reads each metric.
-"""
+"""Histograms of integers: fixed buckets for metrics, and log-linear ones for the quantiles of benchmarks."""
 
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from bftkit.errors import ConfigurationError
 
 GREATEST_VALUE = (1 << 63) - 1
 """A log-linear histogram counts greater values as this one."""
 
-Labels = tuple[tuple[str, str], ...]
-
-
-class CounterMetric:
-    """A number that only grows."""
-
-    __slots__ = ("value",)
-
-    kind = "counter"
-    """Metric type in Prometheus."""
-
-    def __init__(self) -> None:
-        self.value: int = 0
-        """Add to it directly."""
-
-    def samples(self) -> Iterator[tuple[str, Labels, int]]:
-        """Yield the only sample: suffix of the name, further labels, value."""
-        yield "", (), self.value
-
-
-class Gauge(CounterMetric):
-    """A number that goes up and down."""
-
-    __slots__ = ()
-
-    kind = "gauge"
-
 
 class Histogram:
-    """Counts of values in fixed buckets, for export.
+    """Counts of values in fixed buckets. There is no lock: one thread at a time records.
 
     Raises:
         ConfigurationError: the bounds do not rise, or there are none.
     """
 
     __slots__ = ("bounds", "counts", "total")
-
-    kind = "histogram"
-    """Metric type in Prometheus."""
 
     def __init__(self, bounds: Sequence[int]) -> None:
         if not bounds or any(lower >= upper for lower, upper in pairwise(bounds)):
@@ -72,15 +39,6 @@ class Histogram:
         """Count a value."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
-
-    def samples(self) -> Iterator[tuple[str, Labels, int]]:
-        """Yield cumulative buckets, sum and count, as Prometheus expects them."""
-        below = 0
-        for bound, count in zip((*map(str, self.bounds), "+Inf"), self.counts, strict=True):
-            below += count
-            yield "_bucket", (("le", bound),), below
-        yield "_sum", (), self.total
-        yield "_count", (), below
 
 
 class LogLinearHistogram:
@@ -168,77 +126,3 @@ class LogLinearHistogram:
         shift = max(0, (index >> self.precision_bits) - 1)
         # The inverse of the index in `record`: the value before the first one of the next bucket.
         return (index - (shift << self.precision_bits) + 1 << shift) - 1
-
-
-Metric = CounterMetric | Gauge | Histogram
-M = TypeVar("M", CounterMetric, Gauge, Histogram)
-
-
-class _Family:
-    """All metrics of one name, one per set of labels."""
-
-    __slots__ = ("help", "members")
-
-    def __init__(self, text: str) -> None:
-        self.help = text
-        self.members: dict[Labels, Metric] = {}
-
-
-class Registry:
-    """Metrics by name and labels. A second call with the same name and labels returns the same metric."""
-
-    def __init__(self) -> None:
-        self._families: dict[str, _Family] = {}
-
-    def counter(self, name: str, text: str, **labels: str) -> CounterMetric:
-        """Return a counter; by the convention of Prometheus its name ends in `_total`."""
-        return self._enter(name, text, labels, CounterMetric())
-
-    def gauge(self, name: str, text: str, **labels: str) -> Gauge:
-        """Return a gauge."""
-        return self._enter(name, text, labels, Gauge())
-
-    def histogram(self, name: str, text: str, bounds: Sequence[int], **labels: str) -> Histogram:
-        """Return a histogram with these upper bounds of its buckets."""
-        return self._enter(name, text, labels, Histogram(bounds))
-
-    def snapshot(self) -> dict[str, int]:
-        """Return all samples by full name, with labels."""
-        return {
-            _full_name(name + suffix, (*labels, *further)): value
-            for name, family in self._families.items()
-            for labels, metric in family.members.items()
-            for suffix, further, value in metric.samples()
-        }
-
-    def exposition(self) -> str:
-        """Return all samples in the Prometheus text format, version 0.0.4."""
-        lines: list[str] = []
-        for name, family in self._families.items():
-            text = family.help.replace("\\", r"\\").replace("\n", r"\n")
-            kind = next(iter(family.members.values())).kind
-            lines += [f"# HELP {name} {text}", f"# TYPE {name} {kind}"]
-            for labels, metric in family.members.items():
-                for suffix, further, value in metric.samples():
-                    lines.append(f"{_full_name(name + suffix, (*labels, *further))} {value}")
-        return "\n".join(lines) + "\n" if lines else ""
-
-    def _enter(self, name: str, text: str, labels: Mapping[str, str], fresh: M) -> M:
-        family = self._families.setdefault(name, _Family(text))
-        known = next(iter(family.members.values()), fresh)
-        if type(known) is not type(fresh):
-            raise ConfigurationError(f"{name} is a {known.kind} already, and cannot be a {fresh.kind}")
-        metric = family.members.setdefault(tuple(sorted(labels.items())), fresh)
-        # All metrics of a family have one type, which was compared above. This test is for the type checker.
-        return metric if isinstance(metric, type(fresh)) else fresh
-
-
-def _full_name(name: str, labels: Labels) -> str:
-    if not labels:
-        return name
-    pairs = ",".join(f'{key}="{_escaped(value)}"' for key, value in labels)
-    return f"{name}{{{pairs}}}"
-
-
-def _escaped(value: str) -> str:
-    return value.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

@@ -1,0 +1,31 @@
+"""Files for Prometheus and Grafana: alert rules, their tests and a dashboard, all made from `signals.SECTIONS`."""
+
+import json
+from pathlib import Path
+
+from bftkit.admin.monitoring.alert_rules import RULES_FILE, as_yaml, rule_tests, rules
+from bftkit.admin.monitoring.dashboard import dashboard
+from bftkit.errors import ConfigurationError
+from bftkit.storage.plain_file import replace_file
+
+TESTS_FILE = "bftkit-alerts-test.yml"
+DASHBOARD_FILE = "bftkit-dashboard.json"
+
+
+def write_monitoring_files(folder: Path, *, replace: bool = False) -> dict[str, Path]:
+    """Write the files into a folder, which is created if need be; return the paths of `rules`, `tests`, `dashboard`.
+
+    Raises ConfigurationError if they cannot be written, or if one exists and `replace` is not set.
+    """
+    paths = {"rules": folder / RULES_FILE, "tests": folder / TESTS_FILE, "dashboard": folder / DASHBOARD_FILE}
+    for path in paths.values():
+        if path.exists() and not replace:
+            raise ConfigurationError(f"{path} exists, and may have changes of yours; --force replaces it")
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigurationError(f"cannot create {folder}: {error.strerror}") from error
+    replace_file(paths["rules"], as_yaml(rules()).encode())
+    replace_file(paths["tests"], as_yaml(rule_tests()).encode())
+    replace_file(paths["dashboard"], f"{json.dumps(dashboard(), indent=2)}\n".encode())
+    return paths

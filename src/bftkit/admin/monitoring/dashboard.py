@@ -1,0 +1,83 @@
+"""The dashboard for Grafana: a panel for each signal of one group, and a mark at each change of the engine."""
+
+import re
+from typing import Any
+
+from bftkit.admin.monitoring.alert_rules import duration
+from bftkit.admin.monitoring.signals import GROUP, SECTIONS, WINDOW, Signal
+
+COLUMNS, WIDTH, HEIGHT = 4, 6, 7
+"""Panels in a line, and the size of each in Grafana's grid."""
+
+_SOURCE = {"type": "prometheus", "uid": "${datasource}"}
+_NODE_METRIC = re.compile(r"\b(?:bftkit|consensus)_\w+")
+
+_ENGINE_CHANGES = (
+    f"group by ({GROUP}, engine) (bftkit_engine_info)"
+    f" unless group by ({GROUP}, engine) (bftkit_engine_info offset $__interval)"
+    f" and on ({GROUP}) bftkit_engine_info offset $__interval"
+)
+"""The engines that no member ran one step earlier, in a group that ran then."""
+
+
+def dashboard() -> dict[str, Any]:
+    """Return the dashboard, as Grafana imports and provisions it."""
+    panels: list[dict[str, Any]] = []
+    top = 0
+    for title, signals in SECTIONS.items():
+        panels.append({"type": "row", "title": title, "gridPos": {"x": 0, "y": top, "w": COLUMNS * WIDTH, "h": 1}})
+        for number, signal in enumerate(signals):
+            line, column = divmod(number, COLUMNS)
+            place = {"x": column * WIDTH, "y": top + 1 + line * HEIGHT, "w": WIDTH, "h": HEIGHT}
+            panels.append(_panel(signal) | {"gridPos": place})
+        top = panels[-1]["gridPos"]["y"] + HEIGHT
+    changes = {
+        "name": "Engine changes",
+        "datasource": _SOURCE,
+        "enable": True,
+        "iconColor": "purple",
+        "expr": _of_chosen_group(_ENGINE_CHANGES),
+        "step": "15s",
+        "titleFormat": "Engine changed to {{engine}}",
+    }
+    variables = [
+        {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus"},
+        _choice("cluster_id", "Cluster", "bftkit_live"),
+        _choice("group", "Group", 'bftkit_live{cluster_id="$cluster_id"}'),
+    ]
+    return {
+        "uid": "bftkit",
+        "title": "bftkit",
+        "schemaVersion": 39,
+        "graphTooltip": 1,
+        "refresh": "30s",
+        "time": {"from": "now-1h", "to": "now"},
+        "templating": {"list": variables},
+        "annotations": {"list": [changes]},
+        "panels": [panel | {"id": number} for number, panel in enumerate(panels, 1)],
+    }
+
+
+def _choice(label: str, title: str, series: str) -> dict[str, Any]:
+    query = f"label_values({series}, {label})"
+    return {"name": label, "label": title, "type": "query", "datasource": _SOURCE, "query": query, "refresh": 2}
+
+
+def _of_chosen_group(query: str) -> str:
+    return _NODE_METRIC.sub(r'\g<0>{cluster_id="$cluster_id", group="$group"}', query)
+
+
+def _panel(signal: Signal) -> dict[str, Any]:
+    query = _of_chosen_group(signal.query).replace(WINDOW, "[$__rate_interval]")
+    legend = " ".join(f"{{{{{label}}}}}" for label in signal.by or ("cluster_id",))
+    alerts = (
+        f"{alert.name}: `{alert.condition}` for {duration(alert.for_s)}. {alert.remedy}" for alert in signal.alerts
+    )
+    return {
+        "type": "timeseries",
+        "title": signal.title,
+        "description": "\n\n".join(alerts),
+        "datasource": _SOURCE,
+        "targets": [{"refId": "A", "datasource": _SOURCE, "expr": query, "legendFormat": legend}],
+        "fieldConfig": {"defaults": {"unit": signal.unit, "custom": {"axisSoftMin": 0}}, "overrides": []},
+    }

@@ -1,0 +1,105 @@
+"""Give the metrics of nodes to `prometheus_client`. No other module imports it, and this one is imported on demand."""
+
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import wait
+from functools import partial
+from weakref import WeakKeyDictionary
+
+from prometheus_client import REGISTRY, CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from bftkit.errors import ConfigurationError
+from bftkit.node.monitoring.metrics import LIVE, METRICS, NODE_LABELS, Distribution, NodeMetric
+from bftkit.node.monitoring.metrics_source import MetricsSource, MetricValues
+
+PATIENCE_S = 2.0
+"""How long a collection waits for the event loops of its nodes. A node that is later only shows `bftkit_live 0`."""
+
+_Labels = tuple[str, ...]
+
+
+class NodeCollector(Collector):
+    """All nodes of one registry: a registry takes each name of a metric from one collector only."""
+
+    def __init__(self) -> None:
+        self._sources: dict[_Labels, MetricsSource] = {}
+        self._lock = threading.Lock()
+
+    def add(self, source: MetricsSource) -> None:
+        """Collect from a node until it stops; raises ConfigurationError if another one has its labels."""
+        with self._lock:
+            self._drop_ended()
+            if self._sources.setdefault(source.labels, source) is not source:
+                cluster, group, name = source.labels
+                raise ConfigurationError(
+                    f"this registry has the metrics of another {name} of cluster {cluster}, group {group}; "
+                    "give each of the two a registry of its own"
+                )
+
+    def _drop_ended(self) -> None:
+        self._sources = {labels: source for labels, source in self._sources.items() if not source.has_ended}
+
+    def describe(self) -> Iterator[Metric]:
+        """Yield every metric without values, so that the registry can refuse names that it has already."""
+        return (_family(metric, {}) for metric in METRICS)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the present values of all running nodes."""
+        with self._lock:
+            self._drop_ended()
+            sources = list(self._sources.values())
+        futures = {source.labels: source.request() for source in sources}
+        wait(futures.values(), PATIENCE_S)
+        late: MetricValues = {LIVE.name: {(): 0}}
+        nodes = {labels: late if future.cancel() else future.result() for labels, future in futures.items()}
+        return (family for metric in METRICS if (family := _family(metric, nodes)).samples)
+
+
+def _family(metric: NodeMetric, nodes: dict[_Labels, MetricValues]) -> Metric:
+    names = NODE_LABELS + metric.labels
+    series = [
+        (of_node + own, value)
+        for of_node, values in nodes.items()
+        for own, value in values.get(metric.name, {}).items()
+    ]
+    histogram = HistogramMetricFamily(metric.name, metric.text, labels=names)
+    single = (CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily)(
+        metric.name, metric.text, labels=names
+    )
+    for labels, value in series:
+        if isinstance(value, Distribution):
+            histogram.add_metric(labels, value.buckets, value.total)
+        else:
+            single.add_metric(labels, float(value))
+    return histogram if metric.kind == "histogram" else single
+
+
+_collectors = WeakKeyDictionary[CollectorRegistry, NodeCollector]()
+_registering = threading.Lock()
+
+
+def export(source: MetricsSource, registry: CollectorRegistry | None) -> None:
+    """Add a node to a registry, or to the global one; see `bftkit.Node.export_metrics`."""
+    registry = REGISTRY if registry is None else registry
+    if not isinstance(registry, CollectorRegistry):
+        raise ConfigurationError(f"metrics go into a CollectorRegistry of prometheus_client, not into {registry!r}")
+    with _registering:
+        collector = _collectors.get(registry)
+        if collector is None:
+            collector = NodeCollector()
+            try:
+                registry.register(collector)
+            except ValueError as error:
+                raise ConfigurationError(f"the registry has a metric with a name of bftkit's: {error}") from error
+            _collectors[registry] = collector
+    collector.add(source)
+
+
+def page_of(source: MetricsSource) -> Callable[[], bytes]:
+    """Return a function that makes the page of one node and its process, in the text format of Prometheus."""
+    registry = CollectorRegistry()
+    export(source, registry)
+    ProcessCollector(registry=registry)
+    return partial(generate_latest, registry)
