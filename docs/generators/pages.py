@@ -16,6 +16,7 @@ from docs.generators import api, command_line, configuration, tables
 
 DOCS = Path(__file__).resolve().parents[1]
 GENERATORS: dict[str, Callable[..., str]] = {
+    "alerts": tables.alerts,
     "api": api.describe,
     "command-line": command_line.verbs,
     "configuration": configuration.file_keys,

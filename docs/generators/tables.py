@@ -1,21 +1,26 @@
-"""The tables of metrics and of failpoints."""
+"""The tables of metrics, of alerts and of failpoints."""
 
-import re
-
+from bftkit.admin.monitoring.alert_rules import duration
+from bftkit.admin.monitoring.signals import ALERTS
 from bftkit.failpoints.registry import registered
-from bftkit.node.monitoring.metrics import COUNTERS, GAUGES, NodeMetrics
+from bftkit.node.monitoring.metrics import METRICS
 from bftkit.testing.faults.plan import NOT_SIMULATED
 from docs.generators.markdown import escaped
 
 
 def metrics() -> str:
-    """List every metric with its type and its help text."""
-    of_consensus = NodeMetrics(0, "").registry.exposition()
-    rows = re.findall(r"^# HELP (\w+) (.*)\n# TYPE \1 (\w+)$", of_consensus, re.MULTILINE)
-    rows += [(f"bftkit_{name}", text, "gauge") for name, text in GAUGES.items()]
-    rows += [(f"bftkit_{name}_total", text, "counter") for name, text in COUNTERS.items()]
-    lines = [f"| `{name}` | {kind} | {escaped(text)} |" for name, text, kind in rows]
-    return "\n".join(["| name | type | meaning |", "|---|---|---|", *lines])
+    """List every metric with its type, its own labels and its help text."""
+    lines = [f"| `{one.name}` | {one.kind} | {', '.join(one.labels)} | {escaped(one.text)} |" for one in METRICS]
+    return "\n".join(["| name | type | labels | meaning |", "|---|---|---|---|", *lines])
+
+
+def alerts() -> str:
+    """List every alert."""
+    lines = ["| name | severity | after | meaning |", "|---|---|---|---|"]
+    for _, alert in ALERTS:
+        text = f"{alert.summary.format(member='MEMBER', peer='PEER')} {alert.remedy}"
+        lines.append(f"| `{alert.name}` | {alert.severity} | {duration(alert.for_s)} | {escaped(text)} |")
+    return "\n".join(lines)
 
 
 def failpoints() -> str:

@@ -1,11 +1,13 @@
 """Whom the members name as their leader, in virtual time; links that are cut lose messages without closing."""
 
+from itertools import combinations
+
 import pytest
 
 from bftkit.errors import ActivityCode
 from bftkit.member.effects import AnnounceLead, Sampled, Sync, TransmitFrame
 from bftkit.member.health import CHECK_MS, QuorumLostReport
-from bftkit.member.leadership import LeaderReport
+from bftkit.member.leadership import PING_MS, LeaderReport
 from bftkit.replica.messages import Ping
 from bftkit.replica.outputs import Append
 from tests.member.parts import Driven, Group, only
@@ -18,11 +20,11 @@ def named(group: Group) -> list[str | None]:
     return [driven.member.leadership.leader for driven in group.members]
 
 
-def live(group: Group, ms: int, hanging: Driven | None = None) -> None:
+def live(group: Group, ms: int, *hanging: Driven) -> None:
     """Let time pass with checks of health; at each, the last report of every member is its status."""
     for _ in range(ms // CHECK_MS):
         for driven in group.members:
-            driven.member.done(Sampled(disk_hangs=driven is hanging))
+            driven.member.done(Sampled(disk_hangs=driven in hanging))
         group.wait(CHECK_MS)
         reported = [[None, *(report.leader for report in one.of(LeaderReport))][-1] for one in group.members]
         assert reported == named(group)
@@ -107,8 +109,56 @@ def test_commands_do_not_move_the_leader(engine):
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_leader_whose_disk_hangs_does_not_name_itself(engine):
     group, leader = idle(engine)
-    live(group, CHECK_MS, hanging=leader)
+    live(group, CHECK_MS, leader)
     assert leader.settings.name not in named(group)
+
+
+def tolerated(members: list[Driven]) -> set[int]:
+    return {driven.member.leadership.tolerated_failures for driven in members}
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_every_idle_member_notices_a_lost_quorum_within_five_seconds(engine):
+    """Each pair of members falls silent once, at another moment between two pings."""
+    group, _ = idle(engine)
+    for number, lost in enumerate(combinations(NAMES, 2)):
+        live(group, 8_000 + number * PING_MS // 5)
+        assert [driven.member.health.activity() for driven in group.members] == [None] * 4
+        group.cut = links_of(lost[0]) | links_of(lost[1])
+        live(group, 3_300)
+        assert {driven.member.health.activity().code for driven in group.members} == {ActivityCode.NO_QUORUM}
+        assert tolerated(group.members) == {-1}
+        group.cut = set()
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_no_member_is_ready_while_too_many_disks_hang_although_all_answer_pings(engine):
+    group, leader = idle(engine)
+    others = [driven for driven in group.members if driven is not leader]
+    assert tolerated(group.members) == {1}
+    live(group, CHECK_MS, others[0])
+    assert (tolerated([leader, *others[1:]]), leader.member.health.activity()) == ({0}, None)
+    live(group, CHECK_MS, *others[:2])
+    assert tolerated(group.members) == {-1}
+    assert None not in [driven.member.health.activity() for driven in (leader, others[2])]
+    live(group, 1_000)
+    assert [driven.member.health.activity() for driven in group.members] == [None] * 4
+
+
+def test_an_answer_shows_the_round_trip_and_the_offset_of_the_clock():
+    group, primary = idle("pbft")
+    leadership = primary.member.leadership
+    assert leadership.results == dict.fromkeys(NAMES[1:], (0, 0))
+    group.cut = {("n1", "n0"), ("n2", "n0")}
+    while "n1" not in leadership.unanswered:
+        live(group, CHECK_MS)
+    asked_at, primary.now = leadership.unanswered["n1"], leadership.unanswered["n1"] + 200
+    answer = Ping(answers=True, time_ms=1_800_000_000_000 + asked_at + 100 + 7_000)
+    primary.hear(1, answer)
+    assert leadership.results["n1"] == (200, 7_000)
+    live(group, PING_MS)
+    primary.hear(2, answer)
+    assert leadership.results["n2"] == (0, 0), "it may have answered either of two pings"
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])

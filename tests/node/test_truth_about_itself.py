@@ -11,6 +11,7 @@ import pytest
 from bftkit import ActivityCode, Cluster, LeaderChanged, Node, NotReady, Stopped
 from bftkit.admin import SwapRequest, swap_engine
 from bftkit.testing.sim.workload import Sum
+from tests.node.monitoring.scraping import metric
 
 pytestmark = pytest.mark.anyio
 
@@ -29,11 +30,6 @@ async def next_leader(events):
             if isinstance(event, LeaderChanged):
                 return event.leader
     raise AssertionError("the node has stopped without LeaderChanged")
-
-
-def metric(node, name):
-    page = node.runtime.metrics.page(node.runtime.parts())
-    return int(next(line for line in page.splitlines() if line.startswith(f"{name}{{")).split()[-1])
 
 
 async def leader_of(cluster):
@@ -158,6 +154,7 @@ async def test_a_node_that_executes_its_log_again_is_not_ready_says_how_far_it_i
                 names = ("bftkit_commands_total", "bftkit_blocks_total", "consensus_committed_blocks_total")
                 # The decision of the last batch need not have been durable, and is then made again.
                 assert all(metric(node, name) <= 1 for name in names)
+                assert metric(node, "bftkit_stage_items_total", "application") <= 3
             finally:
                 await node.close()
 

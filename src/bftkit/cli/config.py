@@ -1,4 +1,4 @@
-"""`bftkit config`: check configuration files."""
+"""`bftkit config`: check configuration files, and write those for monitoring."""
 
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from bftkit.cli.options import emit, json_option
 
 @click.group(cls=VerbGroup)
 def config() -> None:
-    """Check configuration files."""
+    """Check configuration files, and write those for Prometheus and Grafana."""
 
 
 @config.command("check")
@@ -39,3 +39,19 @@ def check(paths: tuple[Path, ...], as_json: bool) -> int:
     text = "\n".join(part for part in (render(problems), summary if errors else "no errors") if part)
     emit(document, text, as_json=as_json)
     return USAGE if errors else FINE
+
+
+@config.command("monitoring")
+@click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
+@click.option("--force", is_flag=True, help="Replace these files if they exist.")
+@json_option
+def monitoring(folder: Path, force: bool, as_json: bool) -> int:
+    """Write alert rules for Prometheus, their tests and a Grafana dashboard into FOLDER.
+
+    They fit every cluster of this release.
+    """
+    from bftkit.admin.monitoring import write_monitoring_files
+
+    paths = {name: str(path) for name, path in write_monitoring_files(folder, replace=force).items()}
+    emit(paths, "\n".join(f"{name}: {path}" for name, path in paths.items()), as_json=as_json)
+    return FINE

@@ -126,7 +126,6 @@ class Bftkit(LazyGroup):
         "check-app": "check_app:check_app",
         "divergence": "divergence:divergence",
         "doctor": "doctor:doctor",
-        "monitoring": "monitoring:monitoring",
         "config": "config:config",
         "audit": "audit:audit",
         "wal": "wal:wal",

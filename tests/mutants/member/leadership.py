@@ -14,6 +14,18 @@ def _any_ping_answers(original: Any) -> Any:
     return method
 
 
+def _led_without_quorum(original: Any) -> Any:
+    def method(self: Any) -> None:
+        original(self)
+        self.is_led |= self._own.backs is not None
+
+    return method
+
+
+def _hanging_disks() -> None:
+    members.test_no_member_is_ready_while_too_many_disks_hang_although_all_answer_pings("pbft")
+
+
 def _only_outward_loss() -> None:
     test = members.test_an_idle_leader_whose_messages_are_lost_names_no_leader_and_another_one_takes_over
     test("pbft", {"inward": False})
@@ -33,5 +45,12 @@ MUTANTS = (
         "bftkit.member.leadership:Leadership.on_ping",
         _any_ping_answers,
         (GroupTest(_only_outward_loss),),
+    ),
+    Mutant(
+        "leadership: members that cast no votes count for readiness",
+        "A member is ready only while a quorum takes part.",
+        "bftkit.member.leadership:Leadership.update",
+        _led_without_quorum,
+        (GroupTest(_hanging_disks),),
     ),
 )

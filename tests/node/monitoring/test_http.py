@@ -1,23 +1,28 @@
-"""The metrics page, fetched as a monitoring system would."""
+"""The probes and the metrics page, fetched as a supervisor and a monitoring system would."""
 
 import re
 import resource
 import socket
+import sys
+import time
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
+from bftkit import Cluster, Limits, StateDiverged
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import CERTIFICATE_DAYS
-from bftkit.node.driver import DriverCounters
 from bftkit.node.from_files import node_parts
-from bftkit.node.monitoring.http import MetricsServer
+from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.node import Node
 from docs.generators import tables
 from tests.machines import KeyValue, put
 
 pytestmark = pytest.mark.anyio
+
+ONE_LOOP = pytest.mark.parametrize("anyio_backend", ["asyncio"], indirect=True)
 
 
 async def _fetch(port: int, request: bytes) -> bytes:
@@ -32,23 +37,47 @@ async def _fetch(port: int, request: bytes) -> bytes:
                 return answer
 
 
+async def _get(port: int, path: str) -> tuple[int, str]:
+    head, _, body = (await _fetch(port, f"GET {path} HTTP/1.1\r\n\r\n".encode())).decode().partition("\r\n\r\n")
+    return int(head.split()[1]), body
+
+
+async def _until(port: int, path: str, status: int) -> str:
+    with anyio.fail_after(60):
+        while (answer := await _get(port, path))[0] != status:
+            await anyio.sleep(0.05)
+    return answer[1]
+
+
+def _server(address: str) -> MonitoringServer:
+    return MonitoringServer(address, lambda: b"numbers 1\n", lambda: "", lambda: "it lags")
+
+
+def _serving(name: str, port: int):
+    address = f"127.0.0.1:{port}"
+    return lambda parts: replace(parts, metrics_address=address if parts.settings.name == name else "")
+
+
 @pytest.mark.parametrize(
-    ("request_line", "status"),
+    ("request_line", "status", "body"),
     [
-        (b"GET /metrics HTTP/1.1", b"200 OK"),
-        (b"GET /metrics?x=1 HTTP/1.0", b"200 OK"),
-        (b"GET / HTTP/1.1", b"404 Not Found"),
-        (b"POST /metrics HTTP/1.1", b"405 Method Not Allowed"),
-        (b"\x00\xff", b"400 Bad Request"),
+        (b"GET /metrics HTTP/1.1", b"200 OK", b"numbers 1\n"),
+        (b"GET /metrics?x=1 HTTP/1.0", b"200 OK", b"numbers 1\n"),
+        (b"GET /livez HTTP/1.1", b"200 OK", b"ok\n"),
+        (b"GET /readyz HTTP/1.1", b"503 Service Unavailable", b"it lags\n"),
+        (b"HEAD /readyz HTTP/1.1", b"503 Service Unavailable", b""),
+        (b"GET / HTTP/1.1", b"404 Not Found", b"there are only /livez, /readyz and /metrics\n"),
+        (b"POST /metrics HTTP/1.1", b"405 Method Not Allowed", b"only GET and HEAD\n"),
+        (b"\x00\xff", b"400 Bad Request", b"not an HTTP request\n"),
     ],
 )
-async def test_only_the_metrics_page_is_served(request_line: bytes, status: bytes) -> None:
+async def test_only_the_three_paths_are_served(request_line: bytes, status: bytes, body: bytes) -> None:
     (port,) = choose_ports(0, 1)
     async with anyio.create_task_group() as tasks:
-        await tasks.start(MetricsServer(f"127.0.0.1:{port}", lambda: "numbers 1\n").run)
+        await tasks.start(_server(f"127.0.0.1:{port}").run)
         answer = await _fetch(port, request_line + b"\r\n\r\n")
         assert answer.startswith(b"HTTP/1.1 " + status)
-        assert (b"numbers 1" in answer) == (status == b"200 OK")
+        assert answer.partition(b"\r\n\r\n")[2] == body
         tasks.cancel_scope.cancel()
 
 
@@ -59,14 +88,14 @@ async def test_the_error_names_an_address_in_use() -> None:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         async with anyio.create_task_group() as tasks:
             with pytest.raises(ConfigurationError, match=f"cannot listen at {address}: .*in use"):
-                await tasks.start(MetricsServer(address, lambda: "").run)
+                await tasks.start(_server(address).run)
 
 
 async def test_the_page_survives_a_lack_of_file_descriptors() -> None:
     (port,) = choose_ports(0, 1)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     async with anyio.create_task_group() as tasks:
-        await tasks.start(MetricsServer(f"127.0.0.1:{port}", lambda: "numbers 1\n").run)
+        await tasks.start(_server(f"127.0.0.1:{port}").run)
         with socket.socket() as waiting:
             waiting.setblocking(False)
             resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
@@ -79,7 +108,8 @@ async def test_the_page_survives_a_lack_of_file_descriptors() -> None:
         tasks.cancel_scope.cancel()
 
 
-async def test_the_page_has_the_nodes_counters(tmp_path) -> None:
+@ONE_LOOP
+async def test_the_page_has_every_documented_metric(tmp_path) -> None:
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     (port,) = choose_ports(0, 1)
     nodes = [node_parts(str(tmp_path / "net" / f"n{index}" / "bftkit.toml")) for index in range(4)]
@@ -94,17 +124,55 @@ async def test_the_page_has_the_nodes_counters(tmp_path) -> None:
             tasks.start_soon(run, index)
         async with Node(nodes[0], KeyValue()) as node:
             await node.submit(put(b"k", b"v"), timeout=20)
-            page = (await _fetch(port, b"GET /metrics HTTP/1.1\r\n\r\n")).decode()
+            with anyio.fail_after(60):
+                while "bftkit_peer_round_trip_seconds" not in (page := (await _get(port, "/metrics"))[1]):
+                    await anyio.sleep(0.2)
         tasks.cancel_scope.cancel()
     # A busy machine may be late with an answer, and then the session is opened once more.
-    values = dict(re.findall(r'^(\w+)\{engine="pbft",group="0"\} (\d+)$', page, re.MULTILINE))
-    for name in ("consensus_committed_blocks_total", "consensus_head_finality_delay_ms_count", "bftkit_commands_total"):
-        assert int(values[name]) >= 2, name
-    assert {f"bftkit_{name}_total" for name in DriverCounters.__struct_fields__} < set(values)
-    assert "consensus_current_round" in values
+    own = r'cluster_id="testnet",group="0",member="n0"'
+    values = {name: float(value) for name, value in re.findall(rf"^(\w+)\{{{own}\}} (.+)$", page, re.MULTILINE)}
+    for name in ("committed_blocks_total", "head_finality_delay_seconds_count"):
+        assert values[f"consensus_{name}"] >= 2, name
+    for name in ("commands_total", "sync_seconds_count", "event_loop_pause_seconds_count"):
+        assert values[f"bftkit_{name}"] >= 1, name
     documented = re.findall(r"^\| `(\w+)` \| (\w+) ", tables.metrics(), re.MULTILINE)
-    assert set(documented) == set(re.findall(r"^# TYPE (\w+) (\w+)$", page, re.MULTILINE))
-    assert int(values["bftkit_certificate_days_left"]) == CERTIFICATE_DAYS - 1
-    work = dict(re.findall(r'^bftkit_stage_worked_us_total\{.*stage="(\w+)"\} (\d+)$', page, re.MULTILINE))
+    assert set(documented) == set(re.findall(r"^# TYPE ((?!process_)\w+) (\w+)$", page, re.MULTILINE))
+    assert ("process_resident_memory_bytes" in page) == (sys.platform == "linux")
+    days = (values["bftkit_certificate_expiry_timestamp_seconds"] - time.time()) / 86_400
+    assert CERTIFICATE_DAYS - 1 < days <= CERTIFICATE_DAYS
+    work = dict(re.findall(r'^bftkit_stage_worked_seconds_total\{.*stage="(\w+)"\} (.+)$', page, re.MULTILINE))
     assert set(work) == {"member", "storage", "application"}
-    assert all(int(microseconds) > 0 for microseconds in work.values())
+    assert all(0 < float(seconds) < 300 for seconds in work.values())
+
+
+@ONE_LOOP
+async def test_a_node_without_a_quorum_is_live_and_says_why_it_is_not_ready() -> None:
+    (port,) = choose_ports(0, 1)
+    async with Cluster.in_memory(3, KeyValue, engine="raft", adapt=_serving("n0", port)) as cluster:
+        await _until(port, "/readyz", 200)
+        await cluster.stop("n1")
+        await cluster.stop("n2")
+        await _until(port, "/readyz", 503)
+        assert await _get(port, "/readyz") == (503, "it hears too few members: 1 of the 2 that a decision needs\n")
+        assert await _get(port, "/livez") == (200, "ok\n")
+        await cluster.start("n1")
+        await _until(port, "/readyz", 200)
+
+
+class _Skewed(KeyValue):
+    def apply(self, command: bytes) -> bytes:
+        super().apply(put(b"only", b"here"))
+        return super().apply(command)
+
+
+@ONE_LOOP
+async def test_a_frozen_node_is_not_live() -> None:
+    (port,), machines = choose_ports(0, 1), [KeyValue(), KeyValue(), KeyValue(), _Skewed()]
+    limits = Limits(checkpoint_interval=4)
+    async with Cluster.in_memory(4, machines.pop, limits=limits, adapt=_serving("n0", port)) as cluster:
+        for _ in range(8):
+            await cluster.nodes[1].submit(put(b"k", b"v"), timeout=60)
+        assert (await _until(port, "/livez", 503)).startswith("the node is frozen: ")
+        assert (await _get(port, "/readyz"))[0] == 503
+        with pytest.raises(StateDiverged):
+            await cluster.stop("n0")

@@ -1,54 +1,156 @@
-"""The metrics that a node exports."""
+"""The metrics that a node exports, and their way into a program's registry."""
 
 from __future__ import annotations
 
-import re
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import anyio
+import anyio.to_thread
 import pytest
+from prometheus_client import REGISTRY, CollectorRegistry, Gauge, generate_latest
 
-from bftkit import Cluster, Node, OutcomeUnknown
+from bftkit import Cluster, ConfigurationError, Node, OutcomeUnknown, Rejected
+from bftkit.admin import swap_engine
+from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.counter import Counter
-from bftkit.node.monitoring.metrics import NodeMetrics
+from bftkit.blocking import Node as BlockingNode
+from bftkit.node.monitoring import collector
+from tests.machines import KeyValue
+from tests.node.monitoring.scraping import metric
 
-
-def test_every_node_exports_the_three_metrics_of_consensus():
-    metrics = NodeMetrics(0, "pbft")
-    metrics.consensus.committed_blocks.value += 1
-    metrics.consensus.current_round.value = 7
-    metrics.consensus.finality_delay_ms.record(12)
-    values = metrics.registry.snapshot()
-    labels = 'engine="pbft",group="0"'
-    assert values[f"consensus_committed_blocks_total{{{labels}}}"] == 1
-    assert values[f"consensus_current_round{{{labels}}}"] == 7
-    assert values[f'consensus_head_finality_delay_ms_bucket{{{labels},le="10"}}'] == 0
-    assert values[f'consensus_head_finality_delay_ms_bucket{{{labels},le="15"}}'] == 1
+ONE_LOOP = pytest.mark.parametrize("anyio_backend", ["asyncio"], indirect=True)
 
 
 async def _until_gauges(node: Node, **expected: int) -> None:
     with anyio.fail_after(60):
-        while True:
-            page = node.runtime.metrics.page(node.runtime._view)
-            shown = dict(re.findall(r"^bftkit_(\w+)\{.*\} (\d+)$", page, re.MULTILINE))
-            if all(int(shown[name]) == value for name, value in expected.items()):
-                return
+        while any(metric(node, f"bftkit_{name}") != value for name, value in expected.items()):
             await anyio.sleep(0.05)
 
 
+def _samples(registry: CollectorRegistry, *kinds: str) -> dict[tuple[str, ...], float]:
+    return {
+        (sample.name, *sample.labels.values()): sample.value
+        for family in registry.collect()
+        for sample in family.samples
+        if not kinds or family.type in kinds
+    }
+
+
+def _live(registry: CollectorRegistry) -> dict[str, float]:
+    return {key[3]: value for key, value in _samples(registry).items() if key[0] == "bftkit_live"}
+
+
 @pytest.mark.anyio
-@pytest.mark.parametrize("anyio_backend", ["asyncio"], indirect=True)
+@ONE_LOOP
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 async def test_the_gauges_tell_a_stuck_cluster_from_an_idle_one(engine):
     async with Cluster.in_memory(4, Counter, engine=engine) as cluster:
         node = cluster.nodes[0]
         await node.call(Counter.add, 1)
-        await _until_gauges(node, available=1, waiting=0)
+        await _until_gauges(node, available=1, waiting=0, tolerated_failures=1, waiting_commands=0)
         await cluster.stop("n2")
+        await _until_gauges(node, tolerated_failures=0)
+        assert [metric(node, "bftkit_peer_up", peer) for peer in ("n1", "n2")] == [1, 0]
         await cluster.stop("n3")
-        await _until_gauges(node, available=0)
+        await _until_gauges(node, available=0, tolerated_failures=-1)
         with pytest.raises(OutcomeUnknown):
             await node.within(0.2).call(Counter.add, 1)
-        await _until_gauges(node, available=0, waiting=1)
+        await _until_gauges(node, available=0, waiting=1, waiting_commands=1)
         await cluster.start("n2")
         await cluster.start("n3")
         await _until_gauges(node, available=1, waiting=0)
+
+
+@pytest.mark.anyio
+@ONE_LOOP
+async def test_only_the_series_that_names_the_engine_ends_at_a_swap():
+    registry = CollectorRegistry()
+    async with Cluster.in_memory(4, Counter) as cluster:
+        node = cluster.nodes[0]
+        node.export_metrics(registry)
+        await node.call(Counter.add, 1)
+        series, sums = _samples(registry), _samples(registry, "counter", "histogram")
+        await swap_engine(node, "raft")
+        after = _samples(registry)
+    ended = {key[:1] + key[4:5] for key in series.keys() - after.keys() if not key[0].startswith("bftkit_peer_")}
+    assert ended == {("bftkit_engine_info", "pbft")}
+    assert [key[4] for key in after if key[0] == "bftkit_engine_info"] == ["raft"]
+    assert after["bftkit_epoch", "in-memory", "0", "n0"] == 1
+    assert sums["consensus_head_finality_delay_seconds_count", "in-memory", "0", "n0"] >= 2
+    assert [key for key, value in sums.items() if after[key] < value] == []
+
+
+@pytest.mark.anyio
+async def test_nodes_share_a_registry_while_they_run_and_any_thread_collects():
+    registry = CollectorRegistry()
+    Gauge("shop_orders", "Of the program.", registry=registry).set(7)
+    async with Cluster.in_memory(3, Counter, engine="raft") as cluster:
+        for node in cluster.nodes * 2:
+            node.export_metrics(registry)
+        page = (await anyio.to_thread.run_sync(generate_latest, registry)).decode()
+        assert (page.count("# TYPE bftkit_height gauge"), page.count("\nbftkit_height{")) == (1, 3)
+        assert "\nshop_orders 7.0\n" in page
+        await cluster.stop("n2")
+        assert _live(registry) == {"n0": 1, "n1": 1}
+        (await cluster.start("n2")).export_metrics(registry)
+        assert _live(registry) == {"n0": 1, "n1": 1, "n2": 1}
+    assert _samples(registry) == {("shop_orders",): 7}
+
+
+@pytest.mark.anyio
+@ONE_LOOP
+async def test_a_node_whose_event_loop_is_blocked_shows_only_that_it_is_not_live(monkeypatch):
+    monkeypatch.setattr(collector, "PATIENCE_S", 0.01)
+    registry = CollectorRegistry()
+    async with Cluster.in_memory(1, Counter, engine="raft") as cluster:
+        cluster.nodes[0].export_metrics(registry)
+        with ThreadPoolExecutor() as threads:
+            assert threads.submit(_samples, registry).result() == {("bftkit_live", "in-memory", "0", "n0"): 0}
+        await cluster.call(Counter.add, 1)
+        assert _live(registry) == {"n0": 1}
+
+
+@pytest.mark.anyio
+@ONE_LOOP
+async def test_series_that_would_collide_are_refused():
+    registry, taken = CollectorRegistry(), CollectorRegistry()
+    Gauge("bftkit_height", "Of the program.", registry=taken)
+    one, other = (Cluster.in_memory(1, Counter, engine="raft") for _ in range(2))
+    async with one, other:
+        one.nodes[0].export_metrics(registry)
+        for wrong, words in (
+            (registry, "another n0 of cluster in-memory"),
+            (taken, "bftkit_height"),
+            (80, "not into 80"),
+        ):
+            with pytest.raises(ConfigurationError, match=words):
+                other.nodes[0].export_metrics(wrong)
+
+
+@pytest.mark.anyio
+@ONE_LOOP
+async def test_refusals_are_counted_by_reason():
+    class Strict(KeyValue):
+        def check(self, command: bytes) -> None:
+            raise Rejected("never")
+
+    async with Cluster.in_memory(1, Strict, engine="raft") as cluster:
+        with pytest.raises(Rejected):
+            await cluster.submit(b"x")
+        counts = [metric(cluster.nodes[0], "bftkit_refusals_total", reason) for reason in ("invalid", "overloaded")]
+        assert counts == [1, 0]
+
+
+def test_a_blocking_node_joins_the_global_registry(tmp_path):
+    write_testnet(tmp_path / "net", NewCluster(replicas=1, engine="raft", base_port=0))
+    with BlockingNode.open(str(tmp_path / "net" / "n0"), KeyValue()) as node:
+        node.export_metrics()
+        assert _live(REGISTRY) == {"n0": 1}
+    assert _live(REGISTRY) == {}
+
+
+def test_a_node_without_metrics_does_not_load_their_library():
+    program = "import sys, bftkit.node.process, bftkit.blocking.node; sys.exit('prometheus_client' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -25,6 +25,7 @@ from bftkit.replica.settings import ReplicaTuning
 from tests import machines as kv
 from tests.machines import KeyValue
 from tests.network.loopback_net import loopback_net
+from tests.node.monitoring.scraping import metric
 
 pytestmark = pytest.mark.anyio
 
@@ -168,12 +169,7 @@ async def test_a_node_may_freeze_during_its_start():
         again = await cluster.start("n3")
         assert (await frozen(again)).height == first.height
         assert (await cluster.nodes[0].status()).peers == ("n1", "n2")
-        (shown,) = [
-            line
-            for line in again.runtime.metrics.page(again.runtime._view).splitlines()
-            if line.startswith("bftkit_frozen{")
-        ]
-        assert shown.endswith(" 1")
+        assert [metric(again, f"bftkit_{name}") for name in ("frozen", "live", "ready")] == [1, 0, 0]
 
 
 class Reticent(Colourblind):

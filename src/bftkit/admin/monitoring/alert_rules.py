@@ -70,7 +70,7 @@ def _test(signal: Signal, alert: AlertRule, *, is_bad: bool) -> dict[str, Any]:
 
 def as_yaml(document: Mapping[str, Any]) -> str:
     """Return a file of YAML for mappings, lists and texts."""
-    return "\n".join(["# Written by `bftkit monitoring`.", *_lines(document), ""])
+    return "\n".join(["# Written by `bftkit config monitoring`.", *_lines(document), ""])
 
 
 def _lines(value: Any) -> Iterator[str]:
