@@ -10,9 +10,10 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import Cluster, Limits, StateDiverged
+from bftkit import Cluster
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
-from bftkit.errors import ConfigurationError
+from bftkit.core.epoch import Limits
+from bftkit.errors import ConfigurationError, StateDiverged
 from bftkit.network.credentials import CERTIFICATE_DAYS
 from bftkit.node.from_files import node_parts
 from bftkit.node.monitoring.http import MonitoringServer
