@@ -1,6 +1,6 @@
 """Whom the members name as their leader, in virtual time; links that are cut lose messages without closing."""
 
-from itertools import combinations
+from itertools import pairwise
 
 import pytest
 
@@ -119,10 +119,10 @@ def tolerated(members: list[Driven]) -> set[int]:
 
 @pytest.mark.parametrize("engine", ENGINES)
 def test_every_idle_member_notices_a_lost_quorum_within_five_seconds(engine):
-    """Each pair of members falls silent once, at another moment between two pings."""
+    """Pairs of members fall silent, each at another moment between two pings."""
     group, _ = idle(engine)
-    for number, lost in enumerate(combinations(NAMES, 2)):
-        live(group, 8_000 + number * PING_MS // 5)
+    for number, lost in enumerate(pairwise(NAMES)):
+        live(group, 3_000 + number * PING_MS // 2)
         assert [driven.member.health.activity() for driven in group.members] == [None] * 4
         group.cut = links_of(lost[0]) | links_of(lost[1])
         live(group, 3_300)

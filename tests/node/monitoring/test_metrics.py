@@ -72,11 +72,11 @@ async def test_only_the_series_that_names_the_engine_ends_at_a_swap():
         node.export_metrics(registry)
         await node.call(Counter.add, 1)
         series, sums = _samples(registry), _samples(registry, "counter", "histogram")
-        await swap_engine(node, "raft")
+        await swap_engine(node, "hotstuff")
         after = _samples(registry)
     ended = {key[:1] + key[4:5] for key in series.keys() - after.keys() if not key[0].startswith("bftkit_peer_")}
     assert ended == {("bftkit_engine_info", "pbft")}
-    assert [key[4] for key in after if key[0] == "bftkit_engine_info"] == ["raft"]
+    assert [key[4] for key in after if key[0] == "bftkit_engine_info"] == ["hotstuff"]
     assert after["bftkit_epoch", "in-memory", "0", "n0"] == 1
     assert sums["consensus_head_finality_delay_seconds_count", "in-memory", "0", "n0"] >= 2
     assert [key for key, value in sums.items() if after[key] < value] == []

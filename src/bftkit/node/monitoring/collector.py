@@ -17,7 +17,7 @@ from bftkit.node.monitoring.metrics_source import MetricsSource, MetricValues
 PATIENCE_S = 2.0
 """How long a collection waits for the event loops of its nodes. A node that is later only shows `bftkit_live 0`."""
 
-_Labels = tuple[str, ...]
+_Labels = tuple[str, str, str]
 
 
 class NodeCollector(Collector):
