@@ -20,7 +20,7 @@ def test_the_table_has_every_package_of_every_extra():
         for extra, requirements in project()["project"]["optional-dependencies"].items()
         for requirement in requirements
     }
-    homes = packages_distributions()
+    homes = {**packages_distributions(), "opentelemetry": ["opentelemetry-api"]}  # the SDK shares this namespace
     assert {homes.get(name, [name])[0].replace("_", "-"): extra for name, extra in EXTRAS.items()} == declared
 
 

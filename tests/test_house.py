@@ -76,6 +76,7 @@ ABOVE = {"plugin"}
 """Modules of an engine that the rest of it never imports."""
 EXTRAS = {
     "click",
+    "opentelemetry",
     "rich",
     "rich_click",
     "time_machine",

@@ -17,7 +17,7 @@ from bftkit.execution.executor import Executor
 from bftkit.member.accounts import SAVED_US, Accounts
 from bftkit.member.codec import PeerCodec
 from bftkit.member.context import MemberContext
-from bftkit.member.effects import PausePeer
+from bftkit.member.effects import PausePeer, TraceReceived
 from bftkit.member.ingress import PORTIONS_PER_TURN, TRUSTED_PORTION, Ingress
 from bftkit.plugins import load_engine
 from bftkit.reconfig.commands import encode_control
@@ -121,6 +121,13 @@ def test_valid_messages_are_delivered_with_sender_and_time(message):
     assert stage.through(2, frame_of(message)) == [Received(1000, 2, message, PBFT.epoch, PBFT.epoch)]
     counters = stage.counters
     assert (counters.received, counters.rejected, counters.foreign) == (1, 0, 0)
+
+
+def test_a_trace_note_goes_to_the_driver_unread_and_is_charged():
+    stage, peer = Stage(), PBFT.membership.name(2)
+    assert stage.through(2, Frame(FrameType.TRACE, b"\xc1")) == []
+    assert stage.context.effects == [TraceReceived(peer, b"\xc1")]
+    assert [name for name, us in stage.charges if us > 0] == [peer]
 
 
 def test_the_reference_of_a_body_is_computed_from_its_bytes():

@@ -12,7 +12,7 @@ envelope, a signature and a write. An answer counts once enough replicas agree o
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import anyio
 import msgspec
@@ -28,9 +28,13 @@ from bftkit.core.quorum import Quorum
 from bftkit.embedding.background import BackgroundTask
 from bftkit.embedding.lifetime import Openable
 from bftkit.errors import NotReady
+from bftkit.observability.tracing import find_spans
 from bftkit.typed.calls import RowProofs, TypedCalls
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
+
+if TYPE_CHECKING:
+    from bftkit.observability.spans import Spans
 
 
 class Client(Openable, TypedCalls, RowProofs):
@@ -53,6 +57,7 @@ class Client(Openable, TypedCalls, RowProofs):
         """The key that `caller()` returns in the commands of this client."""
         self._runtime = ClientRuntime(key, domain, quorum, connector, settings or ClientSettings())
         self._task: BackgroundTask | None = None
+        self._spans: Spans | None = None
 
     @classmethod
     def open(cls, where: str | Path, *, address: str = "", as_operator: bool = False, **options: Any) -> Self:
@@ -70,6 +75,7 @@ class Client(Openable, TypedCalls, RowProofs):
     async def __aenter__(self) -> Self:
         if self._task is not None:
             raise NotReady("this client was opened before; create a new one")
+        self._spans = find_spans()
         self._task = BackgroundTask(self._runtime.run)
         await self._task.start()
         return self
@@ -103,7 +109,10 @@ class Client(Openable, TypedCalls, RowProofs):
             OutcomeUnknown: there was no result within `timeout` seconds; `resubmit` continues to wait for it.
         """
         self._runtime.require_open()
-        return await self._runtime.commands.submit(command, timeout)
+        if self._spans is None:
+            return await self._runtime.commands.submit(command, timeout)
+        with self._spans.call("bftkit.submit") as trace:
+            return await self._runtime.commands.submit(command, timeout, trace)
 
     async def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
         """Submit commands and return their results, both in order; commands share envelopes and signatures.
@@ -112,7 +121,10 @@ class Client(Openable, TypedCalls, RowProofs):
         `failures` has the errors of all.
         """
         self._runtime.require_open()
-        return await self._runtime.commands.submit_many(commands, timeout)
+        if self._spans is None:
+            return await self._runtime.commands.submit_many(commands, timeout)
+        with self._spans.call("bftkit.submit_many") as trace:
+            return await self._runtime.commands.submit_many(commands, timeout, trace)
 
     async def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
         """Continue to wait for a command that timed out; it is still executed at most once.
@@ -120,7 +132,10 @@ class Client(Openable, TypedCalls, RowProofs):
         Raises as `submit` does; an `OutcomeUnknown` with `is_final` if the result can no longer be obtained.
         """
         self._runtime.require_open()
-        return await self._runtime.commands.resubmit(command_id, timeout)
+        if self._spans is None:
+            return await self._runtime.commands.resubmit(command_id, timeout)
+        with self._spans.call("bftkit.resubmit"):
+            return await self._runtime.commands.resubmit(command_id, timeout)
 
     def repeating(self, command_id: CommandId) -> RepeatedCommand:
         """Return what repeats a command of the cluster that this one was restored from; it takes effect at most once.
@@ -133,7 +148,10 @@ class Client(Openable, TypedCalls, RowProofs):
         async def repeat(command: bytes, timeout: float) -> Receipt:
             self._runtime.require_open()
             self._runtime.listen_to_all()
-            return await self._runtime.commands.repeat(((height, index), sequence), command, timeout)
+            if self._spans is None:
+                return await self._runtime.commands.repeat(((height, index), sequence), command, timeout)
+            with self._spans.call("bftkit.submit") as trace:
+                return await self._runtime.commands.repeat(((height, index), sequence), command, timeout, trace)
 
         return RepeatedCommand(repeat)
 
@@ -155,7 +173,10 @@ class Client(Openable, TypedCalls, RowProofs):
     async def read(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> QueryResult:
         """Query the state machine as `query` does; return the answer with the height of the state."""
         self._runtime.require_open()
-        return await self._runtime.read(request, timeout, stale_ok)
+        if self._spans is None:
+            return await self._runtime.read(request, timeout, stale_ok)
+        with self._spans.call("bftkit.query"):
+            return await self._runtime.read(request, timeout, stale_ok)
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         self._runtime.require_open()

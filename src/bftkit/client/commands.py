@@ -18,9 +18,13 @@ from bftkit.client.session_pool import SessionPool
 from bftkit.clock import SystemClock
 from bftkit.errors import ClientError, NotReady, OutcomeUnknown, Rejected
 from bftkit.execution.requests import CommandFailure
+from bftkit.wire.trace_note import TraceContext
 
 TICK_S = 0.02
 """Interval at which deadlines and retransmissions are checked while requests are open."""
+
+TRACES_IN_RUN = 100
+"""Most sampled calls of one envelope whose contexts are sent: a member takes no more from one client in a second."""
 
 
 class ClientCommands:
@@ -38,15 +42,19 @@ class ClientCommands:
         self._closed = ""
         """Why the client is closed; empty before."""
 
-    async def submit(self, command: bytes, timeout: float) -> Receipt:
+    async def submit(self, command: bytes, timeout: float, trace: TraceContext | None = None) -> Receipt:
         """Submit a command and wait for its result, as `Client.submit`."""
         check_command(command, self._sessions.limits)
         deadline = self._deadline(timeout)
         run, offset = self._session_for(len(command) + ITEM_BYTES).submit_one(command)
+        if trace is not None:
+            _add_trace(run, trace)
         self._on_submitted()
         return await self._receipt(run, offset, deadline)
 
-    async def submit_many(self, commands: Sequence[bytes], timeout: float) -> list[Receipt]:
+    async def submit_many(
+        self, commands: Sequence[bytes], timeout: float, trace: TraceContext | None = None
+    ) -> list[Receipt]:
         """Submit commands and wait for all results, as `Client.submit_many`."""
         if not isinstance(commands, list | tuple):
             raise Rejected(f"commands are a list of bytes, not {type(commands).__name__}")
@@ -55,6 +63,9 @@ class ClientCommands:
         check_commands(commands, self._sessions.limits)
         deadline = self._deadline(timeout)
         places = self._session_for(sum(map(len, commands)) + ITEM_BYTES * len(commands)).submit(commands)
+        if trace is not None:
+            for run, _, _ in places:
+                _add_trace(run, trace)
         self._on_submitted()
         receipts: list[Receipt] = []
         failures: dict[int, ClientError] = {}
@@ -87,7 +98,9 @@ class ClientCommands:
         self._memory.forget(command_id)
         return receipt
 
-    async def repeat(self, command_id: CommandId, command: bytes, timeout: float) -> Receipt:
+    async def repeat(
+        self, command_id: CommandId, command: bytes, timeout: float, trace: TraceContext | None = None
+    ) -> Receipt:
         """Submit a command under the id that it had in the cluster of a backup, as `RepeatedCommand.submit`."""
         check_command(command, self._sessions.limits)
         require_session_in_backup(self._settings.genesis, command_id)
@@ -98,6 +111,8 @@ class ClientCommands:
         except Rejected:
             self._memory.release(size)
             raise
+        if trace is not None:
+            _add_trace(run, trace)
         self._on_submitted()
         return await self._receipt(run, 0, self._deadline(timeout))
 
@@ -173,6 +188,11 @@ class ClientCommands:
         self._closed = reason
         for run in self._sessions.unfinished():
             _wake(run)
+
+
+def _add_trace(run: CommandRun, trace: TraceContext) -> None:
+    if len(run.traces) < TRACES_IN_RUN:
+        run.traces += (trace,)
 
 
 def _wake(run: CommandRun) -> None:

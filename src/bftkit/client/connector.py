@@ -25,6 +25,7 @@ from bftkit.wire.codec import Codec
 from bftkit.wire.framing import Frame, FrameType, frame_header
 from bftkit.wire.handshake import REVOKED
 from bftkit.wire.pieces import PieceJoiner
+from bftkit.wire.trace_note import note_frame
 
 _responses: Codec[AdminResponse] = Codec(AdminResponse)
 
@@ -78,6 +79,10 @@ class Connector(Protocol):
 
     def send(self, replica: int, requests: Sequence[bytes]) -> None:
         """Send encoded `AnyRequest`s without waiting; drop them if the replica is unreachable, as sessions retry."""
+        ...
+
+    def send_notes(self, replica: int, notes: Sequence[bytes]) -> None:
+        """Send encoded `TraceNote`s in the same way, ahead of their requests."""
         ...
 
     def ask(self, replica: int, question: bytes) -> bool:
@@ -303,6 +308,12 @@ class RemoteConnector:
             for request in requests:
                 buffers += (frame_header(FrameType.REQUEST, len(request)), request)
             connection.send(buffers)
+
+    def send_notes(self, replica: int, notes: Sequence[bytes]) -> None:
+        """Send encoded notes in one write."""
+        connection = self._connection(replica)
+        if connection is not None:
+            connection.send([note_frame(note) for note in notes])
 
     def ask(self, replica: int, question: bytes) -> bool:
         """Send an encoded `AdminRequest`; return False if the replica is unreachable."""

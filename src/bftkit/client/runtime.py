@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from hashlib import sha256
 
 import anyio
 import msgspec
@@ -42,6 +43,7 @@ from bftkit.errors import NotReady, Rejected
 from bftkit.execution.requests import Busy, ReadReply, Reason, RefusalCode
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
+from bftkit.wire.trace_note import TraceNote, encode_note
 
 BEHIND_RETRY_MS = 100
 """Delay before a request is repeated at a replica that does not know of raised limits yet."""
@@ -408,8 +410,16 @@ class ClientRuntime:
 
     def _enqueue(self, sends: Sequence[Transmit]) -> None:
         for send in sends:
+            if send.traces:
+                self._send_notes(send)
             for replica in send.replicas:
                 self._outgoing.setdefault(replica, []).append(send.data)
+
+    def _send_notes(self, send: Transmit) -> None:
+        subject = sha256(send.data).digest()
+        notes = [encode_note(TraceNote(subject, context)) for context in send.traces]
+        for replica in send.replicas:
+            self._connector.send_notes(replica, notes)
 
     def _send_outgoing(self) -> None:
         outgoing, self._outgoing = self._outgoing, {}

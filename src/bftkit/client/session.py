@@ -48,6 +48,7 @@ from bftkit.execution.requests import (
     open_session_statement,
 )
 from bftkit.wire.auth import SigningKey
+from bftkit.wire.trace_note import TraceContext
 
 RESUMED_AT_ONCE = 32
 """Deferred runs that are sent again together. Replicas may defer all but the first once more."""
@@ -118,6 +119,8 @@ class RequestInFlight(msgspec.Struct, eq=False, kw_only=True):
     """Transmissions that were not refused; the receiver of each may still have the request ordered."""
     retry_at: int = 0
     retry_ms: int = 0
+    traces: tuple[TraceContext, ...] = ()
+    """The contexts of its sampled calls, which go with each transmission. The parts of a run inherit them all."""
 
 
 class CommandRun(RequestInFlight, eq=False):
@@ -179,6 +182,7 @@ class Transmit(msgspec.Struct, frozen=True, gc=False):
 
     data: bytes
     replicas: tuple[int, ...]
+    traces: tuple[TraceContext, ...] = ()
 
 
 R = TypeVar("R", bound=RequestInFlight)
@@ -236,7 +240,7 @@ class RequestSender(ABC, Generic[R]):
             request.refusals.pop(replica, None)
             request.sent_to.add(replica)
         request.open_sends += len(replicas)
-        return [Transmit(request.data, replicas)] if replicas else []
+        return [Transmit(request.data, replicas, request.traces)] if replicas else []
 
     def _next_contact(self, request: R) -> tuple[int, ...]:
         """Return the preferred replica that neither has the request nor refused it; empty where there is none."""
@@ -583,6 +587,7 @@ class ClientSession(RequestSender[CommandRun]):
         rest = CommandRun(self, run.first + count, run.commands[count:], run.size - size, data=run.data, open_sends=1)
         self._runs[rest.first] = rest
         head.signed_in = rest.signed_in = run.signed_in
+        rest.traces = run.traces
         self._deferred.add(rest.first)
         self._conclude(run, Split((head, rest)))
         return head
@@ -668,7 +673,7 @@ class ClientSession(RequestSender[CommandRun]):
         del self._runs[run.first]
         # Each part keeps its sequence. If a replica orders the whole envelope too, only one of the two is executed.
         parts = tuple(
-            CommandRun(self, run.first + offset, [command], len(command), is_part=True)
+            CommandRun(self, run.first + offset, [command], len(command), is_part=True, traces=run.traces)
             for offset, command in enumerate(run.commands)
         )
         run.outcome = Split(parts)

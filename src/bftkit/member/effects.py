@@ -60,6 +60,13 @@ class PausePeer(msgspec.Struct, frozen=True, gc=False):
     is_paused: bool
 
 
+class TraceReceived(msgspec.Struct, frozen=True, gc=False):
+    """A peer has sent a TRACE frame, which means nothing to the member. The batch that it names is appended later."""
+
+    peer: str
+    payload: bytes | memoryview
+
+
 # -- clients --------------------------------------------------------------------------------------
 
 

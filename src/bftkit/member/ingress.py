@@ -21,7 +21,7 @@ from bftkit.execution.executor import Executor
 from bftkit.member.accounts import PERIOD_MS, Accounts
 from bftkit.member.codec import PRIORITIES, Opened
 from bftkit.member.context import MemberContext, Verifier
-from bftkit.member.effects import PausePeer, PeerFrame
+from bftkit.member.effects import PausePeer, PeerFrame, TraceReceived
 from bftkit.member.lanes import Item, Lanes, Ticket
 from bftkit.member.next_epoch_buffer import NextEpochBuffer
 from bftkit.replica.message_cost import LONE_MESSAGE_US, data_length, listed_us, processing_us, signing_us
@@ -190,6 +190,11 @@ class Ingress:
         # Look up the index here and not earlier: a new epoch may have begun while the frame waited.
         sender = context.settings.membership.index(peer)
         if sender is None:
+            return
+        if frame.type is FrameType.TRACE:
+            context.effects.append(TraceReceived(peer, frame.payload))
+            if context.settings.distrusts:
+                self._accounts.charge(peer, processing_us(len(frame.payload)))
             return
         verified, misses, self._is_free = counters.verified, self._verifier.misses, False
         is_body, position, extra_us = frame.type is FrameType.BODY, self._replica.commits.position, 0

@@ -90,6 +90,7 @@ class MemberDriver:
             effects.TransmitFrame: self._transmit,
             effects.TransmitBody: self._transmit_body,
             effects.PausePeer: self._pause_peer,
+            effects.TraceReceived: lambda effect: None,
             effects.Sync: partial(setattr, self, "_wanted_sync"),
             effects.ReadChunk: self._read_chunk,
             outputs.Append: self._append,
@@ -100,6 +101,8 @@ class MemberDriver:
             outputs.InstallSnapshot: self._install,
         }
         """Performs each effect, by type. The node adds those that concern its other parts."""
+        self.on_synced: Callable[[int], None] | None = None
+        """Gets the last durable index after each sync, in the thread that has synced."""
 
     async def run(self) -> None:
         """Serve the member until cancelled. Raises StorageError, which stops the node."""
@@ -227,6 +230,8 @@ class MemberDriver:
             self.running_sync = None
         counters.fsyncs += index is not None
         counters.sync_us += (perf_counter_ns() - began_ns) // 1_000
+        if self.on_synced is not None and index is not None:
+            self.on_synced(index)
         return effects.Synced(index)
 
     # -- the state --------------------------------------------------------------------------------

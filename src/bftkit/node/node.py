@@ -123,7 +123,11 @@ class Node(Openable, TypedCalls, RowProofs):
         With `stale_ok` this node answers from its present state, which may be old. Raises `Rejected` if the state
         machine raises, `NotReady` if there is no answer within `timeout` seconds.
         """
-        return await self.runtime.parts().local.query(request, timeout, stale_ok=stale_ok)
+        local = self.runtime.parts().local
+        if local.spans is None:
+            return await local.query(request, timeout, stale_ok=stale_ok)
+        with local.spans.call("bftkit.query"):
+            return await local.query(request, timeout, stale_ok=stale_ok)
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         return await self.runtime.parts().prover.own_proof(self._first_genesis, row, timeout)

@@ -52,6 +52,7 @@ from bftkit.node.monitoring.http import MetricsServer
 from bftkit.node.monitoring.machine import machine_report
 from bftkit.node.monitoring.metrics import NodeMetrics
 from bftkit.node.monitoring.report_events import ReportEvents
+from bftkit.node.monitoring.traces import MemberTraces
 from bftkit.node.reconfig.epoch_history import epoch_notification
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.recovery import open_state, recover_replica
@@ -62,6 +63,7 @@ from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import NodeStatus
+from bftkit.observability.tracing import find_spans
 from bftkit.replica import reports
 from bftkit.replica.outputs import EnterEpoch, LoadEngine
 from bftkit.replica.recovery import LoggedRecord
@@ -226,8 +228,12 @@ class NodeRuntime:
         self.reads: LocalReads = LocalReads(self.apply_loop, driver.read, driver.done)
         self.changes: Changes = Changes(parts, replica, self.member.pauses, driver.handle, self.audit, verifier.verify)
         self.workers: LaneWorkers = LaneWorkers(parts.workers, settings, driver.done)
-        self.clients: ClientFrames = ClientFrames(self.member.requests, driver.wake, self, self._start_task)
-        self.local: LocalClient = LocalClient(replica, self.clients, self.reads, self.member.health.activity)
+        spans = find_spans()
+        self.traces: MemberTraces | None = None if spans is None else MemberTraces(spans, parts, replica, log)
+        self.clients: ClientFrames = ClientFrames(
+            self.member.requests, driver.wake, self, self._start_task, self.traces
+        )
+        self.local: LocalClient = LocalClient(replica, self.clients, self.reads, self.member.health.activity, spans)
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
         """Takes the frames of a member."""
         driver.performers |= self.clients.performers() | {
@@ -242,6 +248,8 @@ class NodeRuntime:
             LoadEngine: lambda output: self.changes.load(output.name),
             EnterEpoch: self._on_epoch,
         }
+        if self.traces is not None:
+            self.traces.observe(driver)
         fields = () if (typed := typed_machine_in(self._application)) is None else typed.interface.fields
         self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local, fields)
         self._view = self._make_view(disk)
@@ -295,6 +303,8 @@ class NodeRuntime:
             tasks.start_soon(self._guarded, run)
         tasks.start_soon(self._guarded, self.freezer.run, self._events.publish)
         tasks.start_soon(self._guarded, watch_certificate, parts.certificate, self._events.publish)
+        if self.traces is not None:
+            tasks.start_soon(self._guarded, self.traces.run)
         self.member.start(secrets.token_bytes(RUN_BYTES))
         self.driver.turn()
         tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.driver, parts.clock)
@@ -427,6 +437,8 @@ class NodeRuntime:
     def _on_applied(self, result: ApplyResult) -> None:
         """Reply to clients and inform the replica after batches were executed."""
         self.audit.executed(result)
+        if self.traces is not None:
+            self.traces.on_executed(self.apply_loop.executor.height)
         for height, body in result.invalid:
             if body.ref.epoch == self.settings.epoch:
                 self._on_report(reports.RejectedReport(f"its batch at height {height} is invalid", body.ref.origin))

@@ -64,6 +64,8 @@ class FrameType(IntEnum):
     """The body of a batch: a short header and the blob."""
     BULK = 20
     """State transfer: chunks of snapshots and logs."""
+    TRACE = 21
+    """The context of a sampled call, from a client or a member; see `bftkit.wire.trace_note`."""
     REQUEST = 32
     """A client's commands."""
     REPLY = 33
@@ -89,6 +91,7 @@ CAPS: Final[dict[FrameType, int]] = {
     FrameType.PROPOSAL: 1 * _MIB,
     FrameType.BODY: 1 * _MIB + 4 * _KIB,
     FrameType.BULK: 2 * _MIB,
+    FrameType.TRACE: 1 * _KIB,
     FrameType.REQUEST: 1 * _MIB + 4 * _KIB,
     FrameType.REPLY: 1 * _MIB,
     FrameType.ADMIN: 1 * _MIB,
@@ -109,10 +112,11 @@ PEER_FRAMES: Final = _ALWAYS | {
     FrameType.PROPOSAL,
     FrameType.BODY,
     FrameType.BULK,
+    FrameType.TRACE,
 }
 """What a replica may send to a replica."""
-CLIENT_FRAMES: Final = _ALWAYS | {FrameType.REQUEST, FrameType.ADMIN}
-"""What a client may send to a replica: commands, and requests for information."""
+CLIENT_FRAMES: Final = _ALWAYS | {FrameType.TRACE, FrameType.REQUEST, FrameType.ADMIN}
+"""What a client may send to a replica: commands, their trace contexts, and requests for information."""
 ADMIN_FRAMES: Final = CLIENT_FRAMES
 """What an operator may send to a replica."""
 REPLY_FRAMES: Final = _ALWAYS | {FrameType.ADDRESSES, FrameType.REPLY, FrameType.ADMIN_REPLY, FrameType.PIECE}

@@ -10,6 +10,7 @@ from bftkit.execution.requests import OVERLOADED
 from bftkit.member.effects import Connection, Disconnect, PauseClient, Respond
 from bftkit.member.requests import Requests
 from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
+from bftkit.node.monitoring.traces import MemberTraces
 from bftkit.wire.framing import Frame, FrameType
 
 Reply = Callable[[AdminResponse], None]
@@ -32,10 +33,16 @@ class ClientFrames:
     """The `ClientHandler` of a node's port, and the edge of its local client."""
 
     def __init__(
-        self, requests: Requests, wake: Callable[[], None], admin: Administration, start_task: Callable[..., None]
+        self,
+        requests: Requests,
+        wake: Callable[[], None],
+        admin: Administration,
+        start_task: Callable[..., None],
+        traces: MemberTraces | None,
     ) -> None:
         """`wake` has the member's next turn come; `start_task` runs an async function among the node's tasks."""
         self.requests = requests
+        self._traces = traces
         self._wake = wake
         self._admin = admin
         self._start_task = start_task
@@ -61,6 +68,12 @@ class ClientFrames:
         self.requests.receive(connection, requests)
         self._wake()
 
+    def take_notes(self, connection: Connection, notes: Sequence[bytes | memoryview]) -> None:
+        """Take the trace contexts of requests that wait for the next turn, or follow; without an SDK, drop them."""
+        if self._traces is not None:
+            for note in notes:
+                self._traces.on_client_note(connection, note)
+
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
         """Handle the frames of one read; the caller closes the connection on a WireError."""
         if connection.is_backlogged:
@@ -71,8 +84,11 @@ class ClientFrames:
             self.take(connection, requests)
         if len(requests) == len(frames):
             return
+        if self._traces is not None:
+            self.take_notes(connection, [frame.payload for frame in frames if frame.type is FrameType.TRACE])
         asks = []
-        for ask in (ADMIN_REQUESTS.decode(frame.payload) for frame in frames if frame.type is not FrameType.REQUEST):
+        others = (frame for frame in frames if frame.type not in (FrameType.REQUEST, FrameType.TRACE))
+        for ask in (ADMIN_REQUESTS.decode(frame.payload) for frame in others):
             if isinstance(ask.operation, Listen):
                 self.requests.listen(connection, ask.operation.tag, one_suffices=ask.operation.one_suffices)
             elif isinstance(ask.operation, AnyQuery):

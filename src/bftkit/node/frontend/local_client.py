@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import anyio
 from anyio import TASK_STATUS_IGNORED
@@ -27,6 +28,9 @@ from bftkit.replica.replica import Replica
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import HEADER_BYTES
 
+if TYPE_CHECKING:
+    from bftkit.observability.spans import Spans
+
 PROBE_S = 2 * ORDER_AFTER_MS / 1000
 """How long `ready` waits for one read, before it looks at the node again."""
 
@@ -38,8 +42,15 @@ class LocalClient:
     """Serves the program that the node runs in, with one client whose only replica is this node."""
 
     def __init__(
-        self, replica: Replica, edge: ClientFrames, reads: LocalReads, activity: Callable[[], Activity | None]
+        self,
+        replica: Replica,
+        edge: ClientFrames,
+        reads: LocalReads,
+        activity: Callable[[], Activity | None],
+        spans: "Spans | None",
     ) -> None:
+        self.spans: Spans | None = spans
+        """Records the program's calls; None without an SDK."""
         self._activity = activity
         self._replica = replica
         self._edge = edge
@@ -255,6 +266,11 @@ class LocalConnector:
         """Queue encoded requests for the member's next turn."""
         if self._channel is not None:
             self._edge.take(self._channel, requests)
+
+    def send_notes(self, replica: int, notes: Sequence[bytes]) -> None:
+        """Pass on the trace contexts of the next requests."""
+        if self._channel is not None:
+            self._edge.take_notes(self._channel, notes)
 
     def ask(self, replica: int, question: bytes) -> bool:
         """Refuse admin requests: the program can call the node itself."""

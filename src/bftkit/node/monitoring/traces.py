@@ -1,0 +1,268 @@
+"""Follow sampled calls through one member, and record their spans (decision 0079).
+
+A client sends a note with its request. The member that puts the request into a batch sends every other member a note,
+ahead of the batch. Each member then reads the clock at the effects that concern this batch. Spans are made from these
+times afterwards, outside the member's turns, so none is ever open.
+
+Notes are not trusted. Each sender has a rate, and each note a lifetime: together they bound memory and work.
+"""
+
+import logging
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from hashlib import sha256
+from time import time_ns
+from typing import TYPE_CHECKING, Any
+
+import anyio
+import anyio.lowlevel
+import msgspec
+
+from bftkit.core.batch import BatchRef
+from bftkit.member.effects import Connection, Respond, TraceReceived
+from bftkit.node.components import NodeComponents
+from bftkit.node.driver import MemberDriver
+from bftkit.observability.log_lines import log_event
+from bftkit.replica.outputs import Append, Execute
+from bftkit.replica.replica import Replica
+from bftkit.storage.wal.log import Log
+from bftkit.wire.priority_channel import PROPOSALS
+from bftkit.wire.trace_note import TraceContext, TraceNote, decode_note, encode_note, note_frame
+
+if TYPE_CHECKING:
+    from bftkit.observability.spans import Spans
+
+CLIENT_RATE = 100
+"""Notes a second that are taken from the clients with one name."""
+
+ALL_CLIENTS_RATE = 200
+"""The same for all clients together, and for the notes that are passed on."""
+
+MEMBER_RATE = 2 * ALL_CLIENTS_RATE
+"""The same for another member: two of its seconds may overlap one of this member."""
+
+LIFETIME_MS = 20_000
+"""How long a call is followed: twice the default timeout of its caller."""
+
+RECORD_S = 0.25
+"""Pause between two looks for calls whose spans are complete."""
+
+WARNING_MS = 60_000
+"""Least time between two log lines about lost spans."""
+
+_LOGGER = logging.getLogger("bftkit.node")
+_split_requests = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+@dataclass(eq=False, slots=True)
+class _Call:
+    client: bytes
+    arrived_ns: int = 0
+    """When its client's note came; 0 if another member has taken the request."""
+    answered_ns: int = 0
+
+
+@dataclass(slots=True)
+class _Request:
+    """The sampled calls in one request of a client."""
+
+    expires_ms: int
+    client: bytes
+    calls: dict[TraceContext, int] = field(default_factory=dict)
+    """When the note of each came."""
+
+
+@dataclass(slots=True)
+class _Batch:
+    """The sampled calls in one batch, and when it has passed each step here; 0 for not yet."""
+
+    expires_ms: int
+    calls: dict[TraceContext, _Call] = field(default_factory=dict)
+    attributes: dict[str, str | int] = field(default_factory=dict)
+    index: int = 0
+    """That of its record in the log."""
+    height: int = 0
+    stored_ns: int = 0
+    synced_ns: int = 0
+    ordered_ns: int = 0
+    executed_ns: int = 0
+
+
+class MemberTraces:
+    """The sampled calls that are under way at one member. A node has it only if its program has an SDK."""
+
+    def __init__(self, spans: "Spans", parts: NodeComponents, replica: Replica, log: Log) -> None:
+        self._spans, self._replica, self._log = spans, replica, log
+        self._clock, self._transport = parts.clock, parts.transport
+        self._requests: dict[bytes, _Request] = {}
+        """By SHA-256. A request stays after it is in a batch: the end of an epoch may put it into another one."""
+        self._batches: dict[bytes, _Batch] = {}
+        self._unsynced: deque[_Batch] = deque()
+        self._executing: deque[_Batch] = deque()
+        self._unanswered: dict[bytes, set[_Call]] = {}
+        """The executed calls by the key of their client."""
+        self._second = 0
+        self._taken = Counter[bytes | str | None]()
+        """Notes in this second: of each name of clients (bytes), of each member (str), and of all clients (None)."""
+        self._warn_at_ms = 0
+
+    @property
+    def depth(self) -> int:
+        """Return the number of calls that are followed, counted in each request and batch."""
+        return sum(len(each.calls) for table in (self._requests, self._batches) for each in table.values())
+
+    def observe(self, driver: MemberDriver) -> None:
+        """See the syncs of a driver, and the effects that matter to traces once it has performed them."""
+
+        def then(perform: Callable[[Any], Any], observe: Callable[[Any], None]) -> Callable[[Any], None]:
+            def both(effect: Any) -> None:
+                perform(effect)
+                observe(effect)
+
+            return both
+
+        observers: dict[type[Any], Callable[[Any], None]] = {
+            TraceReceived: self._on_member_note,
+            Append: self._on_stored,
+            Execute: self._on_ordered,
+            Respond: self._on_answered,
+        }
+        driver.performers |= {kind: then(driver.performers[kind], observe) for kind, observe in observers.items()}
+        driver.on_synced = self._on_synced
+
+    # -- notes ------------------------------------------------------------------------------------
+
+    def on_client_note(self, connection: Connection, payload: bytes | memoryview) -> None:
+        """Take the payload of a client's TRACE frame."""
+        is_taken = self._admits({connection.holder: CLIENT_RATE, None: ALL_CLIENTS_RATE})
+        if is_taken and (note := decode_note(payload)) is not None:
+            new = _Request(self._clock.now_ms() + LIFETIME_MS, connection.public_key)
+            self._requests.setdefault(note.subject, new).calls.setdefault(note.context, time_ns())
+
+    def _on_member_note(self, effect: TraceReceived) -> None:
+        if self._admits({effect.peer: MEMBER_RATE}) and (note := decode_note(effect.payload)) is not None:
+            self._batch(note.subject).calls.setdefault(note.context, _Call(note.client))
+
+    def _admits(self, rates: dict[bytes | str | None, int]) -> bool:
+        """Count a note for these senders, unless one of them has reached its rate."""
+        now = self._clock.now_ms()
+        if now // 1_000 != self._second:
+            self._second = now // 1_000
+            self._taken.clear()
+        if all(self._taken[sender] < rate for sender, rate in rates.items()):
+            self._taken.update(rates.keys())
+            return True
+        self._warn("too many calls are sampled")
+        return False
+
+    def _warn(self, reason: str) -> None:
+        if (now := self._clock.now_ms()) >= self._warn_at_ms:
+            self._warn_at_ms = now + WARNING_MS
+            text = f"some traces lack the spans of members: {reason}"
+            log_event(_LOGGER, logging.WARNING, self._replica.settings.name, "traces_dropped", text)
+
+    def _batch(self, digest: bytes) -> _Batch:
+        return self._batches.setdefault(digest, _Batch(self._clock.now_ms() + LIFETIME_MS))
+
+    def _pass_on(self, ref: BatchRef, blob: bytes | memoryview) -> None:
+        """Follow the sampled calls in an own batch, and queue their notes where its body is queued next."""
+        settings, frames = self._replica.settings, list[bytes]()
+        for data in _split_requests(blob):
+            if (request := self._requests.get(sha256(data).digest())) is not None:
+                for context, arrived_ns in request.calls.items():
+                    # A client may repeat its request, or hold it back until it has many notes. Peers charge for each.
+                    if not self._admits({settings.name: ALL_CLIENTS_RATE}):
+                        break
+                    self._batch(ref.digest).calls[context] = _Call(request.client, arrived_ns)
+                    frames.append(note_frame(encode_note(TraceNote(ref.digest, context, request.client))))
+        for peer in settings.others if frames else ():
+            self._transport.send(settings.membership.name(peer), PROPOSALS, frames)
+
+    # -- the steps of a batch ---------------------------------------------------------------------
+
+    def _on_stored(self, output: Append) -> None:
+        ref, settings = output.ref, self._replica.settings
+        if ref is None or not output.payload:
+            return
+        if self._requests and ref.origin == settings.own and not (ref.control or ref.reads):
+            self._pass_on(ref, output.payload[1])
+        if (batch := self._batches.get(ref.digest)) is not None and not batch.stored_ns:
+            batch.stored_ns, batch.index = time_ns(), self._log.next_index - 1
+            batch.attributes |= {
+                "bftkit.member": settings.name,
+                "bftkit.epoch": ref.epoch,
+                "bftkit.engine": settings.spec.name,
+                "bftkit.batch.commands": ref.count,
+            }
+            self._unsynced.append(batch)
+
+    def _on_synced(self, index: int) -> None:
+        """Take note that the log is durable up to an index; this may run in the thread of the log."""
+        while self._unsynced and self._unsynced[0].index <= index:
+            self._unsynced.popleft().synced_ns = time_ns()
+
+    def _on_ordered(self, output: Execute) -> None:
+        for height, ref in enumerate(output.refs, output.first_height) if self._batches else ():
+            if (batch := self._batches.get(ref.digest)) is not None:
+                batch.ordered_ns, batch.height = time_ns(), height
+                batch.attributes |= {"bftkit.position": output.position, "bftkit.height": height}
+                self._executing.append(batch)
+
+    def on_executed(self, height: int) -> None:
+        """Take note that all batches up to a height are executed, before their replies are sent."""
+        while self._executing and self._executing[0].height <= height:
+            batch = self._executing.popleft()
+            batch.executed_ns = time_ns()
+            for call in batch.calls.values():
+                self._unanswered.setdefault(call.client, set()).add(call)
+
+    def _on_answered(self, effect: Respond) -> None:
+        for call in self._unanswered.pop(effect.connection.public_key, ()):
+            call.answered_ns = time_ns()
+
+    # -- spans ------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Record the spans of finished calls until cancelled, and then those of all others."""
+        try:
+            while True:
+                # Their replies leave in the member's next turn, or not from this member at all.
+                executed = [digest for digest, batch in self._batches.items() if batch.executed_ns]
+                await anyio.sleep(RECORD_S)
+                now = self._clock.now_ms()
+                self._requests = {key: each for key, each in self._requests.items() if each.expires_ms > now}
+                expired = [digest for digest, batch in self._batches.items() if batch.expires_ms <= now]
+                for digest in dict.fromkeys(executed + expired):
+                    calls = self._batches[digest].calls
+                    while calls:
+                        self._record(self._batches[digest], *calls.popitem())
+                        await anyio.lowlevel.checkpoint()
+                    del self._batches[digest]
+        finally:
+            for batch in self._batches.values():
+                for context, call in batch.calls.items():
+                    self._record(batch, context, call)
+
+    def _record(self, batch: _Batch, context: TraceContext, call: _Call) -> None:
+        if call.client in self._unanswered:
+            self._unanswered[call.client].discard(call)
+            if not self._unanswered[call.client]:
+                del self._unanswered[call.client]
+        if not batch.stored_ns:  # the note of a batch that has never come
+            return
+        now_ns = time_ns()
+        steps = [
+            ("bftkit.wait", call.arrived_ns, batch.stored_ns),
+            ("bftkit.sync", batch.stored_ns, batch.synced_ns),
+            ("bftkit.order", batch.stored_ns, batch.ordered_ns),
+            ("bftkit.execute", batch.ordered_ns, batch.executed_ns),
+            ("bftkit.answer", call.answered_ns and batch.executed_ns, call.answered_ns),
+        ]
+        steps = [(name, start, end or now_ns) for name, start, end in steps if start]
+        whole = "bftkit.member", steps[0][1], max(end for _, _, end in steps)
+        problem = "" if batch.executed_ns else f"the batch was not {'executed' if batch.ordered_ns else 'ordered'} here"
+        try:
+            self._spans.record_member(context, [whole, *steps], batch.attributes, problem)
+        except Exception as error:  # of the program's own parts of the SDK, which must not stop the member
+            self._warn(f"the SDK has raised {error!r}")
