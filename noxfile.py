@@ -144,6 +144,13 @@ def pure(session: nox.Session) -> None:
 
 
 @nox.session(reuse_venv=True, default=False)
+def outside(session: nox.Session) -> None:
+    """Try clusters with programs of the system: Chromium, Prometheus, curl and Node.js. A missing one is named."""
+    synchronize(session, "--group=outside")
+    session.run("pytest", "-n", "2", "--dist", "worksteal", *(session.posargs or ["tests/outside"]), env=COMPILED_ONCE)
+
+
+@nox.session(reuse_venv=True, default=False)
 def thorough(session: nox.Session) -> None:
     """Run the tests that take long, too: most of the mutants, each phase of a change with each pair of engines."""
     synchronize(session)

@@ -16,8 +16,10 @@ from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["bftkit.testing.pytest_plugin"]
 
-collect_ignore = [] if find_spec("fastapi") else ["examples"]
-"""The examples need the dependency group `examples`, which `nox -s examples` installs."""
+collect_ignore = [
+    folder for folder, needed in (("examples", "fastapi"), ("outside", "playwright")) if not find_spec(needed)
+]
+"""These folders need the dependency group of the same name, which the nox session of that name installs."""
 
 settings.register_profile("ci", derandomize=True, deadline=None, print_blob=True)
 settings.register_profile("explore", deadline=None, max_examples=2_000, suppress_health_check=[HealthCheck.too_slow])

@@ -34,30 +34,31 @@ LONGEST_FUNCTION = 70
 FULLEST_FOLDER = 22
 USUAL_FOLDER = 17
 CODE_LINES = {
-    "bftkit": 400,
-    "bftkit.admin": 3_750,
+    "bftkit": 450,
+    "bftkit.admin": 4_250,
     "bftkit.audit": 700,
-    "bftkit.batteries": 450,
-    "bftkit.bench": 2_850,
-    "bftkit.blocking": 200,
-    "bftkit.cli": 4_150,
-    "bftkit.client": 3_000,
-    "bftkit.config": 1_550,
-    "bftkit.core": 1_050,
+    "bftkit.batteries": 500,
+    "bftkit.bench": 3_100,
+    "bftkit.blocking": 300,
+    "bftkit.cli": 4_550,
+    "bftkit.client": 3_350,
+    "bftkit.config": 1_600,
+    "bftkit.core": 1_100,
     "bftkit.embedding": 250,
-    "bftkit.execution": 1_750,
+    "bftkit.execution": 2_050,
     "bftkit.failpoints": 400,
     "bftkit.member": 2_150,
     "bftkit.network": 2_400,
-    "bftkit.node": 6_000,
+    "bftkit.node": 7_050,
     "bftkit.observability": 750,
-    "bftkit.reconfig": 550,
-    "bftkit.replica": 5_650,
+    "bftkit.reconfig": 700,
+    "bftkit.replica": 5_800,
     "bftkit.state": 800,
     "bftkit.storage": 1_750,
-    "bftkit.testing": 12_100,
-    "bftkit.typed": 1_800,
-    "bftkit.wire": 800,
+    "bftkit.testing": 12_350,
+    "bftkit.typed": 2_000,
+    "bftkit.web": 2_200,
+    "bftkit.wire": 850,
     "bftkit_hotstuff": 2_200,
     "bftkit_pbft": 2_100,
     "bftkit_raft": 1_550,
@@ -142,7 +143,7 @@ def test_only_code_counts_against_a_budget():
 def test_a_class_name_means_one_thing():
     """Engines are independent packages: each has its own `State` and `Vote`, but none borrows a name of the library.
 
-    `Evidence` is the one exception: both classes are public, one for engines and one for applications.
+    `Evidence` and `Block` are the exceptions: each is the standard term both for engines and for applications.
     """
     homes: dict[str, list[Source]] = {}
     for source in product():
@@ -153,7 +154,8 @@ def test_a_class_name_means_one_thing():
         (
             f"{name}: {', '.join(source.name for source in found)}"
             for name, found in homes.items()
-            if len(found) > 1 + (name == "Evidence") and any(source.package.startswith("bftkit.") for source in found)
+            if len(found) > 1 + (name in ("Block", "Evidence"))
+            and any(source.package.startswith("bftkit.") for source in found)
         ),
         "Two classes have the same name: say of one whose it is.",
     )

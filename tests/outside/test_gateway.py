@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks.gateway import ROOT, processes
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.network]
+pytestmark = [pytest.mark.processes, pytest.mark.network]
 
 SCHEMATHESIS = """
 [checks.positive_data_acceptance]

@@ -19,7 +19,7 @@ from bftkit import Client
 from bftkit.web import GatewaySettings, Right, Tokens, app
 from tests.web.market import Market, running, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.network, pytest.mark.anyio]
+pytestmark = [pytest.mark.network, pytest.mark.anyio]
 
 PATIENCE_MS = 90_000
 MARKUP = "<img src=x onerror=alert(1)>"

@@ -160,7 +160,10 @@ async def test_every_route_needs_its_right_where_tokens_are_required(folder, cli
             method = "POST" if right == "write" else "GET"
             refused = await site.http.request(method, path)
             assert (code_of(refused), refused.headers["www-authenticate"]) == ((401, "unauthorized"), "Bearer")
-            assert code_of(await site.http.request(method, path, headers=bearer(all_but[right]))) == (403, "forbidden")
+            assert code_of(await site.http.request(method, path, headers=bearer(all_but[Right(right)]))) == (
+                403,
+                "forbidden",
+            )
 
 
 async def test_a_mounted_gateway_serves_below_its_path_and_tells_browsers_its_origins(folder, client):

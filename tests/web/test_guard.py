@@ -6,7 +6,7 @@ from starlette.requests import HTTPConnection
 from bftkit import ConfigurationError
 from bftkit.web import GatewaySettings, Right, Tokens
 from bftkit.web.guard import RATES_KEPT, Guard
-from bftkit.web.problems import Problem
+from bftkit.web.problems import HttpProblem
 
 
 def outcome(guard, peer="127.0.0.1", query="", **headers):
@@ -17,7 +17,7 @@ def outcome(guard, peer="127.0.0.1", query="", **headers):
         visit = guard.admit(
             HTTPConnection({"type": "http", "client": (peer, 1), "headers": pairs, "query_string": query.encode()})
         )
-    except Problem as problem:
+    except HttpProblem as problem:
         return problem.code.status
     return sorted(visit.rights)
 

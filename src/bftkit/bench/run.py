@@ -20,8 +20,8 @@ from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.network_limit import datapath_limit
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, latency_of, run_figures, share_of
+from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.errors import NotReady
-from bftkit.execution.first_state import encode_arguments
 from bftkit.plugins import load_engine
 
 WARM_UP_S = 1.5

@@ -19,6 +19,8 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 import rich_click as click
+from click import get_current_context
+from click.core import ParameterSource
 
 from bftkit.errors import BftkitError, ConfigurationError, Rejected
 from bftkit.typed.calls import value_in
@@ -398,11 +400,11 @@ def web_port(web: bool, port: int, *, excludes: Sequence[str]) -> int | None:
     from bftkit.errors import ConfigurationError
     from bftkit.extras import missing_extra
 
-    context = click.get_current_context()
+    context = get_current_context()
     typed = {
         each.name: each.opts[0]
         for each in context.command.params
-        if context.get_parameter_source(each.name or "") is click.core.ParameterSource.COMMANDLINE
+        if context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE
     }
     if not web:
         if "port" in typed:

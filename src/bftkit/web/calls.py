@@ -24,7 +24,7 @@ from bftkit.typed.samples import key_from_words
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, to_json
 from bftkit.web.guard import require
-from bftkit.web.problems import Problem, ProblemCode, block_problem, problem_of
+from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right
 
@@ -47,14 +47,14 @@ def named_call(calls: Mapping[str, JsonCalls], request: HTTPConnection, *, is_qu
     if name not in calls or calls[name].procedure.is_query != is_query:
         known = ", ".join(other for other, each in calls.items() if each.procedure.is_query == is_query)
         kind = "query" if is_query else "command"
-        raise Problem(ProblemCode.NOT_FOUND, f"there is no {kind} {name!r}; there are: {known or 'none'}")
+        raise HttpProblem(ProblemCode.NOT_FOUND, f"there is no {kind} {name!r}; there are: {known or 'none'}")
     return calls[name]
 
 
 def require_fitting(call: bytes, client: Client) -> None:
     """Raise the problem if the members would refuse an encoded call as too long."""
     if len(call) > (most := client.limits.max_command_bytes):
-        raise Problem(ProblemCode.TOO_LARGE, f"the call has {len(call):,} bytes, and max_command_bytes is {most:,}")
+        raise HttpProblem(ProblemCode.TOO_LARGE, f"the call has {len(call):,} bytes, and max_command_bytes is {most:,}")
 
 
 @contextmanager
@@ -100,10 +100,12 @@ class CallRoutes:
         """Execute a command with the key of the request's token."""
         token = require(request, Right.WRITE).token
         if token is None:
-            raise Problem(ProblemCode.UNAUTHORIZED, "a command needs a token")
+            raise HttpProblem(ProblemCode.UNAUTHORIZED, "a command needs a token")
         calls, keys = named_call(self._calls, request, is_query=False), request.headers.getlist("idempotency-key")
         if len(keys) > 1 or not all(re.fullmatch(KEY_PATTERN, key) for key in keys):
-            raise Problem(ProblemCode.MALFORMED, "an Idempotency-Key is one text of 1 to 255 visible ASCII characters")
+            raise HttpProblem(
+                ProblemCode.MALFORMED, "an Idempotency-Key is one text of 1 to 255 visible ASCII characters"
+            )
         call = calls.from_body(await self._body(request))
         if keys:
             call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
@@ -132,11 +134,11 @@ class CallRoutes:
         require(request, Right.BLOCKS)
         text, timeout = request.path_params["height"], self._settings.timeout_s
         if not re.fullmatch("[1-9][0-9]{0,18}", text):
-            raise Problem(ProblemCode.MALFORMED, f"a block has a height from 1, not {text!r}")
+            raise HttpProblem(ProblemCode.MALFORMED, f"a block has a height from 1, not {text!r}")
         if (height := int(text)) > self._newest:
             self._newest = max(await self._client.newest_height(timeout=timeout), self._newest)
         if height > self._newest:
-            raise Problem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest}")
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest}")
         try:
             return json_response(self._documents.block(await self._client.block_at(height, timeout=timeout)))
         except ClientError as error:
@@ -148,13 +150,13 @@ class CallRoutes:
         name, text = request.path_params["table"], request.path_params["key"]
         if (field := self._tables.get(name)) is None:
             known = ", ".join(self._tables) or "none"
-            raise Problem(ProblemCode.NOT_FOUND, f"there is no table {name!r}; there are: {known}")
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"there is no table {name!r}; there are: {known}")
         kind = get_args(field.annotation)[0]
         try:
             key = key_from_words(kind, _segments(request, text) if get_origin(kind) is tuple else [text])
             row = field.row_of(key)
         except (Rejected, OverflowError, TypeError, RecursionError) as error:
-            raise Problem(ProblemCode.MALFORMED, str(error)) from None
+            raise HttpProblem(ProblemCode.MALFORMED, str(error)) from None
         try:
             evidence = await self._client._prove_row(row, self._settings.timeout_s)
         except ClientError as error:
@@ -171,11 +173,11 @@ class CallRoutes:
                 async for chunk in request.stream():
                     body += chunk
                     if len(body) > most:
-                        raise Problem(ProblemCode.TOO_LARGE, f"a body has at most {most:,} bytes")
+                        raise HttpProblem(ProblemCode.TOO_LARGE, f"a body has at most {most:,} bytes")
         except (TimeoutError, ClientDisconnect):
-            raise Problem(ProblemCode.TOO_SLOW, f"the body has not arrived within {timeout_s:g} s") from None
+            raise HttpProblem(ProblemCode.TOO_SLOW, f"the body has not arrived within {timeout_s:g} s") from None
         if body and request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
-            raise Problem(ProblemCode.NOT_JSON, "send the arguments with `Content-Type: application/json`")
+            raise HttpProblem(ProblemCode.NOT_JSON, "send the arguments with `Content-Type: application/json`")
         return bytes(body)
 
 
@@ -189,14 +191,16 @@ def _segments(request: Request, tail: str) -> list[str]:
 def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome) -> Response:
     match outcome.state:
         case KeyState.REUSED:
-            raise Problem(ProblemCode.KEY_REUSED, "this token has used the key for another command or other arguments")
+            raise HttpProblem(
+                ProblemCode.KEY_REUSED, "this token has used the key for another command or other arguments"
+            )
         case KeyState.NO_ROOM:
-            raise Problem(ProblemCode.TOO_MANY, "the group keeps no further keys for now", retry_after=NO_ROOM_S)
+            raise HttpProblem(ProblemCode.TOO_MANY, "the group keeps no further keys for now", retry_after=NO_ROOM_S)
         case KeyState.LATE:
             detail = f"the call was ordered over {DELAY_MS // 1000} s after it was sent: is the gateway's clock right?"
-            raise Problem(ProblemCode.UNAVAILABLE, detail, retry_after=1)
+            raise HttpProblem(ProblemCode.UNAVAILABLE, detail, retry_after=1)
     if outcome.result is None:
-        raise Problem(ProblemCode.RESULT_NOT_KEPT, "the command was executed before", height=outcome.height)
+        raise HttpProblem(ProblemCode.RESULT_NOT_KEPT, "the command was executed before", height=outcome.height)
     try:
         result = value_in(calls.procedure, value_of(outcome.result))
         response = json_response({"result": result, "height": outcome.height})

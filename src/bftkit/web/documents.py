@@ -23,7 +23,7 @@ from bftkit.typed.idempotency import KeyState, decode_outcome, keyed_call_in
 from bftkit.typed.machine import Interface
 from bftkit.typed.procedures import Procedure
 from bftkit.typed.values import decode_plain
-from bftkit.web.problems import Problem, ProblemCode
+from bftkit.web.problems import HttpProblem, ProblemCode
 
 _COMPOSITE = (
     types.AnyType,
@@ -93,12 +93,16 @@ class JsonCalls:
         try:
             call = msgspec.msgpack.encode((self.procedure.name, *msgspec.structs.astuple(self._arguments_in(body))))
         except (ValueError, OverflowError, RecursionError, TypeError) as error:
-            raise Problem(ProblemCode.MALFORMED, f"{self.procedure.name}: {error}") from None
+            raise HttpProblem(ProblemCode.MALFORMED, f"{self.procedure.name}: {error}") from None
         except Exception as error:  # of a `__post_init__` of the application
             failure = failure_of(error)
-            raise Problem(ProblemCode.MALFORMED, f"{self.procedure.name}: {failure.reason or failure.kind}") from None
+            raise HttpProblem(
+                ProblemCode.MALFORMED, f"{self.procedure.name}: {failure.reason or failure.kind}"
+            ) from None
         if self._interface.procedure_in(call) is None:
-            raise Problem(ProblemCode.MALFORMED, f"{self.procedure.name}: the members cannot decode these arguments")
+            raise HttpProblem(
+                ProblemCode.MALFORMED, f"{self.procedure.name}: the members cannot decode these arguments"
+            )
         return call
 
     def _arguments_in(self, body: bytes) -> msgspec.Struct:
@@ -114,7 +118,9 @@ class JsonCalls:
         for name, text in parameters:
             if name in arguments or name not in self.fields:
                 known = ", ".join(self.fields) or "no argument"
-                raise Problem(ProblemCode.MALFORMED, f"{self.procedure.name} takes {known}, each once, not {name!r}")
+                raise HttpProblem(
+                    ProblemCode.MALFORMED, f"{self.procedure.name} takes {known}, each once, not {name!r}"
+                )
             arguments[name] = self._value(name, text)
         return self.from_body(msgspec.json.encode(arguments))
 
@@ -128,7 +134,7 @@ class JsonCalls:
         except (ValueError, RecursionError) as error:
             if name in self._plain:
                 return text  # `from_body` says what is expected
-            raise Problem(ProblemCode.MALFORMED, f"{name} is written as JSON: {error}") from None
+            raise HttpProblem(ProblemCode.MALFORMED, f"{name} is written as JSON: {error}") from None
 
 
 def _default_of(field: msgspec.structs.FieldInfo) -> Any:

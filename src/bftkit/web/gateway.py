@@ -23,7 +23,7 @@ from bftkit.web.documents import BlockDocuments, json_calls_of
 from bftkit.web.guard import VISIT, Guard, require
 from bftkit.web.page.owner import ClusterOwner
 from bftkit.web.page.routes import PageRoutes
-from bftkit.web.problems import Problem, ProblemCode, problem_of
+from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.streams import StreamEndpoint, StreamRoutes
 from bftkit.web.tokens import Right, Tokens
@@ -61,7 +61,7 @@ class Gateway:
                 *routes,
                 *self._page.routes,
             ],
-            exception_handlers=dict.fromkeys((Problem, BftkitError, HTTPException, Exception), _refuse),
+            exception_handlers=dict.fromkeys((HttpProblem, BftkitError, HTTPException, Exception), _refuse),
             lifespan=self._lifespan,
         )
         self._routes.router.redirect_slashes = False
@@ -104,7 +104,7 @@ class Gateway:
     async def _admit(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             visit = scope[VISIT] = self._guard.admit(HTTPConnection(scope))
-        except Problem as problem:
+        except HttpProblem as problem:
             await problem.response()(scope, receive, send)
             return
         try:
@@ -114,12 +114,12 @@ class Gateway:
 
 
 async def _refuse(request: HTTPConnection, error: Exception) -> Response:
-    if isinstance(error, Problem | BftkitError):
+    if isinstance(error, HttpProblem | BftkitError):
         return problem_of(error).response()
     if not isinstance(error, HTTPException):  # Starlette raises it again, and the server logs it
-        return Problem(ProblemCode.DEFECT, "the gateway has failed; its log has the cause").response()
+        return HttpProblem(ProblemCode.DEFECT, "the gateway has failed; its log has the cause").response()
     code = next((code for code in ProblemCode if code.status == error.status_code), ProblemCode.DEFECT)
-    response = Problem(code, f"{error.detail}: /openapi.json describes the routes").response()
+    response = HttpProblem(code, f"{error.detail}: /openapi.json describes the routes").response()
     response.headers.update(error.headers or {})
     return response
 
@@ -145,6 +145,7 @@ def app(
     if client.folder is None or client.is_operator:
         raise ConfigurationError("a gateway needs a client from `Client.open`, and not one with `as_operator`")
     kind = application or import_application(cluster_of(client.folder).cluster.application or DEFAULT_APPLICATION)
-    interface = interface_of(kind) if isinstance(kind, type) and issubclass(kind, Replicated) else None
+    is_typed = isinstance(kind, type) and issubclass(kind, Replicated)
+    interface = interface_of(kind) if is_typed else None
     tokens = Tokens.of_client(client.folder) if tokens is None else tokens
     return Gateway(client, interface, tokens, settings or GatewaySettings(), routes, owner)

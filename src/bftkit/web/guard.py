@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from starlette.requests import HTTPConnection
 
-from bftkit.web.problems import Problem, ProblemCode
+from bftkit.web.problems import HttpProblem, ProblemCode
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Token, Tokens
 
@@ -37,9 +37,9 @@ class Places:
     def take(self, user: str) -> None:
         """Take a place, or raise the problem."""
         if 2 * self._by_user[user] >= self._most:
-            raise Problem(ProblemCode.TOO_MANY, f"{user} has its share of the {self._what}", retry_after=1)
+            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has its share of the {self._what}", retry_after=1)
         if self.taken >= self._most:
-            raise Problem(ProblemCode.UNAVAILABLE, f"the gateway has {self._most} {self._what}", retry_after=1)
+            raise HttpProblem(ProblemCode.UNAVAILABLE, f"the gateway has {self._most} {self._what}", retry_after=1)
         self.taken += 1
         self._by_user[user] += 1
 
@@ -79,12 +79,12 @@ def require(request: HTTPConnection, right: Right) -> Visit:
     if right in visit.rights:
         return visit
     if visit.token is None:
-        raise Problem(
+        raise HttpProblem(
             ProblemCode.UNAUTHORIZED,
             f"this needs a token with the right '{right}', as `Authorization: Bearer TOKEN`: "
             "`bftkit gateway token add` makes one",
         )
-    raise Problem(ProblemCode.FORBIDDEN, f"{visit.user} lacks the right '{right}'")
+    raise HttpProblem(ProblemCode.FORBIDDEN, f"{visit.user} lacks the right '{right}'")
 
 
 class Guard:
@@ -105,9 +105,11 @@ class Guard:
         host = _host_in(authority)
         # A page of any site reaches this machine once its name resolves to it. An address cannot be rebound.
         if host not in self._hosts and _address(host) is None:
-            raise Problem(ProblemCode.UNKNOWN_HOST, f"this gateway is not {host!r}: its operator names it with --host")
+            raise HttpProblem(
+                ProblemCode.UNKNOWN_HOST, f"this gateway is not {host!r}: its operator names it with --host"
+            )
         if origin not in (None, f"http://{authority}", f"https://{authority}", *self._settings.origins):
-            raise Problem(
+            raise HttpProblem(
                 ProblemCode.FORBIDDEN, f"pages of {origin} may not call: the operator allows it with --origin"
             )
         text = _token_in(request)
@@ -116,7 +118,7 @@ class Guard:
         user = f"the address {peer}" if token is None else f"the token {token.name}"
         self._count(user)
         if text is not None and token is None:
-            raise Problem(ProblemCode.UNAUTHORIZED, "the token is unknown, or was withdrawn")
+            raise HttpProblem(ProblemCode.UNAUTHORIZED, "the token is unknown, or was withdrawn")
         rights = frozenset(token.rights if token else ())
         is_forwarded = "forwarded" in headers or "x-forwarded-for" in headers
         if is_loopback(peer) and is_loopback(host) and not (is_forwarded or self._settings.require_token):
@@ -128,7 +130,7 @@ class Guard:
         now, rate = time.monotonic(), self._settings.rate
         paid_until = max(self._paid_until.get(user, now), now)
         if (early := paid_until - now - 2) >= 0:
-            raise Problem(ProblemCode.TOO_MANY, f"{user} may send {rate:g} requests a second", retry_after=early)
+            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} may send {rate:g} requests a second", retry_after=early)
         self._paid_until[user] = paid_until + 1 / rate
         self._paid_until.move_to_end(user)
         if len(self._paid_until) > RATES_KEPT:

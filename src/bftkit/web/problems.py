@@ -40,7 +40,7 @@ class ProblemCode(Enum):
         self.meaning: str = meaning
 
 
-class Problem(Exception):
+class HttpProblem(Exception):
     """Raise it in a route to refuse the request."""
 
     def __init__(self, code: ProblemCode, detail: str, *, retry_after: float | None = None, **members: Any) -> None:
@@ -66,26 +66,26 @@ class Problem(Exception):
         return Response(msgspec.json.encode(self.document()), self.code.status, headers, PROBLEM_JSON)
 
 
-def problem_of(error: Problem | BftkitError) -> Problem:
+def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
     """Return the problem that reports an error of a client."""
     match error:
-        case Problem():
+        case HttpProblem():
             return error
         case Rejected():
-            return Problem(ProblemCode.REJECTED, error.reason)
+            return HttpProblem(ProblemCode.REJECTED, error.reason)
         case CommandFailed():
-            return Problem(ProblemCode.FAILED, str(error), exception=error.kind)
+            return HttpProblem(ProblemCode.FAILED, str(error), exception=error.kind)
         case HistoryTrimmed():
-            return Problem(ProblemCode.TRIMMED, str(error), oldest=error.oldest)
+            return HttpProblem(ProblemCode.TRIMMED, str(error), oldest=error.oldest)
         case Overloaded():
-            return Problem(ProblemCode.UNAVAILABLE, str(error), retry_after=error.retry_after)
+            return HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=error.retry_after)
         case NotReady():
-            return Problem(ProblemCode.UNAVAILABLE, str(error), retry_after=1)
+            return HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=1)
         case OutcomeUnknown():
-            return Problem(ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}")
-    return Problem(ProblemCode.DEFECT, str(error))
+            return HttpProblem(ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}")
+    return HttpProblem(ProblemCode.DEFECT, str(error))
 
 
-def block_problem(error: BftkitError) -> Problem:
+def block_problem(error: BftkitError) -> HttpProblem:
     """Return the problem for an error with blocks or proofs, where a refusal is about the gateway's certificate."""
-    return Problem(ProblemCode.FORBIDDEN, error.reason) if isinstance(error, Rejected) else problem_of(error)
+    return HttpProblem(ProblemCode.FORBIDDEN, error.reason) if isinstance(error, Rejected) else problem_of(error)

@@ -16,7 +16,7 @@ from bftkit.errors import BftkitError
 from bftkit.web.calls import named_call, require_fitting
 from bftkit.web.documents import BlockDocuments, JsonCalls
 from bftkit.web.guard import TOKEN_PARAMETER, Places, Visit, require
-from bftkit.web.problems import Problem, ProblemCode, problem_of
+from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Tokens
 from bftkit.web.upstream import WHOLE, Backlog, BlockUpstream, Place, PushMessage, Upstream, WatchUpstream, id_of
@@ -55,7 +55,7 @@ class _Reader:
         """It has been sent all messages up to here."""
         self.kinds: frozenset[str] = frozenset()
         self.scope = anyio.CancelScope()
-        self.problem: Problem | None = None
+        self.problem: HttpProblem | None = None
         self.has_begun = False
         self.is_sending = False
         self.tick = 0
@@ -63,7 +63,7 @@ class _Reader:
         self._is_websocket = request.scope["type"] == "websocket"
         self._send = send
 
-    def drop(self, problem: Problem) -> None:
+    def drop(self, problem: HttpProblem) -> None:
         self.problem = problem
         self.scope.cancel()
 
@@ -90,7 +90,7 @@ class _Reader:
             self.tick = last_tick
         self.is_sending = False
 
-    async def end(self, problem: Problem) -> None:
+    async def end(self, problem: HttpProblem) -> None:
         """Send the reason, with the place to resume from, and close."""
         message = PushMessage(None, "problem", problem.document() | {"after": id_of(max(self.place, (0, WHOLE)))})
         if self._is_websocket:
@@ -103,7 +103,7 @@ class _Reader:
     async def await_disconnect(self, receive: Receive) -> None:
         while not (kind := (await receive())["type"]).endswith(".disconnect"):
             if kind == "websocket.receive":
-                self.drop(Problem(ProblemCode.MALFORMED, "a reader sends no messages"))
+                self.drop(HttpProblem(ProblemCode.MALFORMED, "a reader sends no messages"))
                 return
         self.scope.cancel()
 
@@ -198,7 +198,7 @@ class StreamRoutes:
         while True:
             news = backlog.news
             if reader.place < backlog.floor:
-                raise Problem(ProblemCode.TOO_SLOW, "the reader lags by more than the gateway keeps")
+                raise HttpProblem(ProblemCode.TOO_SLOW, "the reader lags by more than the gateway keeps")
             messages = backlog.after(reader.place, MESSAGES_AT_ONCE)
             has_more = len(messages) == MESSAGES_AT_ONCE
             problem = upstream.problem
@@ -214,7 +214,7 @@ class StreamRoutes:
     async def _reading(self, reader: _Reader, request: HTTPConnection, receive: Receive) -> AsyncIterator[None]:
         """Run the block until the reader leaves, is dropped or has a problem; then tell it the reason."""
         if request.scope.get("method") == "HEAD":
-            raise Problem(ProblemCode.MALFORMED, "a stream is read with GET")
+            raise HttpProblem(ProblemCode.MALFORMED, "a stream is read with GET")
         reader.visit.move_to(self._places)
         self._readers.add(reader)
         try:
@@ -224,13 +224,13 @@ class StreamRoutes:
                 with reader.scope, suppress(OSError):
                     try:
                         yield
-                    except (Problem, BftkitError) as error:
+                    except (HttpProblem, BftkitError) as error:
                         reader.problem = problem_of(error)
                 tasks.cancel_scope.cancel()
         finally:
             self._readers.discard(reader)
         if not reader.has_begun:
-            raise (reader.problem or Problem(ProblemCode.TOO_SLOW, "the reader has left")).with_traceback(None)
+            raise (reader.problem or HttpProblem(ProblemCode.TOO_SLOW, "the reader has left")).with_traceback(None)
         if reader.problem is not None:
             with anyio.move_on_after(FAREWELL_TIMEOUTS * self._timeout_s), suppress(OSError):
                 await reader.end(reader.problem)
@@ -241,7 +241,7 @@ class StreamRoutes:
     ) -> AsyncIterator[tuple[Upstream, Backlog]]:
         """Yield the subscription for a query and one of its backlogs; begin it if there is none."""
         if self._is_closed:
-            raise Problem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
+            raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
         shared = self._shared.get(query)
         if is_new := shared is None or shared.upstream.problem is not None:
             self._forget(query)
@@ -263,7 +263,7 @@ class StreamRoutes:
             if upstream.problem is not None:
                 raise upstream.problem.with_traceback(None)
             if backlog is None:
-                raise Problem(ProblemCode.UNAVAILABLE, "the cluster has not answered in time", retry_after=1)
+                raise HttpProblem(ProblemCode.UNAVAILABLE, "the cluster has not answered in time", retry_after=1)
             backlog.readers += 1
             try:
                 yield upstream, backlog
@@ -288,9 +288,9 @@ class StreamRoutes:
             overdue = self._tick - 1 - self._timeout_s / TICK_S
             for reader in self._readers:
                 if reader.is_sending and reader.tick <= overdue:
-                    reader.drop(Problem(ProblemCode.TOO_SLOW, f"the reader has stalled for {self._timeout_s:g} s"))
+                    reader.drop(HttpProblem(ProblemCode.TOO_SLOW, f"the reader has stalled for {self._timeout_s:g} s"))
                 elif reader.visit.token is not None and reader.visit.token not in self._tokens:
-                    reader.drop(Problem(ProblemCode.UNAUTHORIZED, "the token was withdrawn"))
+                    reader.drop(HttpProblem(ProblemCode.UNAUTHORIZED, "the token was withdrawn"))
             for query, shared in list(self._shared.items()):
                 shared.idle_ticks += 1
                 if not shared.readers and shared.idle_ticks > LINGER_TICKS and self._shared.get(query) is shared:
@@ -306,7 +306,7 @@ class StreamRoutes:
         """End all streams and subscriptions, and refuse further ones."""
         self._is_closed = True
         for reader in self._readers:
-            reader.drop(Problem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1))
+            reader.drop(HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1))
         if self._ticker is not None:
             await self._ticker.cancel()
         while self._shared:
@@ -319,6 +319,8 @@ def _place_in(request: HTTPConnection, after: str | None) -> Place | None:
     if text is None:
         return None
     if (found := re.fullmatch(PLACE_PATTERN, text)) is None:
-        raise Problem(ProblemCode.MALFORMED, f"a stream resumes after a height, or the id of a message, not {text!r}")
+        raise HttpProblem(
+            ProblemCode.MALFORMED, f"a stream resumes after a height, or the id of a message, not {text!r}"
+        )
     height = int(found[1])
     return height, WHOLE if found[2] is None or not height else int(found[2])

@@ -17,7 +17,7 @@ from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady, Ov
 from bftkit.typed.calls import value_in
 from bftkit.typed.procedures import Procedure
 from bftkit.web.documents import BlockDocuments, to_json
-from bftkit.web.problems import Problem, ProblemCode, block_problem, problem_of
+from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 
 BACKLOG_BYTES = 4 << 20
 """A backlog keeps between once and twice as many bytes of messages. A reader that lags by more is dropped."""
@@ -127,7 +127,7 @@ class Upstream(ABC):
     def __init__(self, client: Client) -> None:
         self.backlogs: dict[str, Backlog] = {}
         """By the type of their messages."""
-        self.problem: Problem | None = None
+        self.problem: HttpProblem | None = None
         """Why it has ended."""
         self.task: BackgroundTask = BackgroundTask(self._run)
         self._client = client
@@ -138,13 +138,15 @@ class Upstream(ABC):
         task_status.started()
         try:
             await self._follow()
-        except (Problem, BftkitError) as error:
+        except (HttpProblem, BftkitError) as error:
             self.problem = problem_of(error)
         except Exception:
             _log.exception("a subscription of the gateway has failed")
-            self.problem = Problem(ProblemCode.DEFECT, "the subscription has failed; the gateway's log has the cause")
+            self.problem = HttpProblem(
+                ProblemCode.DEFECT, "the subscription has failed; the gateway's log has the cause"
+            )
         finally:
-            self.problem = self.problem or Problem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
+            self.problem = self.problem or HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
             self._current.set()
             for backlog in self.backlogs.values():
                 backlog.wake()
@@ -187,7 +189,7 @@ class BlockUpstream(Upstream):
                     backlog.append(block.height, self._messages(name, block))
                 await anyio.lowlevel.checkpoint()
         except HistoryTrimmed as error:
-            raise Problem(ProblemCode.UNAVAILABLE, f"the gateway has lagged: {error}", retry_after=1) from None
+            raise HttpProblem(ProblemCode.UNAVAILABLE, f"the gateway has lagged: {error}", retry_after=1) from None
         except ClientError as error:
             raise block_problem(error) from None
 
@@ -254,7 +256,7 @@ class WatchUpstream(Upstream):
                 has_changed, self._has_changed = self._has_changed, False
                 try:
                     answer = await self._read(last)
-                except (Problem, BftkitError) as error:
+                except (HttpProblem, BftkitError) as error:
                     failure = self.problem = problem_of(error)
                     tasks.cancel_scope.cancel()
                     continue
@@ -271,15 +273,15 @@ class WatchUpstream(Upstream):
 
     async def _read(self, last: bytes | None) -> bytes:
         """Return the present answer, and publish it if it is new."""
-        while True:
+        found = None
+        while found is None:
             self._client._feed()  # raises once the client is closed
             try:
                 found = await self._client.read(self._query)
-                break
             except (NotReady, Overloaded):
                 await anyio.sleep(LONGEST_PAUSE_S)
         if len(found.answer) > WATCH_BYTES:
-            raise Problem(ProblemCode.TOO_LARGE, f"a watched answer has at most {WATCH_BYTES:,} bytes")
+            raise HttpProblem(ProblemCode.TOO_LARGE, f"a watched answer has at most {WATCH_BYTES:,} bytes")
         if found.answer != last:
             height, result = max(found.height or 0, self._backlog.top[0] + 1), value_in(self._procedure, found.answer)
             self._backlog.replace(height, PushMessage((height, WHOLE), "answer", {"height": height, "result": result}))

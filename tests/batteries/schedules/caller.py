@@ -72,7 +72,9 @@ class Caller(SimulatedClient, TypedCalls):
         node = self._random.choice(self._world.nodes)
         if not (node.alive and node.honest) or self._world.events.now_us < self._cut_until_us:
             raise NotReady("no connection")
-        return node.executor.query(tagged(0, request))[sha256().digest_size :]
+        answer = node.executor.query(tagged(0, request))
+        assert isinstance(answer, bytes), answer
+        return answer[sha256().digest_size :]
 
     def _think(self) -> None:
         """Send no commands besides those of the callers."""

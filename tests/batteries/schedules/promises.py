@@ -105,7 +105,7 @@ class Promises:
             self._expect_recent(batch)
         for command, result in zip(batch.commands, results, strict=True):
             name, *arguments = msgspec.msgpack.decode(command[TAG_BYTES:])
-            expect(not isinstance(result, CommandFailure), f"{name}{tuple(arguments)} has failed: {result}")
+            expect(not isinstance(result, CommandFailure), f"{name}{tuple(arguments)} has failed: {result!r}")
             method = next(getattr(owner, name) for owner in (Locks, Queue, Dict) if hasattr(owner, name))
             getattr(self, f"_on_{name}")(procedure_of(method).decode_result(result), *arguments)
         self._expect_lease_of_body()

@@ -102,7 +102,7 @@ class Schedule:
         self._liars = [node.index for node in world.nodes if not node.honest]
         behind = (MARGIN_MS - EPSILON_MS - 1, 0, -EPSILON_MS)
         self._machines = [Caller(world, self.promises, name, behind_ms=random.choice(behind)) for name in "AB"]
-        self._loop = VirtualLoop(world.events)
+        self._loop = VirtualLoop(world.events)  # type: ignore[abstract]
         self._tasks: list[asyncio.Task[None]] = []
         self._scopes: list[anyio.CancelScope] = []
 

@@ -1,5 +1,7 @@
 """An asyncio event loop on the events of a simulated run, so that the run can include real async code."""
 
+# mypy: disable-error-code=override
+
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context

@@ -157,7 +157,7 @@ def test_a_running_cluster_keeps_its_state(capsys, monkeypatch):
 def test_no_command_is_invented_for_a_running_application(application, reason):
     write_testnet(Path("net"), NewCluster(base_port=0, application=application))
     with pytest.raises(ConfigurationError, match=reason):
-        LoadChoice(None, (), None, 10, [128]).for_running_cluster(Path("net"), "Bank")
+        LoadChoice(None, (), None, 10, [128], {}).for_running_cluster(Path("net"), "Bank")
 
 
 def test_the_environment_does_not_choose_a_cluster_to_write_to(monkeypatch, capsys):

@@ -117,9 +117,10 @@ class WebDemo(ProcessOwner):
             self._say(PLAY, INVITATION)
 
     async def _kill_and_restart(self, client: Client) -> None:
-        while (leader := newest_view(msgspec.to_builtins(await client.admin.status()))[1]) not in self.members:
+        leader = None
+        while leader is None or leader not in self.members:
             await anyio.sleep(POLL_S)
-        assert leader is not None
+            _, leader = newest_view(msgspec.to_builtins(await client.admin.status()))
         self._say(KILL, f"The leader {leader} is killed. Commands wait until another member leads.")
         await super().stop(leader)
         await self._new_commits()

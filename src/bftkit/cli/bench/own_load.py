@@ -79,7 +79,7 @@ class LoadChoice:
         from msgspec.structs import replace
 
         from bftkit.core.epoch import Limits
-        from bftkit.execution.first_state import encode_arguments
+        from bftkit.core.genesis_arguments import encode_arguments
         from bftkit.node.load_application import DEFAULT_APPLICATION, try_genesis
 
         if self.application is None and not self.has_commands:
@@ -87,7 +87,7 @@ class LoadChoice:
             refuse_options(("--genesis-argument",), "needs --application")
             return []
         name = self.application or DEFAULT_APPLICATION
-        try_genesis(name, encode_arguments(self.genesis_arguments), Limits())
+        try_genesis(name, encode_arguments(self.genesis_arguments), Limits(), None)
         return [replace(load, genesis_arguments=self.genesis_arguments) for load in self._loads_of(name)]
 
     def _loads_of(self, name: str) -> "list[UserLoad]":

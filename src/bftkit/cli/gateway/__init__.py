@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 import rich_click as click
+from click.core import ParameterSource
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, VerbGroup
@@ -69,7 +70,7 @@ def gateway(
     """
     if context.invoked_subcommand is not None:
         sources = map(context.get_parameter_source, (*context.params, "client"))
-        if click.core.ParameterSource.COMMANDLINE in sources:
+        if ParameterSource.COMMANDLINE in sources:
             raise click.UsageError("write the options behind the last verb, such as: gateway token list --cluster DIR")
         return FINE
     from bftkit.observability.log_lines import READABLE, log_to_stderr

@@ -76,7 +76,7 @@ def _command(command: CommandDocument) -> str:
 
 
 def _event(event: EventDocument) -> str:
-    if isinstance(event.data, msgspec.Raw) and memoryview(event.data)[:1] == b"{":
+    if isinstance(event.data, msgspec.Raw) and bytes(memoryview(event.data)[:1]) == b"{":
         return f"{event.kind}({_named(msgspec.json.decode(event.data, type=dict[str, msgspec.Raw]))})"
     return f"{event.kind} {_value(event.data)}".lstrip()
 

@@ -21,7 +21,7 @@ from bftkit.web.page.last_blocks import BlockExcerpt, LastBlocks
 from bftkit.web.page.overview import ClusterOverview
 from bftkit.web.page.owner import ClusterOwner, Tour
 from bftkit.web.page.sampler import ClusterSampler
-from bftkit.web.problems import Problem, ProblemCode
+from bftkit.web.problems import HttpProblem, ProblemCode
 from bftkit.web.tokens import Right
 
 STATIC = Path(__file__).with_name("static")
@@ -48,7 +48,7 @@ HEADERS = {
 _log = logging.getLogger("bftkit")
 
 
-class EngineChoice(msgspec.Struct, frozen=True):
+class OfferedEngine(msgspec.Struct, frozen=True):
     """An engine that is installed beside the gateway, and suits the number of members."""
 
     name: str
@@ -60,7 +60,7 @@ class ClusterDocument(ClusterOverview, frozen=True, kw_only=True):
 
     blocks: list[BlockExcerpt]
     blocks_problem: str | None
-    engines: list[EngineChoice]
+    engines: list[OfferedEngine]
     controls: dict[str, bool] | None
     """Whether each member runs that this program can stop and start; null if it does not own the cluster."""
     may_control: bool
@@ -104,14 +104,14 @@ def _control_routes(owner: ClusterOwner) -> list[Route]:
         require(request, Right.CONTROL)
         name, action = request.path_params["name"], {"stop": owner.stop, "start": owner.start}
         if name not in owner.members or request.path_params["action"] not in action:
-            raise Problem(ProblemCode.NOT_FOUND, f"this program can stop and start {', '.join(owner.members)}")
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"this program can stop and start {', '.join(owner.members)}")
         await action[request.path_params["action"]](name)
         return Response(status_code=204)
 
     async def engine(request: Request) -> Response:
         require(request, Right.CONTROL)
         if (name := request.path_params["name"]) not in installed_engines():
-            raise Problem(ProblemCode.NOT_FOUND, f"the engines are {', '.join(installed_engines())}")
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"the engines are {', '.join(installed_engines())}")
         await owner.change_engine(name, allow_downgrade=request.query_params.get("allow_downgrade") == "true")
         return Response(status_code=204)
 
@@ -125,7 +125,7 @@ async def _file(request: Request) -> Response:
     """The files hold nothing about the cluster, and need no token: the page asks for one."""
     name = request.path_params.get("name", "index.html")
     if name not in _files():
-        raise Problem(ProblemCode.NOT_FOUND, "the page has no such file")
+        raise HttpProblem(ProblemCode.NOT_FOUND, "the page has no such file")
     content, tag = _files()[name]
     if request.headers.get("if-none-match") == tag:
         return Response(status_code=304, headers=HEADERS | {"ETag": tag})
@@ -141,7 +141,7 @@ def _files() -> dict[str, tuple[bytes, str]]:
 
 
 @cache
-def _engines_for(members: int) -> list[EngineChoice]:
+def _engines_for(members: int) -> list[OfferedEngine]:
     choices = []
     for name in installed_engines():
         if name == "solo":  # the library's example, for one member
@@ -152,5 +152,5 @@ def _engines_for(members: int) -> list[EngineChoice]:
             _log.warning("the page does not offer the engine %s: %s", name, error)
             continue
         if members >= spec.min_members:
-            choices.append(EngineChoice(name, spec.fault_model))
+            choices.append(OfferedEngine(name, spec.fault_model))
     return choices
