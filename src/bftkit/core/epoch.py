@@ -131,12 +131,16 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the names of members and learners by index."""
         return tuple(replica.name for replica in self.membership().replicas)
 
+    def in_order(self) -> "EpochConfig":
+        """Return the same configuration with members and learners in the order of their names."""
+        members, learners = sorted_by_name(self.members), sorted_by_name(self.learners)
+        return msgspec.structs.replace(self, members=members, learners=learners)
+
     def digest(self) -> bytes:
         """Return the digest of the configuration, which is part of every signed statement of the epoch."""
         # Operators may list the replicas in any order. Indices follow the names, so the same group must have the same
         # digest.
-        members, learners = sorted_by_name(self.members), sorted_by_name(self.learners)
-        return digest_of("config", msgspec.structs.replace(self, members=members, learners=learners))
+        return digest_of("config", self.in_order())
 
 
 def fallback_config(config: EpochConfig) -> EpochConfig:

@@ -123,7 +123,8 @@ class Executor:
         """
         self.application = application
         """The user's state machine. No other part of the node calls it during `execute`."""
-        self._first_config = (first or genesis).config
+        # The application's changes derive from it, and genesis files may list the members in any order.
+        self._first_config = (first or genesis).config.in_order()
         self._first_limits = (first or genesis).config.limits
         self._first_names = (first or genesis).config.names()
         self._limits = genesis.config.limits
