@@ -218,7 +218,7 @@ class GovernedBlock:
             return
         if self._height >= change.expires:
             self._finish("it has lapsed before enough members were ready")
-        elif command is not None and log.is_closed(change.digest()):
+        elif log.state.over and log.is_closed(change.digest()):
             if isinstance(command, ProposeChange) and before.open is not None:
                 self._change = None  # a change of the operators came first; the next attempt has another digest
             else:
