@@ -125,7 +125,7 @@ def test_a_change_that_the_group_must_not_make_is_rejected(arguments, reason):
 
 def test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated():
     group = Group(governing(7, min_faults=2))
-    assert "allow_downgrade" in group.call(Council.swap, RAFT).reason
+    assert "allow_downgrade" in str(group.call(Council.swap, RAFT))
     assert "as the genesis demands" in str(group.call(Council.change, [], ["n6"]))
 
 
@@ -136,6 +136,16 @@ def test_a_request_is_checked_against_those_that_wait_and_only_so_many_wait():
     results = [group.call(Council.swap, replace(RAFT, version=str(number)), True) for number in range(MAX_REQUESTS)]
     assert results[:-1] == [None] * (MAX_REQUESTS - 1)
     assert "wait already" in str(results[-1])
+
+
+def test_the_order_of_the_members_in_a_genesis_file_changes_no_request():
+    genesis = governing()
+    backwards = replace(genesis, config=replace(genesis.config, members=genesis.config.members[::-1]))
+    assert backwards.digest() == genesis.digest()
+    one, other = Group(genesis), Group(backwards)
+    for group in (one, other):
+        group.call(Council.change, [], ["n4"])
+    assert (one.change, one.executor.roots()) == (other.change, other.executor.roots())
 
 
 def test_a_command_that_raises_requests_nothing():
@@ -169,6 +179,17 @@ def test_operators_can_cancel_a_request():
     assert (group.outcomes, group.change) == (["the operators have cancelled it"], None)
 
 
+def test_a_request_for_exactly_the_cancelled_change_does_not_hold_up_others():
+    group = Group()
+    group.call(Council.change, [], ["n4"])
+    cancelled = group.change
+    group.order(CancelChange(0, cancelled.digest(), UNSIGNED))
+    group.call(Council.change, [], ["n4"], cancelled.expires - group.executor.height - 1)
+    assert group.change == cancelled
+    group.block()
+    assert (group.outcomes, group.change) == (["the operators have cancelled it"] * 2, None)
+
+
 def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():
     group = Group()
     theirs = change_of(group.genesis, next_config(group.genesis, fallback=present_engine(group.genesis.config, 1_000)))
@@ -182,6 +203,7 @@ def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():
     assert (group.change.config.epoch, group.change.config.engine) == (2, "other")
     group.executor.enter_epoch(2)
     group.block()
+    assert group.change is not None
     assert (group.change.config.epoch, group.change.config.engine, group.outcomes) == (3, "scripted", [])
     group.carry_out()
     assert group.outcomes == ["done with 4"]
