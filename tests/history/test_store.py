@@ -58,11 +58,54 @@ def test_a_damaged_block_is_not_served():
     assert kept(history) == [1, 2, *range(7, 101)]
 
 
-def test_an_error_of_the_disk_costs_some_blocks_and_not_the_node(caplog):
+def test_a_damaged_file_is_logged(caplog):
+    disk = SimulatedDisk(Random(0))
+    history = filled(disk, None)
+    kept(history)
+    assert not caplog.text
+    disk.overwrite("history/00000000000000000007.blocks", 0, b"x")
+    assert kept(history) == [*range(1, 7), *range(13, 101)]
+    assert "damaged from height 7 on" in caplog.text
+
+
+def test_a_file_that_is_gone_is_a_gap_and_costs_no_other_blocks(caplog):
+    disk = SimulatedDisk(Random(0))
+    history = filled(disk, 50_000, CHAIN[:40])
+    disk.remove("history/00000000000000000001.blocks")
+    assert kept(history) == kept(history) == list(range(7, 41))
+    assert caplog.text.count("has a gap") == 1
+    for block in CHAIN[40:70]:
+        history.append(*block)
+    heights = kept(BlockStore(disk, None, SEGMENT))
+    assert heights == list(range(heights[0], 71))
+
+
+@pytest.mark.parametrize("written", [0, 2])
+def test_blocks_that_were_not_written_follow_with_the_next_one(written):
+    disk = SimulatedDisk(Random(0))
+    history = filled(disk, None, CHAIN[:written])
+    disk.short_write(2, random=Random(0))
+    for block in CHAIN[written:]:
+        history.append(*block)
+    assert kept(BlockStore(disk, None, SEGMENT)) == list(range(1, 101))
+
+
+def test_a_full_disk_costs_some_blocks_and_not_the_node(caplog):
     disk = SimulatedDisk(Random(0))
     history = filled(disk, None, CHAIN[:2])
-    disk.fail("write")
-    for block in CHAIN[2:]:
+    disk.fill()
+    for block in CHAIN[2:15]:
         history.append(*block)
-    assert kept(history) == [1, 2, *range(7, 101)]
-    assert "will have a gap" in caplog.text
+    disk.make_room()
+    for block in CHAIN[15:]:
+        history.append(*block)
+    assert kept(history) == [1, 2, *range(13, 101)]
+    assert caplog.text.count("will have a gap") == 1
+
+
+def test_a_lower_limit_makes_room_before_the_next_block():
+    disk = SimulatedDisk(Random(0))
+    filled(disk, None).close()
+    disk.fill()
+    assert kept(BlockStore(disk, 30_000, SEGMENT))[-1] == 100
+    assert disk.used_bytes() <= 30_000 + SEGMENT

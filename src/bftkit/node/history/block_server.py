@@ -4,7 +4,7 @@ import anyio
 import anyio.to_thread
 
 from bftkit.client.admin_messages import BLOCK_LISTS, BODIES_BYTES, MAX_SUMMARIES, AdminResponse, BlockList, GetBodies
-from bftkit.errors import NotReady, StorageError
+from bftkit.errors import NotReady
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import Reason
 from bftkit.node.history.store import BlockStore, StoredBlock
@@ -56,12 +56,9 @@ class BlockServer:
         if self._executor.is_unverified:
             raise NotReady("it installs a snapshot")
         history = self._history
-        try:
-            return history.in_memory(height, MAX_SUMMARIES) or await anyio.to_thread.run_sync(
-                history.read, height, MAX_SUMMARIES, limiter=self._reading
-            )
-        except StorageError as error:
-            raise NotReady(f"its history cannot be read: {error}") from error
+        return history.in_memory(height, MAX_SUMMARIES) or await anyio.to_thread.run_sync(
+            history.read, height, MAX_SUMMARIES, limiter=self._reading
+        )
 
     def on_applied(self) -> None:
         """Handle that the height may have risen."""

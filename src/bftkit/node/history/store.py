@@ -1,9 +1,9 @@
 """The blocks that a node has executed: the newest in memory, and as many as it is told to keep in files.
 
 A *segment* is a run of successive blocks; its file is named by the first height. A block is synced before the state
-after it is committed. Whenever the node does not continue its last segment (after a restart, a
-fetched snapshot, a failed write), it begins another one. So no file is ever repaired: a segment ends at its first
-damaged record or where the next one begins, and readers are told of each gap (decision 0075).
+after it is committed. Whenever the node does not continue its last segment (after a restart or a
+fetched snapshot), it begins another one. So no file is ever repaired: a segment ends at its first damaged record or
+where the next one begins, and readers are told of each gap (decision 0075).
 """
 
 import logging
@@ -73,7 +73,11 @@ class BlockStore:
         self._next, self._room = 0, 0
         """The height that continues the last segment, and the bytes that this still takes."""
         self._file: AppendFile | None = None
+        self._written, self._is_failing = 0, False
+        """How many blocks of the last segment its file has, and whether the last write has failed."""
         self._unsynced: set[int] = set()
+        self._damaged: set[int] = set()
+        """Files whose damage is logged."""
         self._sizes: dict[int, int] = {}
         """The length of each file, by its first height."""
         # With 0, files of an earlier setting are neither read nor removed: a mistake must not cost an archive.
@@ -83,6 +87,8 @@ class BlockStore:
             firsts = (int(found[1]) for found in map(_NAME.fullmatch, storage.list(DIRECTORY)) if found)
             self._sizes = {first: storage.size(_path(first)) for first in firsts}
         self._firsts = sorted(self._sizes)
+        # Not only with the next block: a node whose disk is full executes none, so a lower limit must make room first.
+        self._remove(self._beyond_limit())
 
     def append(self, summary: BlockSummary, body: bytes) -> None:
         """Keep a block that was just executed, in place of any from its height on. An error of the disk is logged."""
@@ -91,65 +97,69 @@ class BlockStore:
             self._begin(height)
         self._newest[-1].blocks.append((summary, body))
         self._next, self._room = height + 1, self._room - len(body) - BLOCK_OVERHEAD_BYTES
-        if self._file is not None:
-            head = canonical(summary)
-            self._write(
-                self._file, [_RECORD.pack(zlib.crc32(body, zlib.crc32(head)), len(head), len(body)), head, body]
-            )
+        if self._max_bytes == 0:
+            return
+        try:
+            self._write(self._newest[-1])
+            self._is_failing = False
+        except StorageError as error:  # the group needs this member more than its history
+            if not self._is_failing:
+                _log.error("the history on the disk will have a gap unless a later block can be written: %s", error)
+            self._is_failing = True
+            self.close()
 
     def _begin(self, height: int) -> None:
         self.close()
-        self._room = self._segment_bytes
+        self._room, self._written = self._segment_bytes, 0
         with self._lock:
             earlier = [segment for segment in self._newest if segment.first + len(segment.blocks) <= height]
             self._newest = [*earlier, _Segment(height, [])][-SEGMENTS_IN_MEMORY:]
             self._loaded.clear()
             replaced = self._firsts[bisect_left(self._firsts, height) :]
-        if self._max_bytes == 0:
-            return
-        try:
-            for first in reversed(replaced):
-                self._remove(first)
-            for first in self._beyond_limit():
-                self._remove(first)
-            self._file = self._storage.open_append(_path(height))
-            self._file.truncate(0)
-        except StorageError as error:
-            self._give_up(error)
-            return
-        with self._lock:
-            self._firsts.append(height)
-            self._sizes[height] = 0
-        self._write(self._file, [encode_preamble(MAGIC, VERSION)])
+        self._remove(replaced[::-1])
+        self._remove(self._beyond_limit())
 
-    def _write(self, file: AppendFile, buffers: list[bytes]) -> None:
-        try:
-            file.write(buffers)
-        except StorageError as error:
-            self._give_up(error)
-            return
-        first = self._newest[-1].first
-        with self._lock:
-            self._sizes[first] += sum(map(len, buffers))
-            self._unsynced.add(first)
-
-    def _give_up(self, error: StorageError) -> None:
-        """Leave the rest of the segment out of the files: the group needs this member more than its history."""
-        _log.error("the history on the disk will have a gap, for the rest of one file: %s", error)
-        self.close()
-
-    def _remove(self, first: int) -> None:
-        with self._syncing:
+    def _write(self, segment: _Segment) -> None:
+        """Append the blocks of the last segment that its file lacks: more than one after a failed write."""
+        first = segment.first
+        if self._file is None:
+            self._file = self._storage.open_append(_path(first))
+            if first not in self._sizes:
+                with self._lock:
+                    self._firsts.append(first)
+                    self._sizes[first] = 0
+            self._file.truncate(self._sizes[first])
+        while self._written < len(segment.blocks):
+            summary, body = segment.blocks[self._written]
+            head = canonical(summary)
+            buffers = [_RECORD.pack(zlib.crc32(body, zlib.crc32(head)), len(head), len(body)), head, body]
+            if not self._written:
+                buffers.insert(0, encode_preamble(MAGIC, VERSION))
+            self._file.write(buffers)
+            self._written += 1
             with self._lock:
-                del self._sizes[first]
-                self._firsts.remove(first)
-                self._unsynced.discard(first)
-            self._listed = 0
-            self._storage.remove(_path(first))
+                self._sizes[first] += sum(map(len, buffers))
+                self._unsynced.add(first)
+
+    def _remove(self, firsts: list[int]) -> None:
+        for first in firsts:
+            with self._syncing:
+                with self._lock:
+                    del self._sizes[first]
+                    self._firsts.remove(first)
+                    self._unsynced.discard(first)
+                    self._damaged.discard(first)
+                self._listed = 0
+                try:
+                    self._storage.remove(_path(first))
+                except StorageError as error:
+                    _log.warning("a file of the history is not removed: %s", error)
 
     def _beyond_limit(self) -> list[int]:
         """Return the oldest files, without which the others still have `max_bytes`."""
-        excess = 0 if self._max_bytes is None else sum(self._sizes.values()) - self._max_bytes
+        if self._max_bytes is None:
+            return []
+        excess = sum(self._sizes.values()) - self._max_bytes
         ends = accumulate(self._sizes[first] for first in self._firsts)
         return self._firsts[: sum(end <= excess for end in ends)]
 
@@ -177,7 +187,7 @@ class BlockStore:
     def read(self, height: int, most: int) -> list[StoredBlock]:
         """Return some successive blocks from a height on, or else from the next height that is kept; or none.
 
-        Raises StorageError if a file cannot be read.
+        A file that cannot be read is a gap.
         """
         if blocks := self.in_memory(height, most):
             return blocks
@@ -194,8 +204,13 @@ class BlockStore:
     def _load(self, first: int, end: int | None) -> _Segment:
         """Read a file up to the first height of the next one, or up to its first damaged record."""
         path, segment = _path(first), _Segment(first, [])
-        data = self._storage.read(path, 0, self._storage.size(path))
-        offset = PREAMBLE_BYTES if check_preamble(data, MAGIC, VERSION, path) else len(data)
+        try:
+            data = self._storage.read(path, 0, self._storage.size(path))
+            offset = PREAMBLE_BYTES if check_preamble(data, MAGIC, VERSION, path) else len(data)
+        except StorageError as error:
+            self._report_damage(first, str(error))
+            return segment
+        intact = offset if offset < len(data) else 0
         while offset + _RECORD.size < len(data) and first + len(segment.blocks) != end:
             checksum, head_bytes, body_bytes = _RECORD.unpack_from(data, offset)
             start = offset + _RECORD.size
@@ -210,17 +225,31 @@ class BlockStore:
             if summary.header.height != first + len(segment.blocks):
                 break
             segment.blocks.append((summary, body))
+            intact = offset
         # The last file may end with blocks of an earlier run, which this one is about to execute again.
         if end is not None:
+            if intact < len(data) and first + len(segment.blocks) != end:
+                self._report_damage(first, f"{path} is damaged from height {first + len(segment.blocks)} on")
             with self._lock:
                 self._loaded.append(segment)
         return segment
+
+    def _report_damage(self, first: int, problem: str) -> None:
+        with self._lock:  # a file may have been trimmed while it was read
+            is_new = first in self._sizes and first not in self._damaged
+            if is_new:
+                self._damaged.add(first)
+        if is_new:
+            _log.error("the history has a gap, and readers need other members for it: %s", problem)
 
     def close(self) -> None:
         """Release the file that is being written."""
         file, self._file = self._file, None
         if file is not None:
-            file.close()
+            try:
+                file.close()
+            except StorageError as error:
+                _log.error("the history on the disk may have a gap: %s", error)
 
 
 def _path(first: int) -> str:
