@@ -1,6 +1,6 @@
 """A subscriber in virtual time, against members that lag, fail, lack blocks, and lie."""
 
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from random import Random
 
 import anyio
@@ -13,13 +13,14 @@ from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.following.agreement import judge
 from bftkit.client.following.feed import Feed
 from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.execution.command_proof import NotProved
 from bftkit.execution.requests import Reason
 from tests.batteries.test_lock import in_virtual_time
 from tests.history.diary import chain_of
 
 BLOCKS = 60
 TRUE, FALSE = chain_of(BLOCKS), chain_of(BLOCKS, b"fake")
-LIES = ("forge", "forge bodies", "skip", "repeat", "trimmed", "refuse", "nonsense", "silence")
+LIES = ("forge", "forge bodies", "skip", "repeat", "trimmed", "refuse", "nonsense", "silence", "trickle")
 FOUR = Quorum.of(FaultModel.BYZANTINE, 4)
 
 
@@ -32,7 +33,8 @@ class Group(Subscriptions):
         self.gaps = [range(0)] * quorum.members
         for member in range(self.liars, self.liars + quorum.members - quorum.quorum):
             self.gaps[member] = range(first := random.randint(1, BLOCKS), first + random.randint(1, 20))
-        self.queries = AdminQueries(quorum, [f"n{member}" for member in range(quorum.members)])
+        self.chain, self.outdated = TRUE, set[int]()
+        self.queries = AdminQueries(quorum, [f"n{member}" for member in range(quorum.members)], None, self.outdated)
         self.feed = Feed(self.queries, self.send, lambda: None)
 
     def _feed(self) -> Feed:
@@ -58,16 +60,17 @@ class Group(Subscriptions):
     async def answer(self, member: int, request: AdminRequest) -> None:
         asked, lie = request.operation, self.lie if member < self.liars else ""
         await anyio.sleep(0.001 if lie else self.random.uniform(0.002, 0.2))
-        chain, gap = FALSE if lie == "forge" else TRUE, self.gaps[member]
+        chain, gap = FALSE if lie == "forge" else self.chain, self.gaps[member]
         if isinstance(asked, GetBlocks):
             while not lie and self.heights[member] <= asked.after:
                 await anyio.sleep(0.05)
             first = max(1, asked.after + 1 + {"skip": 1, "repeat": -1}.get(lie, 0))
             last = min(BLOCKS if lie else self.heights[member], gap.start - 1 if first < gap.stop else BLOCKS)
+            last = first if lie == "trickle" else last
             listed = BlockList(gap.stop if first in gap else first, tuple(each for each, _ in chain[first - 1 : last]))
             body = BLOCK_LISTS.encode(BlockList(10**9, ()) if lie == "trimmed" else listed)
         else:
-            bodies = b"".join(body for _, body in (FALSE if "forge" in lie else TRUE)[asked.first - 1 :])
+            bodies = b"".join(body for _, body in (FALSE if "forge" in lie else self.chain)[asked.first - 1 :])
             body = bodies[asked.offset : asked.offset + asked.length]
         if lie == "refuse":
             self.queries.on_answer(member, AdminResponse(request.id, refusal=Reason.invalid("no")))
@@ -121,3 +124,36 @@ async def test_a_reader_is_told_the_oldest_block_although_a_member_is_silent():
             await anext(group.blocks(after=7))
         assert (await group.block_at(41)).emitted(bytes) == [b"true 41"]
         tasks.cancel_scope.cancel()
+
+
+@in_virtual_time
+async def test_a_liar_that_lists_one_block_at_a_time_does_not_slow_a_reader_down():
+    async with anyio.create_task_group() as tasks:
+        group = Group(FOUR, Random(0), tasks)
+        group.lie, group.heights, group.gaps = "trickle", [BLOCKS] * 4, [range(0)] * 4
+        blocks = await group.feed.blocks_after(0)
+        tasks.cancel_scope.cancel()
+    assert blocks == TRUE
+
+
+@in_virtual_time
+async def test_members_that_have_missed_the_end_of_trust_do_not_count():
+    async with anyio.create_task_group() as tasks:
+        group = Group(FOUR, Random(0), tasks)
+        group.liars, group.heights, group.gaps = 2, [BLOCKS] * 4, [range(0)] * 4
+        group.outdated.add(1)  # it repeats what the liar has told it
+        blocks = await group.feed.blocks_after(0)
+        tasks.cancel_scope.cancel()
+    assert blocks == TRUE
+
+
+@in_virtual_time
+async def test_a_block_that_does_not_follow_the_one_before_is_refused():
+    async with anyio.create_task_group() as tasks:
+        group, seen = Group(Quorum.of(FaultModel.CRASH, 1), Random(0), tasks), []
+        group.heights, group.chain = [BLOCKS], TRUE[:2] + FALSE[2:]
+        with suppress(NotProved), anyio.move_on_after(60):
+            async for block in group.blocks():
+                seen.append(block.height)
+        tasks.cancel_scope.cancel()
+    assert seen == [1, 2]

@@ -14,6 +14,8 @@ from bftkit.core.quorum import Quorum
 from bftkit.errors import MalformedMessage
 from bftkit.execution.blocks import BlockSummary
 
+MORE_BLOCKS_S = 0.25
+"""How long the other members are waited for if they may confirm more blocks than those so far."""
 LAST_MEMBERS_S = 1.0
 """How long the other members are waited for once a quorum lacks the next block."""
 DOUBT_S = 10.0
@@ -36,9 +38,12 @@ class BlockVerdict(msgspec.Struct, frozen=True):
 def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) -> BlockVerdict:
     """Judge the final responses of some members, by index, to a request for the blocks after a height."""
     lists, weak = _lists_in(responses), quorum.weak
-    if blocks := _agreed(lists, after, weak):
-        return BlockVerdict(blocks)
     having = sum(bool(each.blocks) for each in lists.values())
+    if blocks := _agreed(lists, after, weak):
+        # A liar that answers first with a single block would keep a reader from ever catching up.
+        is_short = any(len(each.blocks) > len(blocks) for each in lists.values())
+        may_grow = is_short and having < quorum.quorum and len(responses) < quorum.members
+        return BlockVerdict(blocks, MORE_BLOCKS_S if may_grow else 0.0)
     lacking = len(responses) - having
     if len(responses) >= quorum.members:
         patience_s = 0.0
