@@ -27,6 +27,7 @@ from tests.execution.test_blocks import Chain
 from tests.history.diary import PATIENCE_S, Diary, Noted, take
 from tests.node.state.clusters import until
 from tests.replica.parts import Journal
+from tests.typed.council import Council
 
 pytestmark = [pytest.mark.anyio, pytest.mark.filterwarnings("ignore:Async generator:ResourceWarning")]
 on_asyncio = pytest.mark.parametrize("anyio_backend", ["asyncio"])
@@ -122,6 +123,13 @@ async def test_a_watch_notices_rows_keys_and_time():
         assert await watches_end_with(cluster, lambda: write(Diary.write, "a", "1"), Diary.page, "a") == ["1"]
         assert await watches_end_with(cluster, lambda: write(Diary.write, "b", "1"), Diary.titles) == [["a", "b"]]
         assert await watches_end_with(cluster, lambda: cluster.advance(timedelta(days=400)), Diary.year)
+
+
+@on_asyncio
+async def test_a_watch_notices_other_members():
+    async with Cluster.in_memory(4, Council, engine="raft", application_governs=True) as cluster:
+        answers = await watches_end_with(cluster, lambda: cluster.call(Council.change, [], ["n3"]), Council.names)
+    assert answers == [["n0", "n1", "n2"]]
 
 
 async def test_subscriptions_end_when_their_node_stops():

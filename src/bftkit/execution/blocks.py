@@ -108,7 +108,7 @@ def milliseconds_of(moment: datetime) -> int:
 
 
 class BlockUse:
-    """Records whether a query has asked for the block or its time, so that each block may change its answer."""
+    """Records whether a query has read something that is no row: then each block may change its answer."""
 
     is_used: bool = False
 
@@ -135,12 +135,18 @@ def block() -> BlockHeader:
     return _current()[0]
 
 
+def note_block_use() -> None:
+    """Record that the answer of a query which is watched may change with each block."""
+    current = current_block.get()
+    if current is not None and type(current[1]) is BlockUse:
+        current[1].is_used = True
+
+
 def _current() -> tuple[BlockHeader, Any, Limits]:
     current = current_block.get()
     if current is None:
         raise RuntimeError("there is no block: only code that a node calls has one, so test it in Cluster.in_memory")
-    if type(current[1]) is BlockUse:
-        current[1].is_used = True
+    note_block_use()
     return current
 
 

@@ -12,6 +12,7 @@ from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member, sorted_by_name
 from bftkit.errors import Rejected
+from bftkit.execution.blocks import note_block_use
 from bftkit.reconfig.change import Change
 from bftkit.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, ProposeChange, ReportEvidence
 from bftkit.reconfig.governance import (
@@ -126,6 +127,7 @@ def members() -> tuple[Member, ...]:
     Commands, hooks, checks, queries and the genesis may call it. Raises Rejected unless the genesis file lets the
     application govern.
     """
+    note_block_use()
     return sorted_by_name(_config().members)
 
 
