@@ -1,4 +1,4 @@
-"""`Lock` in threads: one block at a time, a signal in place of a cancellation, and clients that are closed."""
+"""`Lock` and `pop` in threads: one block at a time, a signal in place of a cancellation, and closed clients."""
 
 import signal
 import threading
@@ -11,8 +11,9 @@ from bftkit import NotReady, SystemClock
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.lock import LockLost
 from bftkit.batteries.locks import Locks
+from bftkit.batteries.queue import Queue
 from bftkit.batteries.store import Store
-from bftkit.blocking import Client, Lock, Node
+from bftkit.blocking import Client, Lock, Node, pop
 
 pytestmark = pytest.mark.network
 HANG_S = 60
@@ -100,3 +101,12 @@ def test_ctrl_c_ends_the_wait(node):
         signal.signal(signal.SIGINT, before)
     with Lock(node, "interrupted", ttl=LONG_S):
         pass
+
+
+def test_threads_wait_for_jobs_until_their_client_is_closed(net, node):
+    with ThreadPoolExecutor(2) as threads:
+        with Client.open(net) as client:
+            waiting = [threads.submit(pop, client, queue, ttl=LONG_S) for queue in ("empty", "mail")]
+            node.call(Queue.push, "mail", "hello")
+            assert waiting[1].result(HANG_S).payload == "hello"
+        assert isinstance(waiting[0].exception(HANG_S), NotReady)

@@ -15,5 +15,6 @@ from bftkit.blocking.client import BlockingClient as Client
 from bftkit.blocking.lock import BlockingLock as Lock
 from bftkit.blocking.loop_thread import CallsWithin
 from bftkit.blocking.node import BlockingNode as Node
+from bftkit.blocking.queue import pop
 
-__all__ = ["CallsWithin", "Client", "Lock", "Node"]
+__all__ = ["CallsWithin", "Client", "Lock", "Node", "pop"]
