@@ -46,7 +46,7 @@ class Diary(Replicated):
 
     @query
     def titles(self) -> list[str]:
-        return list(self.pages)
+        return list(iter(self.pages))  # without `iter`, it would read the row with the length too
 
     @query
     def year(self) -> int:

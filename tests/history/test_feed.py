@@ -10,7 +10,7 @@ from anyio.abc import TaskGroup
 from bftkit import HistoryTrimmed, Subscriptions
 from bftkit.client.admin_messages import BLOCK_LISTS, AdminRequest, AdminResponse, BlockList, GetBlocks
 from bftkit.client.admin_queries import AdminQueries
-from bftkit.client.following.agreement import judge
+from bftkit.client.following import agreement
 from bftkit.client.following.feed import Feed
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.execution.command_proof import NotProved
@@ -109,10 +109,10 @@ def lacking(*oldest: int) -> dict[int, AdminResponse]:
 
 
 def test_a_liar_does_not_make_a_reader_skip_blocks_that_it_could_have():
-    assert judge(lacking(20, 30, 40, 10**9), 0, FOUR).oldest == 30
-    assert judge(lacking(20, 10**9), 0, FOUR).oldest == 20
-    assert judge(lacking(2, 30, 30, 30), 0, FOUR).oldest == 30
-    assert judge(lacking(10**9), 0, FOUR).oldest is None
+    assert agreement.judge(lacking(20, 30, 40, 10**9), 0, FOUR).oldest == 30
+    assert agreement.judge(lacking(20, 10**9), 0, FOUR).oldest == 20
+    assert agreement.judge(lacking(2, 30, 30, 30), 0, FOUR).oldest == 30
+    assert agreement.judge(lacking(10**9), 0, FOUR).oldest is None
 
 
 @in_virtual_time
@@ -126,11 +126,12 @@ async def test_a_reader_is_told_the_oldest_block_although_a_member_is_silent():
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("lie", ["trickle", "forge bodies"])
 @in_virtual_time
-async def test_a_liar_that_lists_one_block_at_a_time_does_not_slow_a_reader_down():
+async def test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies(lie):
     async with anyio.create_task_group() as tasks:
         group = Group(FOUR, Random(0), tasks)
-        group.lie, group.heights, group.gaps = "trickle", [BLOCKS] * 4, [range(0)] * 4
+        group.lie, group.heights, group.gaps = lie, [BLOCKS] * 4, [range(0)] * 4
         blocks = await group.feed.blocks_after(0)
         tasks.cancel_scope.cancel()
     assert blocks == TRUE

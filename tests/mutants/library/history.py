@@ -7,6 +7,7 @@ from tests.history import test_feed, test_in_memory, test_remote, test_store
 from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
 
 _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
+_QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
 _WATCH = test_in_memory.test_a_watch_notices_rows_keys_and_time
 
 
@@ -27,7 +28,8 @@ MUTANTS = (
         "The source of a body forges events.",
         "client.following.feed:Feed._bodies",
         rewriting("bodies if is_intact else []", "bodies"),
-        *_ONCE,
+        _QUICK_LIAR,
+        "forge bodies",
     ),
     _mutant(
         "a reader gives up when f + 1 members lack a block",
@@ -91,6 +93,50 @@ MUTANTS = (
         "node.history.watches:_sources_of",
         rewriting(" or use.is_used", ""),
         _WATCH,
+    ),
+    _mutant(
+        "a watch ignores the members",
+        "A watch of the members misses their change.",
+        "execution.blocks:BlockUse.is_used",
+        lambda _: property(lambda use: False, lambda use, value: None),
+        test_in_memory.test_a_watch_notices_other_members,
+    ),
+    _mutant(
+        "the first f + 1 lists suffice",
+        "A liar lets a reader have only one block for each round trip.",
+        "client.following.agreement:judge",
+        rewriting("MORE_BLOCKS_S if may_grow else 0.0", "0.0"),
+        _QUICK_LIAR,
+        "trickle",
+    ),
+    _mutant(
+        "members of an ended epoch count",
+        "A liar forges a block with the help of a member that still trusts it.",
+        "client.admin_queries:AdminQueries.gather",
+        rewriting(" and replica not in self._outdated", ""),
+        test_feed.test_members_that_have_missed_the_end_of_trust_do_not_count,
+    ),
+    _mutant(
+        "a block is not compared with its parent",
+        "A reader joins the histories of members whose states have differed.",
+        "client.following.subscriptions:Subscriptions.blocks",
+        rewriting("parent not in (None, block.parent)", "False"),
+        test_feed.test_a_block_that_does_not_follow_the_one_before_is_refused,
+    ),
+    _mutant(
+        "any number of requests wait",
+        "A client fills the memory of a member.",
+        "node.history.waiting:Waiting.add",
+        rewriting("self._weights[waiter.client] + waiter.weight > MAX_WAITING", "False"),
+        test_in_memory.test_a_slow_reader_leaves_nothing_at_the_node_and_waiting_requests_are_limited,
+    ),
+    _mutant(
+        "the rest of a failed write stays",
+        "A disk that was full for a moment leaves a gap.",
+        "node.history.store:BlockStore._write",
+        rewriting("self._file.truncate(self._sizes[first])", "pass"),
+        test_store.test_blocks_that_were_not_written_follow_with_the_next_one,
+        2,
     ),
 )
 """All of them."""
