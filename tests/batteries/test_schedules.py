@@ -9,13 +9,15 @@ from tests.batteries.schedules.run import run_seed
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
-def test_no_bodies_overlap_tokens_rise_and_no_job_is_lost(engine):
+def test_no_bodies_overlap_tokens_rise_and_no_job_or_event_is_lost(engine):
     total = Counter[str]()
     for seed in (1, 4, 5):
         problem, counts = run_seed(engine, seed)
         assert problem is None, seed
         total.update(counts)
-    assert all(total[name] for name in ("bodies under faults", "bodies after the hour", "leases lost", "jobs"))
+    assert all(
+        total[name] for name in ("bodies under faults", "bodies after the hour", "leases lost", "jobs", "events seen")
+    )
     assert total["with a wrong clock" if engine == "raft" else "leases granted an hour late"]
 
 

@@ -1,8 +1,8 @@
 """A simulated client that async code can call, as it calls a real one."""
 
 import asyncio
+from collections.abc import Sequence
 from datetime import datetime, timedelta
-from hashlib import sha256
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,20 +17,25 @@ from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource, Workload
 from bftkit.testing.sim.world import World
+from tests.batteries.schedules.histories import History
 from tests.batteries.schedules.promises import Promises
+from tests.batteries.schedules.subscriber import Subscriber
 
 TIMEOUT_S = 1.0
 """Of each command: short compared with the faults."""
 
 
-class Caller(SimulatedClient, TypedCalls):
+class Caller(SimulatedClient, Subscriber, TypedCalls):
     """One machine, with its wall clock. Commands go through the real session; a query reads any correct member."""
 
-    def __init__(self, world: World, promises: Promises, name: str, *, behind_ms: int) -> None:
+    def __init__(
+        self, world: World, histories: Sequence[History], promises: Promises, name: str, *, behind_ms: int
+    ) -> None:
         key = SimulatedKey(world.signatures, world.signatures.public_key(name))
         self._random = world.choices.random(name)
         unused = RequestSource(Workload(), self._random)
         super().__init__(world.context, world.links, world.settings, unused, key, name, 0)
+        Subscriber.__init__(self, histories, promises, self._random)
         self._world, self._promises, self._behind_ms = world, promises, behind_ms
         self.origin: int | None = None
         """The member that gets each command first, in place of the one that the session chooses."""
@@ -69,12 +74,12 @@ class Caller(SimulatedClient, TypedCalls):
 
     async def query(self, request: bytes, *, timeout: float = TIMEOUT_S) -> bytes:
         await anyio.sleep(0.002)
-        node = self._random.choice(self._world.nodes)
-        if not (node.alive and node.honest) or self._world.events.now_us < self._cut_until_us:
+        history = self._random.choice(self._histories)
+        if not (history.node.alive and history.node.honest) or self._world.events.now_us < self._cut_until_us:
             raise NotReady("no connection")
-        answer = node.executor.query(tagged(0, request))
+        answer = history.query(request)
         assert isinstance(answer, bytes), answer
-        return answer[sha256().digest_size :]
+        return answer
 
     def _think(self) -> None:
         """Send no commands besides those of the callers."""

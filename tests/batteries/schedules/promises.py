@@ -43,6 +43,8 @@ class Promises:
         self.blocks = self.bodies = self.stale_grants = self.last_token = self.last_job = 0
         self.jobs: dict[int, datetime] = {}
         """When each job without an acknowledgement is due."""
+        self.events: dict[int, list[bytes]] = {}
+        """What each block must have emitted, by its height."""
         self._header, self._epoch = BlockHeader(), -1
         self._leases: dict[str, Lease] = {}
         self._keys: dict[str, tuple[str, datetime | None]] = {}
@@ -53,6 +55,8 @@ class Promises:
     def watch(self, world: World) -> None:
         """Follow the reference machine of a world, which executes each block once, as soon as any member has."""
         self._world, execute = world, world.reference.execute
+        self.settings: ReplicaSettings = world.settings
+        """Those of the newest block."""
 
         def execute_and_check(batch: CommittedBatch) -> list[Result]:
             results = execute(batch)
@@ -95,28 +99,30 @@ class Promises:
         if batch.epoch != self._epoch:
             self._epoch = batch.epoch
             every = (node.replica.settings for node in self._world.nodes if node.honest and node.alive)
-            self._settings: ReplicaSettings = next(each for each in every if each.epoch >= batch.epoch)
-            self.has_good_clocks &= self._wrong_clocks() <= self._settings.membership.quorum.faults
+            self.settings = next(each for each in every if each.epoch >= batch.epoch)
+            self.has_good_clocks &= self._wrong_clocks() <= self.settings.membership.quorum.faults
         expect(batch.time_ms >= self._header.time_ms, f"the time goes back at height {batch.height}")
         self._header = BlockHeader.of(batch)
         if self.has_good_clocks:
             early_ms = batch.time_ms - self.true_ms
             expect(early_ms <= EPSILON_MS, f"the time of height {batch.height} is {early_ms} ms early")
             self._expect_recent(batch)
+        self.events[batch.height] = []
         for command, result in zip(batch.commands, results, strict=True):
             name, *arguments = msgspec.msgpack.decode(command[TAG_BYTES:])
             expect(not isinstance(result, CommandFailure), f"{name}{tuple(arguments)} has failed: {result!r}")
             method = next(getattr(owner, name) for owner in (Locks, Queue, Dict) if hasattr(owner, name))
             getattr(self, f"_on_{name}")(procedure_of(method).decode_result(result), *arguments)
+        self.events[batch.height].append(b"end of %d" % batch.height)
         self._expect_lease_of_body()
 
     def _wrong_clocks(self) -> int:
-        members = self._world.nodes[: len(self._settings.membership)]
+        members = self._world.nodes[: len(self.settings.membership)]
         return sum(not (node.honest and node.wall_clock.is_good) for node in members)
 
     def _expect_recent(self, batch: CommittedBatch) -> None:
         """Check the time of a correct origin that has heard f + 1 good members."""
-        settings, nodes = self._settings, self._world.nodes
+        settings, nodes = self.settings, self._world.nodes
         sent_ms = max((self._submitted_ms.get(command, 0) for command in batch.commands), default=0)
         is_correct = any(node.honest and node.first.membership.name(node.index) == batch.origin for node in nodes)
         if is_correct and (settings.distrusts or not self._wrong_clocks()):
@@ -174,6 +180,7 @@ class Promises:
 
     def _on_put(self, _: Any, key: str, value: str) -> None:
         self._keys[key] = value, None
+        self.events[self._header.height].append(value.encode())
 
     def _on_swap(self, found: str | None, key: str, expected: str | None, value: str) -> None:
         present, until = self._keys.get(key, (None, None))

@@ -2,7 +2,8 @@
 
 Two machines compete for a lock while the faults of the profile `clocks` strike, and other clients use leases, keys and
 jobs at random. The group heals, and is idle for an hour. Then the machines compete again, through a Byzantine origin if
-there is one, and a worker takes all jobs. Wrong clocks and Byzantine members stay so to the end.
+there is one, and a worker takes all jobs. Wrong clocks and Byzantine members stay so to the end. All the
+while, a subscriber reads the events of the blocks.
 """
 
 import asyncio
@@ -19,9 +20,10 @@ from typing import Any
 from unittest.mock import patch
 
 import anyio
+import anyio.to_thread
 import msgspec
 
-from bftkit import NotReady, OutcomeUnknown, Replicated, encode_call, end_of_block, query
+from bftkit import NotReady, OutcomeUnknown, Rejected, Replicated, command, emit, encode_call, end_of_block, query
 from bftkit.batteries import lock
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.locks import Locks
@@ -34,7 +36,9 @@ from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import CALLS_OF_A_RUN, CHECK_EVERY, liveness_bound_ms, settle
 from bftkit.typed import timers
 from tests.batteries.schedules.caller import Caller
+from tests.batteries.schedules.histories import History
 from tests.batteries.schedules.promises import EPSILON_MS, LEADER, Promises, expect
+from tests.batteries.schedules.subscriber import Subscriber
 from tests.batteries.schedules.virtual_loop import VirtualLoop
 
 HOUR_MS = 3_600_000
@@ -50,6 +54,7 @@ def run_seed(engine: str, seed: int) -> tuple[str | None, Counter[str]]:
     with (
         patch.object(lock, "secrets", SimpleNamespace(token_hex=lambda _: str(next(holders)))),
         patch.object(lock, "_log", logging.Logger("quiet", logging.ERROR)),  # not the program's
+        patch.object(anyio.to_thread, "run_sync", _without_a_thread),
         # With the usual bound, timers would never be late.
         patch.object(timers, "TIMERS_PER_BLOCK", 1 if seed % 3 == 1 else timers.TIMERS_PER_BLOCK),
     ):
@@ -63,6 +68,10 @@ def run_seed(engine: str, seed: int) -> tuple[str | None, Counter[str]]:
     return problem, schedule.counts
 
 
+async def _without_a_thread(function: Callable[..., Any], *arguments: Any, limiter: object) -> Any:
+    return function(*arguments)
+
+
 @cache
 def _application(*methods: Any) -> type[Replicated]:
     """Return a class for these methods of the batteries: interfaces are cached, and a mutant replaces methods."""
@@ -74,6 +83,18 @@ def _application(*methods: Any) -> type[Replicated]:
         @end_of_block
         def count(self) -> None:
             self.blocks += 1
+            emit(b"end of %d" % self.blocks)
+
+        @end_of_block
+        def fail(self) -> None:
+            self.blocks += 1
+            emit(b"undone")
+            raise Rejected("this changes nothing")
+
+        @command
+        def put(self, key: str, value: str) -> None:
+            super().put(key, value)
+            emit(value.encode())
 
         @query
         def counted(self) -> int:
@@ -101,10 +122,15 @@ class Schedule:
             node.wall_clock.keep_within(EPSILON_MS)
         self._liars = [node.index for node in world.nodes if not node.honest]
         behind = (MARGIN_MS - EPSILON_MS - 1, 0, -EPSILON_MS)
-        self._machines = [Caller(world, self.promises, name, behind_ms=random.choice(behind)) for name in "AB"]
+        self._histories = histories = [History(node, Random(f"{seed}/{node.instance}")) for node in world.nodes]
+        self._machines = [
+            Caller(world, histories, self.promises, name, behind_ms=random.choice(behind)) for name in "AB"
+        ]
+        self._subscriber = Subscriber(histories, self.promises, Random(f"{seed}/subscriber"))
         self._loop = VirtualLoop(world.events)  # type: ignore[abstract]
         self._tasks: list[asyncio.Task[None]] = []
         self._scopes: list[anyio.CancelScope] = []
+        self._following = [self._loop.create_task(self._subscriber.follow())]
 
     def run(self) -> None:
         """Raise Violation if a promise is broken."""
@@ -116,8 +142,14 @@ class Schedule:
         settle(world)
         self.counts.update({"schedules": 1, "bodies under faults": promises.bodies, "swaps": world.checkers.swaps})
         self.counts.update({"with a wrong clock": world.hits["wrong_clocks"], "with a liar": bool(self._liars)})
-        if world.may_halt or not promises.has_good_clocks or not self._has_time():
-            return
+        if not world.may_halt:
+            if promises.has_good_clocks and self._has_time():
+                self._run_after_an_hour()
+            self._read_to_the_end()
+        self._collect_tasks()
+
+    def _run_after_an_hour(self) -> None:
+        promises = self.promises
         self._idle_for_an_hour()
         before, stale = promises.bodies, promises.stale_grants
         self._lie_to_the_machines()
@@ -132,11 +164,27 @@ class Schedule:
         self._expect("jobs are not delivered", lambda: not self._tasks)
         self.counts.update({"bodies after the hour": promises.bodies - before, "jobs": promises.last_job})
 
+    def _read_to_the_end(self) -> None:
+        """Expect that the subscriber reads all blocks, except those that fewer than f + 1 correct members have kept."""
+        subscriber, last = self._subscriber, self.promises.blocks
+
+        def has_read_all() -> bool:
+            weak, members = self.promises.settings.membership.quorum.weak, self._members()
+            kept = sum(each.has(subscriber.last_read + 1) for each in self._histories if each.node in members)
+            if subscriber.last_read < last and kept < weak and all(node.executor.height >= last for node in members):
+                self.counts["blocks that too few have kept"] += 1
+                subscriber.skip_one()
+            return subscriber.last_read >= last
+
+        self._expect("a subscriber does not get the next block", has_read_all)
+        self.counts["events seen"] += subscriber.events
+
     def close(self) -> None:
         """End the tasks that a violation has left, without any further event of the group."""
         self.promises.has_good_clocks = False
         for node in self.world.nodes:
             node.run_event = lambda function, arguments: None
+        self._tasks += [task for tasks in self._lasting_tasks() for task in tasks]
         for task in self._tasks:
             task.cancel()
         self.world.events.run(self.world.events.now_us + HOUR_MS, lambda: all(task.done() for task in self._tasks))
@@ -182,11 +230,19 @@ class Schedule:
                 for machine in self._machines:
                     machine.origin = node.index
 
+    def _lasting_tasks(self) -> list[list[asyncio.Task[None]]]:
+        return [self._following, *(each.requests for each in (self._subscriber, *self._machines))]
+
+    def _collect_tasks(self) -> None:
+        """Remove the tasks that have ended, and raise what they have raised."""
+        for tasks in (self._tasks, *self._lasting_tasks()):
+            for task in [task for task in tasks if task.done()]:
+                tasks.remove(task)
+                task.result()
+
     def _advance(self, duration_ms: int, until: Callable[[], bool] = lambda: False) -> bool:
         def stop() -> bool:
-            for task in [task for task in self._tasks if task.done()]:
-                self._tasks.remove(task)
-                task.result()
+            self._collect_tasks()
             return until()
 
         events = self.world.events

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tests.history import test_feed, test_in_memory, test_remote, test_store
+from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
 
 _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
@@ -16,6 +17,20 @@ def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], *te
 
 
 MUTANTS = (
+    Mutant(
+        "history: the first list of blocks counts",
+        "A Byzantine member of a simulated group forges an event.",
+        "bftkit.client.following.agreement:judge",
+        rewriting("_agreed(lists, after, weak)", "_agreed(lists, after, 1)"),
+        (BatterySchedules("pbft"),),
+    ),
+    Mutant(
+        "history: a subscriber leaves out a block",
+        "A subscriber of a simulated group misses events.",
+        "bftkit.client.following.subscriptions:Subscriptions.blocks",
+        rewriting("blocks_after(after):", "blocks_after(after + (parent is None)):"),
+        (BatterySchedules(),),
+    ),
     _mutant(
         "f members suffice for a block",
         "Liars forge a block.",

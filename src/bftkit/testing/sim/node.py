@@ -15,6 +15,7 @@ import msgspec
 from bftkit.core.batch import BatchBody
 from bftkit.core.statement import SignedMessage
 from bftkit.errors import StateDamaged, StorageError, StorageFull, WireError
+from bftkit.execution.blocks import BlockKeeper
 from bftkit.execution.executor import Executor
 from bftkit.member import effects
 from bftkit.member.codec import Opened, PeerCodec
@@ -118,6 +119,8 @@ class SimulatedNode(SimulatedMemberContext):
             context.hits["clock_rates"] += 1
         self.delay_of: Callable[[Any], int] | None = None
         """Returns for how many microseconds a Byzantine member ignores a message."""
+        self.history: BlockKeeper | None = None
+        """Gets the blocks that this member executes after its next start."""
         self._promised = 0
         """The highest log index that any incarnation of this member reported as durable."""
 
@@ -181,7 +184,9 @@ class SimulatedNode(SimulatedMemberContext):
         genesis, has_queries = settings.genesis, self._workload.make_query is not None
         self.machine: TaggedMachine = TaggedMachine(self._workload.new_machine(), must_answer=has_queries)
         observer = MemberObserver(context, self.index) if self.honest else None
-        self.executor = Executor(self.machine, genesis, self.processor.verify, first=genesis, observer=observer)
+        self.executor = Executor(
+            self.machine, genesis, self.processor.verify, first=genesis, observer=observer, history=self.history
+        )
         chunk_bytes = settings.tuning.snapshot_chunk_bytes
         state = open_state(self.executor, self.disk, self.clock, chunk_bytes, self.crash_plan.reached)
         self._disk = ReplicaDisk(self.log, BodyCache(self.log, MEMORY_BYTES), state, self._passed_in_sync)
