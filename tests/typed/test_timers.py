@@ -4,9 +4,10 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from bftkit import Replicated, command, now, query, schedule
+from bftkit import Replicated, command, emit, end_of_block, now, query, schedule
 from bftkit.errors import ApplicationError
 from bftkit.execution.blocks import UNIX_EPOCH
+from bftkit.execution.events import BLOCK_EVENT_BYTES, CALL_EVENT_BYTES
 from bftkit.execution.requests import CommandFailure
 from bftkit.testing import simulate
 from bftkit.typed.timers import TIMERS_PER_BLOCK
@@ -78,6 +79,35 @@ def test_a_block_runs_a_bounded_number_of_timers_and_asks_for_another():
     assert (len(chain.application.rung), chain.executor.next_due_ms) == (TIMERS_PER_BLOCK, 1_000)
     chain.block()
     assert chain.call(Agenda.texts) == [str(number) for number in range(TIMERS_PER_BLOCK + 5)]
+
+
+class Loud(Replicated):
+    rung: int = 0
+    blocks: int = 0
+
+    @command
+    def plan(self, count: int) -> None:
+        for _ in range(count):
+            schedule(now(), Loud.ring)
+
+    @command
+    def ring(self) -> None:
+        self.rung += 1
+        emit(bytes(CALL_EVENT_BYTES - 100))
+
+    @end_of_block
+    def count(self) -> None:
+        self.blocks += 1
+        emit(b"end")
+
+
+def test_a_block_that_is_full_of_events_loses_no_timer_and_no_hook():
+    chain, fitting = Chain(Loud()), BLOCK_EVENT_BYTES // CALL_EVENT_BYTES + 1
+    chain.call(Loud.plan, fitting + 3, at=1_000)
+    assert "events of one block" in chain.call(Loud.ring).reason
+    assert (chain.application.rung, chain.executor.next_due_ms) == (fitting, 1_000)
+    chain.block()
+    assert (chain.application.rung, chain.application.blocks, chain.failed) == (fitting + 3, chain.executor.height, [])
 
 
 def test_timers_travel_with_a_snapshot():

@@ -10,7 +10,10 @@ from bftkit.errors import Rejected
 CALL_EVENT_BYTES = 1024 * 1024
 """Most bytes of events that one command or hook may emit."""
 BLOCK_EVENT_BYTES = 16 * 1024 * 1024
-"""Most bytes of events in one block."""
+"""Most bytes of events in a block for its clients' commands, and for starting a further scheduled command.
+
+It refuses no hook or scheduled command: those are not repeated, and clients must not be able to make them fail.
+"""
 EVENT_OVERHEAD_BYTES = 32
 """What each event counts beside its kind and its data."""
 
@@ -36,6 +39,11 @@ class BlockEvents:
         self._bytes = 0
         self._call, self._bytes_before_call = 0, 0
 
+    @property
+    def is_full(self) -> bool:
+        """Return whether further scheduled commands must wait for the next block."""
+        return self._bytes >= BLOCK_EVENT_BYTES
+
     def add(self, kind: str, data: bytes) -> None:
         """Append an event of the running call; raise Rejected beyond a limit."""
         event = BlockEvent(self._running(), kind, data)
@@ -44,7 +52,7 @@ class BlockEvents:
         total = self._bytes + _size_of(event)
         if total - self._bytes_before_call > CALL_EVENT_BYTES:
             raise Rejected(f"the events of one call may have {CALL_EVENT_BYTES:,} bytes")
-        if total > BLOCK_EVENT_BYTES:
+        if total > BLOCK_EVENT_BYTES and event.command >= 0:
             raise Rejected(f"the events of one block may have {BLOCK_EVENT_BYTES:,} bytes: submit the command again")
         self.events.append(event)
         self._bytes = total

@@ -193,6 +193,8 @@ class CommandRunner:
                     self._run_hook(hook, height, version, limits)
             for hook in hooks.due(header.time_ms):
                 self._run_hook(hook, height, version, limits)
+                if self.emitted.is_full:
+                    break
             for client, commands, room in runs:
                 # No `executing` for each client: that would cost as much as ten quick commands.
                 set_context(CommandContext(client, version, limits))

@@ -26,7 +26,7 @@ def emit(event: object) -> None:
 
     Raises:
         TypeError: the event has another type, or its attributes do not fit their annotations.
-        Rejected: the events of this call would exceed 1 MiB, or those of the block 16 MiB.
+        Rejected: the events of this call would exceed 1 MiB, or, in a client's command, those of the block 16 MiB.
         RuntimeError: no command or hook is being executed.
     """
     events = current_events.get()

@@ -7,8 +7,23 @@ from tests.typed import test_timers
 
 _COVERS = fails(test_blocks.test_the_roots_cover_commands_results_hooks_time_and_origin_of_earlier_blocks)
 _ONCE = fails(test_timers.test_a_timer_runs_once_when_its_time_has_come_and_keeps_its_caller)
+_FULL = fails(test_timers.test_a_block_that_is_full_of_events_loses_no_timer_and_no_hook)
 
 MUTANTS = (
+    Mutant(
+        "blocks: a full block refuses the events of hooks",
+        "The events of other calls make no timer or hook fail.",
+        "bftkit.execution.events:BlockEvents.add",
+        rewriting(" and event.command >= 0", ""),
+        _FULL,
+    ),
+    Mutant(
+        "blocks: timers go on in a full block",
+        "The events of a block are bounded.",
+        "bftkit.execution.user_code:CommandRunner._run",
+        rewriting("if self.emitted.is_full:", "if False:"),
+        _FULL,
+    ),
     Mutant(
         "blocks: the time goes back",
         "A block has the latest time of all batches so far (decision 0074).",
