@@ -34,6 +34,20 @@ def test_only_this_machine_reads_without_a_token_and_never_writes():
     assert outcome(guard_of(require_token=True)) == []
 
 
+def test_an_image_or_script_of_another_site_reads_nothing():
+    guard = guard_of(origins=("https://shop.example",))
+    assert outcome(guard, sec_fetch_site="cross-site") == outcome(guard, sec_fetch_site="same-site") == []
+    assert outcome(guard, sec_fetch_site="same-origin") == outcome(guard, sec_fetch_site="none") == outcome(guard) != []
+    assert outcome(guard, sec_fetch_site="cross-site", origin="https://shop.example") == outcome(guard)
+
+
+def test_requests_without_any_right_take_no_place_of_a_token():
+    tokens = Tokens()
+    text, guard = tokens.add("eve", [Right.READ]), guard_of(tokens, calls=2)
+    assert [outcome(guard, peer) for peer in "abc"] == [[], [], 503]
+    assert outcome(guard, "d", authorization=f"Bearer {text}") == ["read"]
+
+
 def test_another_name_is_refused():
     for host in ("evil.example", "localhost.evil.example:80", "", "[::1"):
         assert outcome(guard_of(), host=host) == 421

@@ -92,6 +92,8 @@ class Guard:
 
     def __init__(self, tokens: Tokens, settings: GatewaySettings) -> None:
         self.calls: Places = Places(settings.calls, "requests under way")
+        self._without_rights = Places(settings.calls, "requests without a token under way")
+        """A peer that reads no response holds its place until it is cut off."""
         self._tokens = tokens
         self._settings = settings
         self._hosts = {"localhost", *map(str.lower, settings.hosts)}
@@ -121,9 +123,15 @@ class Guard:
             raise HttpProblem(ProblemCode.UNAUTHORIZED, "the token is unknown, or was withdrawn")
         rights = frozenset(token.rights if token else ())
         is_forwarded = "forwarded" in headers or "x-forwarded-for" in headers
-        if is_loopback(peer) and is_loopback(host) and not (is_forwarded or self._settings.require_token):
+        # For an image or a script, a browser sends no `Origin`; the page would still learn whether a query succeeds.
+        is_embedded = origin is None and headers.get("sec-fetch-site") in ("cross-site", "same-site")
+        if (
+            is_loopback(peer)
+            and is_loopback(host)
+            and not (is_forwarded or is_embedded or self._settings.require_token)
+        ):
             rights |= LOCAL_RIGHTS
-        return Visit(user, token, rights, self.calls)
+        return Visit(user, token, rights, self.calls if rights else self._without_rights)
 
     def _count(self, user: str) -> None:
         """Count a request against the rate of its user, or raise the problem."""

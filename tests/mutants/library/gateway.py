@@ -101,4 +101,18 @@ MUTANTS = (
         rewriting("is_loopback(peer) and ", ""),
         _LOCAL,
     ),
+    Mutant(
+        "gateway: an image of another site reads without a token",
+        "A page of another site has no query answered.",
+        _ADMIT,
+        rewriting("or is_embedded ", ""),
+        fails(guard.test_an_image_or_script_of_another_site_reads_nothing),
+    ),
+    Mutant(
+        "gateway: peers without a token take the places of tokens",
+        "Requests without any right keep no user out.",
+        _ADMIT,
+        rewriting(" if rights else self._without_rights", ""),
+        fails(guard.test_requests_without_any_right_take_no_place_of_a_token),
+    ),
 )
