@@ -1,6 +1,7 @@
 """The routes that push: watches, events and blocks, as Server-Sent Events and over WebSocket."""
 
 import re
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
@@ -29,7 +30,7 @@ LINGER_TICKS = 20
 """How long a subscription outlasts its readers. The members cannot be told that it has ended, so few may end."""
 MESSAGES_AT_ONCE = 64
 CATCHING_UP = 32
-"""Readers that get a page of old blocks at a time; the others wait."""
+"""Readers that get a page of old blocks at a time, at most half of them of one user; the others wait."""
 FAREWELL_TIMEOUTS = 3
 """How long the reason waits for a dropped reader."""
 
@@ -132,6 +133,28 @@ class _Shared:
         self.idle_ticks = 0
 
 
+class _Turns:
+    """Lets a bounded number of readers in at a time. A stalled one keeps its turn, so one user gets half at most."""
+
+    def __init__(self, most: int) -> None:
+        self._all = anyio.Semaphore(most)
+        self._share = most // 2
+        self._by_user: dict[str, anyio.Semaphore] = {}
+        self._readers: Counter[str] = Counter()
+
+    @asynccontextmanager
+    async def turn(self, user: str) -> AsyncIterator[None]:
+        own = self._by_user.setdefault(user, anyio.Semaphore(self._share))
+        self._readers[user] += 1
+        try:
+            async with own, self._all:
+                yield
+        finally:
+            self._readers[user] -= 1
+            if not self._readers[user]:
+                del self._readers[user], self._by_user[user]
+
+
 class StreamRoutes:
     """The handlers, and the subscriptions that they share."""
 
@@ -150,7 +173,7 @@ class StreamRoutes:
         self._timeout_s = settings.timeout_s
         self._places = Places(settings.streams, "readers of streams")
         self._watches = Places(settings.watches, "different watches")
-        self._catching_up = anyio.Semaphore(CATCHING_UP)
+        self._catching_up = _Turns(CATCHING_UP)
         self._shared: dict[bytes, _Shared] = {}
         """By their query; the blocks have an empty one."""
         self._readers: set[_Reader] = set()
@@ -174,7 +197,7 @@ class StreamRoutes:
         async with self._reading(reader, request, receive), self._joined(b"", make, name, None) as (upstream, backlog):
             reader.place = place or backlog.top
             while reader.place < backlog.floor and isinstance(upstream, BlockUpstream):
-                async with self._catching_up:
+                async with self._catching_up.turn(visit.user):
                     if reader.place < backlog.floor:
                         await reader.push(*await upstream.page(name, reader.place), self._tick)
             await self._push(reader, upstream, backlog)
