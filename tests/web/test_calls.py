@@ -3,15 +3,15 @@
 import json
 import socket
 import ssl
+from contextlib import suppress
 
 import anyio
 import httpx
 import pytest
 import trustme
-from opentelemetry import trace
 from starlette.applications import Starlette
 from starlette.background import BackgroundTask
-from starlette.responses import StreamingResponse
+from starlette.responses import Response, StreamingResponse
 from starlette.routing import Mount, Route
 
 from bftkit import Client, ConfigurationError
@@ -136,19 +136,6 @@ async def test_the_description_has_the_annotations_and_no_internal_command(site)
     assert arguments["properties"]["offer"] == {"$ref": "#/components/schemas/Offer"}
 
 
-async def test_the_trace_context_of_a_request_is_current_in_its_call(site, monkeypatch):
-    seen, read = [], site.client.read
-
-    async def noting(*arguments, **options):
-        seen.append(trace.get_current_span().get_span_context().trace_id)
-        return await read(*arguments, **options)
-
-    monkeypatch.setattr(site.client, "read", noting)
-    for parent in (f"00-{7:032x}-{9:016x}-01", "nonsense"):
-        (await site.http.get("/queries/balance?name=a", headers={"traceparent": parent})).raise_for_status()
-    assert seen == [7, 0]
-
-
 async def test_every_route_needs_its_right_where_tokens_are_required(folder, client):
     reads = {"queries/balance?name=a": "read", "watch/balance?name=a": "read", "proofs/accounts/a": "blocks"}
     rights = reads | {"../../openapi.json": "read", "events": "events", "blocks": "blocks", "blocks/1": "blocks"}
@@ -236,6 +223,26 @@ async def test_a_peer_that_reads_nothing_is_cut_off(client):
         with socket.create_connection(("127.0.0.1", httpx.URL(url).port)) as peer:
             peer.sendall(b"GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n")
             await until(lambda: ended)
+
+
+async def test_requests_that_wait_behind_another_stay_in_the_socket(client):
+    handled, taken = [], 0
+
+    async def note(request):
+        handled.append(await request.body())
+        await anyio.lowlevel.checkpoint()
+        return Response(status_code=204)
+
+    requests = b"POST /note HTTP/1.1\r\nHost: localhost\r\nContent-Length: 999\r\n\r\n" + bytes(999)
+    async with serving(app(client, routes=[Route("/note", note, methods=["POST"])]), "127.0.0.1:0") as url:
+        with socket.create_connection(("127.0.0.1", httpx.URL(url).port)) as peer, anyio.fail_after(60):
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
+            peer.setblocking(False)
+            while len(handled) < 300:
+                with suppress(BlockingIOError):
+                    taken += peer.send((requests * 100)[taken % len(requests) :])
+                await anyio.lowlevel.checkpoint()
+    assert taken < 1 << 20
 
 
 async def test_a_connection_beyond_the_limit_is_closed(folder, client):

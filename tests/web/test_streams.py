@@ -1,6 +1,7 @@
 """Watches, events and blocks as Server-Sent Events and over WebSocket."""
 
 import json
+import logging
 from contextlib import AsyncExitStack
 
 import anyio
@@ -11,7 +12,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from bftkit import Client
 from bftkit.admin.clients import add_client
 from bftkit.web import Right, Tokens, streams, upstream
-from tests.web.market import code_of, site_of, until
+from tests.web.market import code_of, site_of, token_of_eve, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -28,11 +29,11 @@ async def take(messages, count):
 class Stalled:
     """A reader that calls the application itself, and takes nothing behind its first message until it is let go."""
 
-    def __init__(self, gateway):
-        self.gateway, self.messages, self.go = gateway, [], anyio.Event()
+    def __init__(self, gateway, query=b""):
+        self.gateway, self.query, self.messages, self.go = gateway, query, [], anyio.Event()
 
     async def read(self):
-        scope = {"type": "http", "method": "GET", "path": "/api/v1/events", "query_string": b""}
+        scope = {"type": "http", "method": "GET", "path": "/api/v1/events", "query_string": self.query}
         scope |= {"headers": [(b"host", b"localhost")], "client": ("127.0.0.1", 1)}
         await self.gateway(scope, anyio.sleep_forever, self.send)
 
@@ -135,6 +136,44 @@ async def test_a_slow_reader_is_dropped_with_a_reason_delays_no_other_and_can_re
         assert (problem["code"], cause in problem["detail"]) == ("too_slow", True)
         async with new.stream(f"/events?after={problem['after']}") as resumed:
             assert received + (await take(resumed, 13 - len(received)))[1:] == events
+
+
+async def test_stalled_readers_of_one_user_do_not_keep_another_from_resuming(site, folder, client, monkeypatch):
+    monkeypatch.setattr(streams, "CATCHING_UP", 2)
+    monkeypatch.setattr(upstream, "BACKLOG_BYTES", 0)  # so each reader needs a page of its own
+    await site.deposit("resumed")
+    async with site_of(folder, client, timeout_s=600) as new, anyio.create_task_group() as tasks:
+        slow = [Stalled(new.gateway, b"after=0") for _ in range(2)]
+        for reader in slow:
+            tasks.start_soon(reader.read)
+        await until(lambda: any(reader.messages for reader in slow))
+        with anyio.fail_after(20):
+            async with new.stream("/events?after=0") as messages:
+                assert (await take(messages, 2))[1]["type"] == "event"
+        tasks.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    "frames",
+    [(b"\x89\xfd" + bytes(4 + 125)) * 1_000, b"\x01\x80" + bytes(4) + b"\x00\x80" + bytes(4)],
+    ids=["pings", "empty parts of a message"],
+)
+async def test_a_reader_cannot_fill_the_memory_with_frames(site, frames):
+    async with socket_of(site, "/events?kind=Other", ping_interval=None) as reader:
+        await reader.recv()
+        await (await reader.ping())
+        reader.transport.write(frames)
+        with anyio.fail_after(20):
+            await reader.wait_closed()
+
+
+async def test_a_token_in_a_url_is_never_logged(site, folder, caplog):
+    path = f"/events?access_token={token_of_eve(folder)}"
+    with caplog.at_level(logging.DEBUG):
+        async with socket_of(site, path) as reader, site.stream(path):
+            await reader.recv()
+    naming = {record.name for record in caplog.records if token_of_eve(folder) in record.getMessage()}
+    assert naming == {"httpx", "websockets.client"}  # the clients of this test
 
 
 async def test_a_quiet_stream_gets_its_position_and_an_unused_subscription_ends(site, folder, client, monkeypatch):

@@ -18,18 +18,19 @@ from urllib.parse import urlsplit
 import anyio
 from anyio.abc import TaskStatus
 from uvicorn import Config
-from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
 from bftkit.embedding.background import BackgroundTask, asyncio_loop
 from bftkit.errors import ConfigurationError
+from bftkit.web.connections import MAX_HEAD_BYTES, HttpConnection, ReaderConnection
 from bftkit.web.gateway import Gateway
 from bftkit.web.guard import is_loopback
 
 MAX_CONNECTIONS = 16_384
 HANDSHAKES_AT_ONCE = 256
 """Each TLS handshake has a buffer of 256 KiB."""
-MAX_HEAD_BYTES = 16_384
+RECEIVE_BYTES = 32_768
+"""The buffer of each socket, which also bounds one read from it. Linux doubles it."""
 STALL_TIMEOUTS = 3
 """A peer that reads nothing is cut off after so many timeouts. Until then it can still get the reason."""
 CLOSE_S = 2.0
@@ -67,6 +68,7 @@ async def serving(
         raise ConfigurationError(f"the gateway cannot listen on {listen}: {error.strerror}") from error
     with listener:
         listener.setblocking(False)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         most = max_connections if files == resource.RLIM_INFINITY else min(max_connections, files * 3 // 4)
         server = _Server(gateway, listener, context, most)
@@ -117,14 +119,14 @@ class _Server:
         config = Config(
             gateway,
             http="h11",
-            ws="websockets-sansio",
+            ws=ReaderConnection,
             ws_max_size=1024,  # readers have nothing to say
             ws_per_message_deflate=False,  # it would compress each message for each reader
             h11_max_incomplete_event_size=MAX_HEAD_BYTES,
             proxy_headers=False,
             log_config=None,
         )
-        self._protocol = partial(H11Protocol, config, self._state, {})
+        self._protocol = partial(HttpConnection, config, self._state, {})
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         async with anyio.create_task_group() as tasks:
@@ -169,7 +171,7 @@ class _Server:
             connection: Any
             for connection in list(self._state.connections):
                 cycle, unsent = getattr(connection, "cycle", connection), connection.transport.get_write_buffer_size()
-                awaits_request = isinstance(connection, H11Protocol) and (cycle is None or cycle.response_complete)
+                awaits_request = isinstance(connection, HttpConnection) and (cycle is None or cycle.response_complete)
                 last_cycle, last_unsent, stalls = before.get(connection, (self, 0, 0))
                 stalls = stalls + 1 if 0 < last_unsent <= unsent else 0
                 if stalls >= STALL_TIMEOUTS or (awaits_request and cycle is last_cycle and not unsent):

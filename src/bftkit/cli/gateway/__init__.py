@@ -1,6 +1,5 @@
 """`bftkit gateway`: serve a cluster over HTTP, and manage the tokens of its users."""
 
-import logging
 import resource
 import signal
 from contextlib import suppress
@@ -92,7 +91,6 @@ def gateway(
         with suppress(ValueError):  # the system has a lower limit of its own, and the server keeps to the present one
             resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES if hard < 0 else min(OPEN_FILES, hard), hard))
     options = {"tls": certificate and key and (certificate, key), "max_connections": max_connections or MAX_CONNECTIONS}
-    logging.getLogger("uvicorn").setLevel(logging.ERROR)  # any peer could fill the log with its warnings
     with log_to_stderr(READABLE), cluster.pointing_to_explain():
         anyio.run(_serve, cluster, _tokens(cluster, file), chosen, listen, options, backend_options=_fastest_loop())
     return FINE

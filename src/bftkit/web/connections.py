@@ -1,0 +1,66 @@
+"""Uvicorn's protocols, with bounds on what a peer can make them hold, and without its log of requests.
+
+That log would show the tokens in the URLs of streams, and any peer could fill it with warnings.
+"""
+
+import logging
+import time
+from typing import Any
+
+import h11
+from uvicorn.protocols.http.flow_control import FlowControl
+from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
+
+MAX_HEAD_BYTES = 16_384
+READER_RATE, READER_BURST_S = 1_024, 16
+"""Bytes a second that a WebSocket may send, and for how many seconds at once. It needs them only for pings."""
+
+_errors = logging.getLogger("bftkit.web.server")
+_errors.setLevel(logging.ERROR)
+
+
+class _Flow(FlowControl):
+    """Reads no further while later requests wait. Uvicorn would, once for each body, however short that is."""
+
+    def __init__(self, transport: Any, parser: h11.Connection) -> None:
+        super().__init__(transport)
+        self._parser = parser
+
+    def resume_reading(self) -> None:
+        # The parser refuses a longer head, so more than this begins with a request that needs no further byte to start.
+        if self.read_paused and len(self._parser.trailing_data[0]) <= MAX_HEAD_BYTES:
+            super().resume_reading()
+
+
+class HttpConnection(H11Protocol):
+    """A connection that speaks HTTP/1.1."""
+
+    def connection_made(self, transport: Any) -> None:  # type: ignore[override]  # as in the base class
+        """Begin."""
+        self.logger, self.access_log = _errors, False
+        super().connection_made(transport)
+        self.flow = _Flow(transport, self.conn)
+
+
+class ReaderConnection(WebSocketsSansIOProtocol):
+    """A WebSocket. Uvicorn answers pings that are never read, and keeps any number of empty parts of a message."""
+
+    _paid_until = 0.0
+    """When the rate will have covered all that it has sent."""
+
+    def connection_made(self, transport: Any) -> None:
+        """Begin."""
+        self.logger = self.conn.logger = _errors
+        self.conn.debug = False
+        super().connection_made(transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Handle frames; cut off a peer that sends too much, or a message in parts."""
+        now = time.monotonic()
+        if self.handshake_initiated:
+            self._paid_until = max(self._paid_until, now) + len(data) / READER_RATE
+        if self._paid_until <= now + READER_BURST_S:
+            super().data_received(data)
+        if self._paid_until > now + READER_BURST_S or self.frames:
+            self.transport.abort()
