@@ -2,16 +2,19 @@
 
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 from importlib.util import find_spec
 
 import pytest
 
 from benchmarks.gateway import ROOT, processes
+from tests.docs.test_traces_page import MEMBERS, PATIENCE_S, collector  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]
 
@@ -84,6 +87,29 @@ def test_the_page_runs(page):
     page.run()
 
 
+def test_the_trace_of_a_request_reaches_every_member(collector, tmp_path, monkeypatch):  # noqa: F811
+    (setup,) = re.findall(
+        r"# otel/sitecustomize.py\n(.*?)```", (ROOT / "docs/operate/traces.md").read_text(), re.DOTALL
+    )
+    (tmp_path / "sitecustomize.py").write_text(setup)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{collector.server_port}")
+    monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "100")
+    header, members = f"traceparent: 00-{7:032x}-{9:016x}-01", set()
+    with processes("pbft", 4, "till:Till", ROOT / "examples/nodejs") as running:
+        deadline = time.monotonic() + PATIENCE_S
+        # A member that is not yet connected misses a call.
+        while members != set(MEMBERS) and time.monotonic() < deadline:
+            with curl(running, "/commands/sell", "--json", '{"item": "tea"}', "-H", header) as output:
+                output.read()
+            time.sleep(0.3)
+            spans = [span for _, span in collector.spans if int.from_bytes(span.trace_id) == 7]
+            calls = {span.span_id for span in spans if int.from_bytes(span.parent_span_id) == 9}
+            attributes = [each for span in spans if span.parent_span_id in calls for each in span.attributes]
+            members = {each.value.string_value for each in attributes if each.key == "bftkit.member"}
+    assert members == set(MEMBERS)
+
+
 def test_schemathesis_finds_nothing(tmp_path):
     """It cannot read the streams, which never end."""
     assert find_spec("schemathesis"), "this test needs schemathesis, of the dependency group `outside`"
@@ -95,4 +121,4 @@ def test_schemathesis_finds_nothing(tmp_path):
         command += ["--exclude-operation-id-regex", "^(watch_.*|events|blocks)$", "--suppress-health-check", "too_slow"]
         found = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert found.returncode == 0, found.stdout + found.stderr
-    assert "Tested: 10" in found.stdout
+    assert "Tested: 11" in found.stdout, found.stdout

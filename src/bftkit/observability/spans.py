@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from opentelemetry import trace
-from opentelemetry.context import Context
+from opentelemetry.context import Context, attach, detach, get_current
 from opentelemetry.trace import SpanKind, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -36,6 +36,19 @@ class Spans:
             raise
         finally:
             span.end()
+
+    @contextmanager
+    def continuing(self, headers: Mapping[str, str]) -> Iterator[None]:
+        """Make the W3C context in the headers of a request the current one, if they have a valid one."""
+        own = get_current()
+        sent = _W3C.extract(headers, own)
+        # The program around a mounted gateway may have begun a span of this trace, which is the better parent.
+        sent_id, own_id = (trace.get_current_span(each).get_span_context().trace_id for each in (sent, own))
+        token = attach(own if sent_id == own_id else sent)
+        try:
+            yield
+        finally:
+            detach(token)
 
     def record_member(
         self, caller: TraceContext, steps: Sequence[Step], attributes: Mapping[str, str | int], problem: str

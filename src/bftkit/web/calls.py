@@ -1,9 +1,8 @@
 """The routes that answer once: commands, queries, one block, and the proof of a row."""
 
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from importlib.util import find_spec
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, get_args, get_origin
 from urllib.parse import unquote
 
@@ -33,8 +32,6 @@ KEY_PATTERN = "^[!-~]{1,255}$"
 NO_ROOM_S = 60
 """`Retry-After` while the state has no room for another key."""
 
-_HAS_OTEL = find_spec("opentelemetry") is not None and find_spec("opentelemetry.propagate") is not None
-
 
 def json_response(document: Any) -> Response:
     """Return a response that no cache keeps."""
@@ -55,25 +52,6 @@ def require_fitting(call: bytes, client: Client) -> None:
     """Raise the problem if the members would refuse an encoded call as too long."""
     if len(call) > (most := client.limits.max_command_bytes):
         raise HttpProblem(ProblemCode.TOO_LARGE, f"the call has {len(call):,} bytes, and max_command_bytes is {most:,}")
-
-
-@contextmanager
-def _traced(request: Request) -> Iterator[None]:
-    """Make the W3C trace context of a request the current one, which the client passes on."""
-    if not (_HAS_OTEL and "traceparent" in request.headers):
-        yield
-        return
-    from opentelemetry import context, trace
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
-    # The program around a mounted gateway may have begun a span of this trace, which is the better parent.
-    sent = TraceContextTextMapPropagator().extract(request.headers, context.get_current())
-    sent_id, own_id = (trace.get_current_span(each).get_span_context().trace_id for each in (sent, None))
-    token = context.attach(context.get_current() if sent_id == own_id else sent)
-    try:
-        yield
-    finally:
-        context.detach(token)
 
 
 class CallRoutes:
@@ -110,7 +88,7 @@ class CallRoutes:
         if keys:
             call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
         require_fitting(call, self._client)
-        with _traced(request):
+        with self._traced(request):
             receipt = await self.clients.submit(token, call)
         if keys:
             return _keyed_response(calls, decode_outcome(receipt.result))
@@ -125,7 +103,7 @@ class CallRoutes:
         else:
             call = calls.from_parameters(request.query_params.multi_items())
         require_fitting(call, self._client)
-        with _traced(request):
+        with self._traced(request):
             found = await self._client.read(call, timeout=self._settings.timeout_s)
         return json_response({"result": value_in(calls.procedure, found.answer), "height": found.height})
 
@@ -164,6 +142,11 @@ class CallRoutes:
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
         value = None if data is None else field.values.decode(data)
         return json_response({"exists": data is not None, "row": value, "height": height, "proof": evidence})
+
+    def _traced(self, request: Request) -> AbstractContextManager[None]:
+        """Return the scope in which a call continues the trace of its request, if the program records traces."""
+        spans = self._client._spans
+        return nullcontext() if spans is None else spans.continuing(request.headers)
 
     async def _body(self, request: Request) -> bytes:
         """Read a JSON body, within the limits of its length and its time."""
