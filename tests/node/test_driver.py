@@ -133,7 +133,7 @@ class Rig:
         self.application = ApplyLoop(self.driven.executor, self.disk.bodies, self.disk.state, self.clock, print)
         self.reports, self.failures = [], []
         self.driver = MemberDriver(
-            self.member, parts, self.disk, self.application, self.reports.append, int, self.failures.append
+            self.member, parts, self.disk, self.application, self.reports.append, self.failures.append
         )
         self._tasks = anyio.create_task_group()
 

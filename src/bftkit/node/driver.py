@@ -35,6 +35,7 @@ LITTLE_BYTES = 32 * 1024
 OWN_BATCHES_TIMED = 256
 """Newest own batches whose creation time is kept, for the metric of the finality delay."""
 
+FINALITY_BUCKETS_MS = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 200, 500, 1000, 2000, 5000, 10_000, 30_000)
 SYNC_BUCKETS_US = (100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000)
 
 LONGEST_SLEEP_MS = 500
@@ -63,27 +64,21 @@ class MemberDriver:
         disk: ReplicaDisk,
         application: ApplyLoop,
         on_report: Callable[[Any], None],
-        on_final: Callable[[int], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """Prepare; `on_report` gets the reports.
-
-        `on_final` gets the milliseconds from the creation of each own batch to its decision, and `on_failure` the error
-        after which there is no further turn.
-        """
+        """Prepare; `on_report` gets the reports, and `on_failure` the error after which there is no further turn."""
         self.member = member
         self.replica: Replica = member.replica
         self.counters: DriverCounters = DriverCounters()
-        self.decided_batches: int = 0
-        self.deciding_ms: int = 0
-        """As in `NodeStatus`."""
+        self.finality_delays_ms: Histogram = Histogram(FINALITY_BUCKETS_MS)
+        """From the creation of each own batch to its decision."""
         self.sync_times_us: Histogram = Histogram(SYNC_BUCKETS_US)
         self.running_sync: int | None = None
         """A number that tells the sync in progress from others; any thread may read it."""
         self._transport, self._clock, self._hit = parts.transport, parts.clock, parts.hit
         self._disk, self._application = disk, application
         self._on_report: Callable[[Any], Any] = on_report
-        self._on_final, self._on_failure = on_final, on_failure
+        self._on_failure = on_failure
         self._next_turn = ScheduledCall(self.turn)
         self.wake: Callable[[], None] = self._next_turn.schedule
         """Have a turn follow this pass of the event loop; call it after passing anything to the member."""
@@ -253,9 +248,7 @@ class MemberDriver:
         for ref in output.refs + output.reads:
             made = self._made.pop(ref.digest, None)
             if made is not None:
-                self.decided_batches += 1
-                self.deciding_ms += self.member.context.now - made
-                self._on_final(self.member.context.now - made)
+                self.finality_delays_ms.record(self.member.context.now - made)
         self._application.enqueue(output)
 
     def _read_chunk(self, job: effects.ReadChunk) -> None:

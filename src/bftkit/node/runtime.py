@@ -53,7 +53,6 @@ from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
 from bftkit.node.monitoring.failure_log import FailureLog
 from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.monitoring.machine import machine_report
-from bftkit.node.monitoring.metrics import FINALITY_BUCKETS_MS
 from bftkit.node.monitoring.metrics_source import MetricsSource
 from bftkit.node.monitoring.report_events import ReportEvents
 from bftkit.node.monitoring.traces import MemberTraces
@@ -66,7 +65,6 @@ from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
-from bftkit.observability.histograms import Histogram
 from bftkit.observability.node_status import NodeStatus
 from bftkit.observability.tracing import find_spans
 from bftkit.replica import reports
@@ -223,14 +221,13 @@ class NodeRuntime:
         executor, disk = self._recover(log, verifier)
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
-        delays_ms = Histogram(FINALITY_BUCKETS_MS)
         self.member: MemberMachine = MemberMachine(
             replica, executor, _environment(parts, verifier), clock.now_ms(), log.durable_index, lanes=parts.workers
         )
         self.apply_loop: ApplyLoop = ApplyLoop(
             executor, disk.bodies, disk.state, clock, self._on_applied, parts.hit, may_block=parts.may_block
         )
-        driver = MemberDriver(self.member, parts, disk, self.apply_loop, self._on_report, delays_ms.record, self._fail)
+        driver = MemberDriver(self.member, parts, disk, self.apply_loop, self._on_report, self._fail)
         self.driver: MemberDriver = driver
         self.audit: AuditRecorder = AuditRecorder(parts, replica, executor)
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
@@ -261,7 +258,7 @@ class NodeRuntime:
             self.traces.observe(driver)
         fields = () if (typed := typed_machine_in(self._application)) is None else typed.interface.fields
         self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local, fields)
-        self._view = self._make_view(disk, delays_ms)
+        self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view)
         self.metrics.open(self._view)
         if settings.epoch:
@@ -271,7 +268,7 @@ class NodeRuntime:
         if self.damage:
             self._events.publish(DiskDamaged(self.damage))
 
-    def _make_view(self, disk: ReplicaDisk, finality_delays_ms: Histogram) -> NodeView:
+    def _make_view(self, disk: ReplicaDisk) -> NodeView:
         return NodeView(
             replica=self.replica,
             member=self.member,
@@ -291,7 +288,6 @@ class NodeRuntime:
             health=HealthMonitor(self._parts, self.driver, self.apply_loop, self._events),
             transport=self._parts.transport,
             clock=self._parts.clock,
-            finality_delays_ms=finality_delays_ms,
             machine=partial(machine_report, self._parts, self.replica),
             refusals=self._parts.refusals(),
             addresses=self._parts.addresses,

@@ -23,7 +23,6 @@ from bftkit.node.lane_workers import LaneWorkers
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.safety.freeze import Freezer
-from bftkit.observability.histograms import Histogram
 from bftkit.observability.machine_report import MachineReport
 from bftkit.replica.replica import Replica
 
@@ -49,8 +48,6 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     health: HealthMonitor
     transport: Transport
     clock: Clock
-    finality_delays_ms: Histogram
-    """From the creation of each own batch to its decision."""
     machine: Callable[[], MachineReport]
     refusals: Sequence[Refusals]
     """Refused connections, by port."""

@@ -138,7 +138,7 @@ class AdminHandler:
                 node.changes.order(operation.command, asker)
                 return b""
             case admin_messages.TryChange():
-                delays = node.finality_delays_ms
+                delays = node.driver.finality_delays_ms
                 return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
@@ -241,7 +241,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         stall=node.health.stalls.reason or None,
         stalled_command=node.health.stalls.stalled_command,
         silent_peers=node.member.health.silent_peers,
-        decided_batches=node.driver.decided_batches,
-        deciding_ms=node.driver.deciding_ms,
+        decided_batches=node.driver.finality_delays_ms.count,
+        deciding_ms=node.driver.finality_delays_ms.total,
     )
     return node.freezer.status(working)

@@ -21,9 +21,6 @@ from bftkit.observability.histograms import Histogram
 NODE_LABELS = ("cluster_id", "group", "member")
 """The labels of every metric."""
 
-FINALITY_BUCKETS_MS = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 200, 500, 1000, 2000, 5000, 10_000, 30_000)
-"""Upper bounds of the buckets of the finality delay, in milliseconds."""
-
 _MS, _US = 1_000, 1_000_000
 """Milliseconds and microseconds in a second."""
 
@@ -186,7 +183,7 @@ _CONSENSUS = (
     _histogram(
         "consensus_head_finality_delay_seconds",
         "From the creation of a batch of this node until it is final.",
-        lambda node: node.finality_delays_ms,
+        lambda node: node.driver.finality_delays_ms,
         _MS,
     ),
     _counted("blocks", "Decided positions with at least one batch."),
