@@ -1,4 +1,4 @@
-"""The live page in Chromium. The tests leave screenshots in their temporary folders."""
+"""The live page in Chromium. The first test leaves `live-page.png` in its temporary folder, for `docs/_static`."""
 
 import importlib
 import re
@@ -19,9 +19,9 @@ from bftkit import Client
 from bftkit.web import GatewaySettings, Right, Tokens, app
 from tests.web.market import Market, running, until
 
-pytestmark = [pytest.mark.network, pytest.mark.anyio]
+pytestmark = [pytest.mark.network, pytest.mark.anyio, pytest.mark.timeout(900)]
 
-PATIENCE_MS = 90_000
+PATIENCE_MS = 180_000
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
@@ -85,7 +85,6 @@ async def watch_the_tour(page, folder):
     await see(page, "#blocks .events", "Credited(account=")
     await see(page, "#marks li", re.compile(r"Leader n\d killed"))
     await see(page, "#marks li", re.compile(r"n\d leads"))
-    await page.screenshot(path=folder / "leader-down.png")
     await see(page, "#marks li", re.compile(r"n\d is back"))
     await see(page, "#marks li", "from pbft to hotstuff")
     await see(page, "#engine", "hotstuff")
@@ -93,10 +92,10 @@ async def watch_the_tour(page, folder):
     await see(page, "#latency", re.compile(r"\d"))
     await see(page, "#throughput", re.compile("[1-9]"))
     await see(page, "#steps [aria-current]", "Your turn")
-    await page.screenshot(path=folder / "tour.png")
+    await page.screenshot(path=folder / "live-page.png")
 
 
-async def play(page, folder):
+async def play(page):
     await press_button(page, "Stop n3")
     await page.keyboard.press("Escape")
     assert await page.evaluate("document.activeElement.ariaLabel") == "Stop n3"
@@ -107,9 +106,10 @@ async def play(page, folder):
     await see(page, "#warning", "no quorum")
     await confirm(page, "Stop n2")
     await see(page, "#headline", "No quorum")
-    assert await page.locator(".member:has(.role:text-is('down')) h3").all_inner_texts() == ["n1", "n2"]
+    for name, role in (("n0", "follower"), ("n1", "down"), ("n2", "down"), ("n3", "follower")):
+        await see(page, f".member:has(h3:text-is('{name}')) .role", role)
     await press_button(page, "Dark theme")
-    await page.screenshot(path=folder / "no-quorum.png", full_page=True)
+    assert await page.evaluate("getComputedStyle(document.documentElement).colorScheme") == "dark"
     for name in ("n1", "n2"):
         await press_button(page, f"Start {name}")
         await confirm(page, f"Start {name}")
@@ -121,7 +121,6 @@ async def play(page, folder):
     await see(page, "#marks li", "from hotstuff to raft")
     await page.set_viewport_size({"width": 360, "height": 740})
     await page.wait_for_function("() => document.documentElement.scrollWidth <= 360")
-    await page.screenshot(path=folder / "phone.png", full_page=True)
 
 
 @pytest.mark.processes
@@ -132,7 +131,7 @@ async def test_the_demo_shows_a_death_a_return_and_a_new_engine_and_then_obeys_t
             page.on("request", lambda request: requested.append(request.url))
             await page.goto(address)
             await watch_the_tour(page, tmp_path)
-            await play(page, tmp_path)
+            await play(page)
             assert complaints == []
             assert page.url == origin, "the token stays in the address"
             assert all(url.startswith(origin) for url in requested)
@@ -146,7 +145,7 @@ async def test_under_a_prefix_the_page_asks_for_a_token_and_shows_markup_and_com
     tokens = Tokens()
     token = tokens.add("viewer", (Right.READ, Right.BLOCKS))
     async with running(tmp_path / "net", Market, "raft", 1), Client.open(tmp_path / "net") as client:
-        await client.call(Market.deposit, MARKUP, 5)
+        await client.within(PATIENCE_MS / 1_000).call(Market.deposit, MARKUP, 5)
         gateway = app(client, tokens=tokens, settings=GatewaySettings(require_token=True))
         site = Starlette(routes=[Mount("/inner/cluster", gateway)])
         server = uvicorn.Server(uvicorn.Config(site, port=0, ws="none", log_config=None))

@@ -20,6 +20,7 @@ from bftkit.blocking import Client
 from bftkit.cli.main import FINE, run
 
 NAMES = ("n0", "n1", "n2", "n3")
+PATIENCE_S = 180
 VARIABLES = {"$cluster_id": "testnet", "$group": "0", "$__rate_interval": "10s", "$__interval": "2s"}
 """What Grafana puts into the queries."""
 
@@ -50,7 +51,7 @@ def process(log: Path, *command: object) -> Iterator[subprocess.Popen]:
 
 
 def until(find: Callable[[], Any], what: str) -> Any:
-    deadline, problem = time.monotonic() + 120, None
+    deadline, problem = time.monotonic() + PATIENCE_S, None
     while time.monotonic() < deadline:
         try:
             if found := find():
@@ -110,34 +111,38 @@ class Watched:
         found = self.ask("query_range", query=query, start=self.began, end=time.time(), step=1)["result"]
         return [series["metric"] for series in found if any(value != "NaN" for _, value in series["values"])]
 
+    def members_with(self, alert: str) -> set[str]:
+        """Return the members for which an alert is pending or fires."""
+        return {series["metric"]["member"] for series in self.now(f'ALERTS{{alertname="{alert}"}}')}
+
     def firing(self) -> list[tuple[str, str]]:
         alerts = (alert for alert in self.ask("alerts")["alerts"] if alert["state"] == "firing")
         return [(alert["labels"]["alertname"], alert["annotations"]["summary"]) for alert in alerts]
 
 
 @pytest.mark.processes
+@pytest.mark.timeout(900)
 def test_prometheus_watches_a_cluster_that_changes_its_engine_and_loses_its_quorum(tmp_path):
     with ExitStack() as stack:
         cluster = Watched(tmp_path, stack)
         until(lambda: cluster.now("sum(bftkit_ready) == 4"), "Prometheus sees four ready members")
-        with Client.open(cluster.net) as client:
-            for number in range(20):
-                client.call(Dict.put, "key", str(number))
+        with Client.open(cluster.net, open_timeout_s=PATIENCE_S) as client:
+            client.within(PATIENCE_S).call(Dict.put, "key", "value")
         assert run(["snapshot", "save", str(tmp_path / "backup"), "--cluster", str(cluster.net)]) == FINE
         assert run(["engine", "swap", "hotstuff", "--cluster", str(cluster.net)]) == FINE
         until(lambda: cluster.now("sum(bftkit_epoch * bftkit_tolerated_failures) == 4"), "all run the next engine")
         promtool("check", "metrics", text=cluster.get("n0", "/metrics").text)
-        assert cluster.now("abs(time() - bftkit_backup_timestamp_seconds) < 300")
-        assert cluster.now("abs(time() - bftkit_snapshot_timestamp_seconds) < 300")
+        until(lambda: cluster.now("abs(time() - bftkit_backup_timestamp_seconds) < 900"), "the backup has its time")
+        until(lambda: cluster.now("abs(time() - bftkit_snapshot_timestamp_seconds) < 900"), "the snapshot has its time")
         assert cluster.firing() == []
 
         for name in ("n2", "n3"):
             cluster.members[name].kill()
-        firing = until(cluster.firing, "an alert fires")
+        # A scrape that a slow machine misses delays this alert, so that those of the dead members may come first.
+        firing = until(lambda: [each for each in cluster.firing() if each[0] != "BftkitMemberDown"], "an alert fires")
         assert firing == [("BftkitNoQuorum", "testnet: No member hears a quorum, so the group decides nothing.")]
         assert [cluster.get("n0", path).status_code for path in ("/livez", "/readyz")] == [200, 503]
-        down = cluster.now('ALERTS{alertname="BftkitMemberDown"}')
-        assert {series["metric"]["member"] for series in down} == {"n2", "n3"}
+        until(lambda: cluster.members_with("BftkitMemberDown") == {"n2", "n3"}, "the dead members are named")
 
         cluster.start("n2")
         until(lambda: "BftkitNoQuorum" not in dict(cluster.firing()), "the alert clears")

@@ -105,7 +105,7 @@ export class Charts {
           ...axis,
           show: Boolean(chart.hasTimes),
           size: 24,
-          space: 90,
+          space: (plot) => (plot.width < 400 ? 60 : 90),
           grid: { show: false },
           // A label at the right edge would be cut off.
           values: (plot, times) => times.map((at) => (plot.valToPos(at, "x") > plot.width - AXIS_PX - 26 ? "" : clock(at))),

@@ -14,7 +14,7 @@ const quoted = (word) => (/^\w[\w./-]*$/.test(word) ? word : `'${word.replaceAll
 
 export function askAboutMember(cluster, member, action) {
   const { id } = member;
-  const isLast = action === "stop" && member.votes && cluster.tolerates === 0 && cluster.can_decide;
+  const isLast = action === "stop" && member.votes && cluster.tolerates === 0;
   const words = {
     stop: {
       question: `Stop ${id}?`,
