@@ -82,6 +82,16 @@ def test_a_new_client_has_its_own_key_and_certificate_and_bad_names_leave_nothin
     assert sorted(Path().rglob("*")) == before
 
 
+def test_a_client_can_have_a_key_that_is_older_than_its_cluster(capsys):
+    assert run(["clients", "new-key", "ann.key"]) == FINE
+    public_key = capsys.readouterr().out.strip()
+    assert run(["clients", "new-key", "ann.key"]) == run(["clients", "new-key", "ann.key/x"]) == USAGE
+    write_testnet(Path("net"), NewCluster(base_port=0))
+    assert run(["clients", "add", "ann", "--key", "missing.key"]) == USAGE
+    assert run(["clients", "add", "ann", "--key", "ann.key"]) == FINE
+    assert Client.open("net/clients/ann").public_key.hex() == public_key
+
+
 @pytest.mark.anyio
 @pytest.mark.parametrize(("engine", "replicas", "insecure"), [("pbft", 4, False), ("raft", 3, True)])
 async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_that_was_away(

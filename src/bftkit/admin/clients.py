@@ -23,6 +23,7 @@ from bftkit.network.credentials import (
     issue,
     read_signing_key,
 )
+from bftkit.wire.auth import SigningKey
 
 
 class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,10 +59,12 @@ def add_client(
     days: int = CERTIFICATE_DAYS,
     address: str = "",
     is_reader: bool = False,
+    key: SigningKey | None = None,
 ) -> AddedClient:
     """Write the folder of a new client, by default `clients/NAME` in the cluster's. The members need not be told.
 
-    With `is_reader` it may read blocks and proofs, which show the data of all clients.
+    With `is_reader` it may read blocks and proofs, which show the data of all clients. It signs its commands with
+    `key`, or with a new one.
     Raises ConfigurationError if the name has a certificate that is not revoked, or the folder exists.
     """
     model, authority = find_client_file(cluster), authority or cluster / AUTHORITY_FOLDER
@@ -77,7 +80,7 @@ def add_client(
     try:
         genesis = (model.parent / file.genesis).read_text(encoding="utf-8")
         folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_client(folder, name, credentials, genesis, insecure=file.insecure, peers=file.peers)
+        write_client(folder, name, credentials, genesis, insecure=file.insecure, peers=file.peers, key=key)
         if (model.parent / CHAIN_FILE).is_file():
             shutil.copyfile(model.parent / CHAIN_FILE, folder / CHAIN_FILE)
         record_issued(authority, name, credentials)

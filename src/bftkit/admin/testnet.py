@@ -293,10 +293,11 @@ def write_client(
     *,
     insecure: bool,
     peers: Mapping[str, str] | None = None,
+    key: SigningKey | None = None,
 ) -> None:
-    """Write the folder of a client, with a new signing key; `genesis` is the text of the genesis file."""
+    """Write the folder of a client, by default with a new signing key; `genesis` is the text of the genesis file."""
     keys = _folder(_folder(directory) / "keys")
-    write_signing_key(keys / "signing.key", SigningKey.generate())
+    write_signing_key(keys / "signing.key", key or SigningKey.generate())
     write_credentials(credentials, keys)
     (directory / GENESIS_FILE).write_text(genesis, encoding="utf-8")
     lines = [

@@ -11,6 +11,7 @@ from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, VerbGroup
 from bftkit.cli.options import emit, json_option
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, tell_problems
+from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.admin.clients import IssuedCertificate
@@ -38,6 +39,7 @@ def clients() -> None:
 @click.option("--out", type=click.Path(path_type=Path), help="The new folder, in place of clients/NAME.")
 @click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="How long the certificate is valid.")
 @click.option("--reader", is_flag=True, help="Let it read blocks and proofs, which show the data of all clients.")
+@click.option("--key", type=click.Path(path_type=Path), help="Copy the key in this file of `new-key`, and make none.")
 @json_option
 def add(
     *,
@@ -47,6 +49,7 @@ def add(
     out: Path | None,
     days: int | None,
     reader: bool,
+    key: Path | None,
     as_json: bool,
 ) -> int:
     """Write the folder of the client NAME, with a key and a certificate of its own.
@@ -54,13 +57,39 @@ def add(
     `Client.open` and --cluster take that folder. The cluster need not run.
     """
     from bftkit.admin.clients import add_client
-    from bftkit.network.credentials import CERTIFICATE_DAYS
+    from bftkit.network.credentials import CERTIFICATE_DAYS, read_signing_key
 
-    days = days or CERTIFICATE_DAYS
     added = add_client(
-        cluster.folder, name, authority=authority, out=out, days=days, address=cluster.address, is_reader=reader
+        cluster.folder,
+        name,
+        authority=authority,
+        out=out,
+        days=days or CERTIFICATE_DAYS,
+        address=cluster.address,
+        is_reader=reader,
+        key=None if key is None else read_signing_key(key),
     )
     emit(msgspec.to_builtins(added), f"{_line(added)}, in {added.folder}", as_json=as_json)
+    return FINE
+
+
+@clients.command("new-key")
+@click.argument("file", type=click.Path(path_type=Path))
+@json_option
+def new_key(file: Path, as_json: bool) -> int:
+    """Write a key for `clients add --key` to the new FILE, and print its public half: the client's `caller()`.
+
+    It needs no cluster, so an argument of the genesis can name the client.
+    """
+    from bftkit.network.credentials import write_signing_key
+    from bftkit.wire.auth import SigningKey
+
+    key = SigningKey.generate()
+    try:
+        write_signing_key(file, key)
+    except OSError as error:
+        raise ConfigurationError(f"{file} cannot be written: {error.strerror}") from error
+    emit({"public_key": key.public_key.hex(), "file": str(file)}, key.public_key.hex(), as_json=as_json)
     return FINE
 
 
