@@ -4,6 +4,7 @@ import ast
 import json
 import re
 import runpy
+import shlex
 import shutil
 import signal
 import subprocess
@@ -19,16 +20,20 @@ from urllib.request import Request, urlopen
 import anyio
 import pytest
 
-from bftkit import Client, encode_call
+from bftkit import Client, Rejected, blocking, encode_call
 from bftkit.admin.testnet import choose_ports
 from bftkit.batteries.counter import Counter
+from bftkit.batteries.queue import Queue
 from bftkit.bench.load.cluster import read_record
 from tests.docs.pages import ROOT, Page, text_of
+from tests.house.sources import Source
+from tests.integration import equivocator
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]
 
 EXAMPLES = ROOT / "examples"
 MOST_LINES = 80
+MOST_CODE_LINES_OF_CHAIN = 100
 ONE_COUNTER = ("--replicas=1", "--engine=raft", "--base-port=0", "--application=bftkit.batteries.counter:Counter")
 HANGS_S = 60
 UNAVAILABLE = {503, 504}
@@ -92,8 +97,51 @@ def test_every_example_is_run_listed_and_short() -> None:
     assert set(re.findall(r'example\("(.+?)", ', Path(__file__).read_text("utf-8"))) == names
     assert set(re.findall(r"\]\((.+?)\)", text_of("examples/README.md"))) == names
     shown = set(re.findall(r"literalinclude} .*/(.+)", text_of("docs/library/examples.md")))
-    assert shown == names - {"shop.py", "shopping.ipynb"}
-    assert [path.name for path in paths if len(path.read_text("utf-8").splitlines()) > MOST_LINES] == []
+    assert shown == names - {"shop.py", "shopping.ipynb", "chain.py", "scheduler.py"}
+    for name in ("chain", "scheduler"):
+        assert f"literalinclude}} ../../examples/{name}.py" in text_of(f"docs/start/{name}.md")
+    assert [path.name for path in paths if len(path.read_text("utf-8").splitlines()) > MOST_LINES] == ["chain.py"]
+    chain = text_of("examples/chain.py")
+    assert Source(EXAMPLES / "chain.py", chain, ast.parse(chain)).code_lines <= MOST_CODE_LINES_OF_CHAIN
+
+
+@pytest.mark.timeout(5 * HANGS_S)
+@pytest.mark.page("docs/start/chain.md")
+def test_the_chain_admits_a_validator_slashes_another_and_proves_a_balance(page: Page) -> None:
+    example("chain.py", page.folder)
+    page.replacements["bftkit call "] = f"bftkit call --timeout {HANGS_S} "
+    page.run(before="prove-row")
+
+    page.shell("bftkit down net/n1")
+    page.shell(f"python {shlex.quote(equivocator.__file__)} net/n1 &")
+    log = page.folder / "explorer.log"
+    with blocking.Client.open(page.folder / "net", open_timeout_s=HANGS_S) as stranger:
+        vote = encode_call(runpy.run_path(str(page.folder / "chain.py"))["Chain"].vote, "n0")
+        while "validators: n0 n2 n3 n4 n5" not in log.read_text("utf-8"):
+            with pytest.raises(Rejected, match="only founders vote"):  # it is ordered, so n1 votes on it
+                stranger.submit(vote, timeout=HANGS_S)
+    assert log.read_text("utf-8").count("n1 has equivocated, and loses 102") == 1
+
+    votes = [json.loads(page.shell(f"bftkit call vote n0 --cluster {name}")) for name in ("ann", "ann", "bob")]
+    assert votes == ["1 of 2 votes", "1 of 2 votes", "2 of 2 votes"]
+    page.shell("until grep -q 'validators: n2 n3 n4 n5' explorer.log; do sleep 0.1; done")
+    page.run()
+    page.shell("sed 's/^id = .*/id = \"other\"/' net/genesis.toml > other.toml")
+    assert "NotProved" in page.shell("python chain.py verify proof.json other.toml  # exits with 1")
+
+
+@pytest.mark.page("docs/start/scheduler.md")
+def test_the_scheduler_loses_no_job_with_its_leader(page: Page) -> None:
+    example("scheduler.py", page.folder)
+    page.replacements["bftkit call "] = f"bftkit call --timeout {HANGS_S} "
+    page.run(before="kill $bob")
+    assert "no longer the leader" in page.shell("bftkit call finish 1 1  # exits with 1")
+    with blocking.Client.open(page.folder / "net") as client:
+        assert 0 in client.watch(Queue.unfinished)
+        pushed = client.within(HANGS_S).call(Queue.push, "other", "") - 1
+    page.run()
+    ann, bob = ((page.folder / f"{name}.log").read_text("utf-8") for name in ("ann", "bob"))
+    assert {int(number) for number in re.findall(r"job (\d+): backup", ann + bob)} == set(range(1, pushed + 1))
 
 
 @pytest.mark.page("docs/start/fastapi-service.md")
