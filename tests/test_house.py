@@ -57,7 +57,7 @@ CODE_LINES = {
     "bftkit.storage": 1_750,
     "bftkit.testing": 12_350,
     "bftkit.typed": 2_000,
-    "bftkit.web": 2_200,
+    "bftkit.web": 2_300,
     "bftkit.wire": 850,
     "bftkit_hotstuff": 2_200,
     "bftkit_pbft": 2_100,

@@ -36,7 +36,7 @@ class _Flow(FlowControl):
 class HttpConnection(H11Protocol):
     """A connection that speaks HTTP/1.1."""
 
-    def connection_made(self, transport: Any) -> None:  # type: ignore[override]  # as in the base class
+    def connection_made(self, transport: Any) -> None:
         """Begin."""
         self.logger, self.access_log = _errors, False
         super().connection_made(transport)

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from typing import cast
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -145,6 +146,6 @@ def app(
     if client.folder is None or client.is_operator:
         raise ConfigurationError("a gateway needs a client from `Client.open`, and not one with `as_operator`")
     kind = application or import_application(cluster_of(client.folder).cluster.application or DEFAULT_APPLICATION)
-    interface = interface_of(kind) if isinstance(kind, type) and issubclass(kind, Replicated) else None
+    interface = interface_of(cast("type", kind)) if isinstance(kind, type) and issubclass(kind, Replicated) else None
     tokens = Tokens.of_client(client.folder) if tokens is None else tokens
     return Gateway(client, interface, tokens, settings or GatewaySettings(), routes, owner)

@@ -40,7 +40,7 @@ def judge(responses: Mapping[int, AdminResponse], after: int, quorum: Quorum) ->
     lists, weak = _lists_in(responses), quorum.weak
     having = sum(bool(each.blocks) for each in lists.values())
     if blocks := _agreed(lists, after, weak):
-        # A liar that answers first with a single block would keep a reader from ever catching up.
+        # A faulty member that answers first with a single block would keep a reader from ever catching up.
         is_short = any(len(each.blocks) > len(blocks) for each in lists.values())
         may_grow = is_short and having < quorum.quorum and len(responses) < quorum.members
         return BlockVerdict(blocks, MORE_BLOCKS_S if may_grow else 0.0)
