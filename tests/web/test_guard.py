@@ -78,6 +78,15 @@ def test_the_rate_counts_for_each_address_with_guesses_of_tokens_and_in_bounded_
     assert len(guard._paid_until) == RATES_KEPT
 
 
+def test_a_refusal_for_the_rate_says_when_to_come_back():
+    guard = guard_of(rate=0.001)
+    request = HTTPConnection({"type": "http", "client": ("::1", 1), "headers": [(b"host", b"localhost")]})
+    guard.admit(request)
+    with pytest.raises(HttpProblem) as refusal:
+        guard.admit(request)
+    assert 600 < int(refusal.value.response().headers["retry-after"]) <= 1_000
+
+
 def test_one_user_gets_half_of_the_places():
     guard = guard_of(calls=4)
     assert [outcome(guard, peer) for peer in "aaabbc"] == [[], [], 429, [], [], 503]
