@@ -141,6 +141,8 @@ async def test_the_page_has_every_documented_metric(tmp_path) -> None:
     assert ("process_resident_memory_bytes" in page) == (sys.platform == "linux")
     days = (values["bftkit_certificate_expiry_timestamp_seconds"] - time.time()) / 86_400
     assert CERTIFICATE_DAYS - 1 < days <= CERTIFICATE_DAYS
+    on_disk = sum(file.stat().st_size for file in (tmp_path / "net/n0/data/log").glob("*.log"))
+    assert 0 < values["bftkit_log_bytes"] <= on_disk < values["bftkit_disk_free_bytes"]
     work = dict(re.findall(r'^bftkit_stage_worked_seconds_total\{.*stage="(\w+)"\} (.+)$', page, re.MULTILINE))
     assert set(work) == {"member", "storage", "application"}
     assert all(0 < float(seconds) < 300 for seconds in work.values())

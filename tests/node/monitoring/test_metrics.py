@@ -5,10 +5,12 @@ from __future__ import annotations
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta
 
 import anyio
 import anyio.to_thread
 import pytest
+from msgspec.structs import replace
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge, generate_latest
 
 from bftkit import Cluster, ConfigurationError, Node, OutcomeUnknown, Rejected
@@ -16,6 +18,7 @@ from bftkit.admin import swap_engine
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.counter import Counter
 from bftkit.blocking import Node as BlockingNode
+from bftkit.clock import SystemClock
 from bftkit.node.monitoring import collector
 from tests.machines import KeyValue
 from tests.node.monitoring.scraping import metric
@@ -80,6 +83,46 @@ async def test_only_the_series_that_names_the_engine_ends_at_a_swap():
     assert after["bftkit_epoch", "in-memory", "0", "n0"] == 1
     assert sums["consensus_head_finality_delay_seconds_count", "in-memory", "0", "n0"] >= 2
     assert [key for key, value in sums.items() if after[key] < value] == []
+
+
+class _AnHourAhead(SystemClock):
+    def wall_time(self) -> datetime:
+        return super().wall_time() + timedelta(hours=1)
+
+
+@pytest.mark.anyio
+@ONE_LOOP
+async def test_a_clock_that_is_ahead_has_a_positive_offset_in_seconds():
+    def adapt(parts):
+        return replace(parts, clock=_AnHourAhead()) if parts.settings.name == "n3" else parts
+
+    registry = CollectorRegistry()
+    async with Cluster.in_memory(4, Counter, adapt=adapt) as cluster:
+        node = cluster.nodes[2]
+        node.export_metrics(registry)
+        offsets = {}
+        with anyio.fail_after(60):
+            while len(offsets) < 3:
+                await anyio.sleep(0.05)
+                offsets |= {key[4]: value for key, value in _samples(registry).items() if "offset" in key[0]}
+        assert offsets == pytest.approx({"n0": 0, "n1": 0, "n3": 3_600}, abs=60)
+
+
+@pytest.mark.anyio
+@ONE_LOOP
+async def test_the_round_and_the_changes_of_the_leader_rise_when_the_leader_stops():
+    names = ("consensus_current_round", "bftkit_leader_changes_total")
+    async with Cluster.in_memory(3, Counter, engine="raft") as cluster:
+        with anyio.fail_after(60):
+            while len({metric(node, names[0]) for node in cluster.nodes}) > 1 or not any(
+                metric(node, "bftkit_leads") for node in cluster.nodes
+            ):
+                await anyio.sleep(0.05)
+            follower, _, leader = sorted(cluster.nodes, key=lambda node: metric(node, "bftkit_leads"))
+            before = {name: metric(follower, name) for name in names}
+            await cluster.stop(leader.name)
+            while any(metric(follower, name) <= value for name, value in before.items()):
+                await anyio.sleep(0.05)
 
 
 @pytest.mark.anyio
