@@ -10,7 +10,8 @@ import pytest
 
 from bftkit import Cluster, ConfigurationError, Rejected, Replicated, caller, command, encode_call, now, query
 from bftkit.execution.context import executing
-from bftkit.testing import simulate
+from bftkit.testing import Profile, simulate
+from bftkit.testing.sim.workload import Sum
 from bftkit.typed.machine import TypedMachine, interface_of
 from tests.typed.purse import Purse
 
@@ -91,15 +92,15 @@ def test_a_subclass_adds_checks_and_leaves_its_base_alone():
                 raise Rejected("too much")
 
     with executing(b"key"):
-        TypedMachine(Purse(money=9)).__bftkit_check__(encode_call(Purse.pay, 6))
+        TypedMachine(Purse(money=9)).check_state(encode_call(Purse.pay, 6))
         for amount, reason in ((6, "too much"), (10, "there are only 9")):
             with pytest.raises(Rejected, match=reason):
-                TypedMachine(Thrifty(money=9)).__bftkit_check__(encode_call(Purse.pay, amount))
+                TypedMachine(Thrifty(money=9)).check_state(encode_call(Purse.pay, amount))
 
 
 def test_a_check_cannot_change_the_state():
     with executing(b"key"), pytest.raises(RuntimeError, match="only a command"):
-        TypedMachine(Moody()).__bftkit_check__(encode_call(Moody.act, "write"))
+        TypedMachine(Moody()).check_state(encode_call(Moody.act, "write"))
 
 
 def test_a_command_of_a_later_version_is_not_checked():
@@ -111,7 +112,7 @@ def test_a_command_of_a_later_version_is_not_checked():
         def never(self) -> None:
             raise Rejected("never")
 
-    check, call = TypedMachine(Later()).__bftkit_check__, encode_call(Later.new)
+    check, call = TypedMachine(Later()).check_state, encode_call(Later.new)
     with executing(b"key", 1):
         check(call)
     with executing(b"key", 2), pytest.raises(Rejected, match="never"):
@@ -189,3 +190,24 @@ def test_no_refused_command_runs_in_simulated_clusters_with_faults(engine):
     outcomes = [simulate(Purse, seed=seed, engine=engine) for seed in range(4)]
     assert [outcome.violations for outcome in outcomes] == [()] * 4
     assert any(name.startswith("refused: there are only") for outcome in outcomes for name in outcome.counters)
+
+
+class SmallSum(Sum):
+    def check_state(self, command: bytes) -> None:
+        if self.total + int(command) > 9:
+            raise Rejected(f"the sum is {self.total}, says a check with a caller of {len(caller())} bytes")
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_a_state_machine_of_bytes_checks_by_its_state_too():
+    async with Cluster.in_memory(4, SmallSum) as cluster:
+        await cluster.nodes[0].submit(b"5", timeout=60)
+        with pytest.raises(Rejected, match="the sum is 5, says a check with a caller of 32 bytes"):
+            await cluster.nodes[1].submit(b"5", timeout=60)
+        assert (await cluster.nodes[1].submit(b"4", timeout=60)).result == b"9"
+
+
+def test_a_simulated_state_machine_of_bytes_is_checked_too():
+    outcome = simulate(SmallSum, faults=Profile(clients=1, envelopes=8), commands=lambda random: b"2")
+    assert outcome.ok, outcome.violations
+    assert any(name.startswith("refused: the sum is") for name in outcome.counters)

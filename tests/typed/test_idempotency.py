@@ -165,9 +165,9 @@ def test_checks_see_a_new_call_and_let_a_repeat_pass():
     replica = Replica()
     replica.add(b"k", 60)
     with executing(EVE):
-        replica.machine.__bftkit_check__(keyed(b"k", encode_call(Tally.add, 60)))
+        replica.machine.check_state(keyed(b"k", encode_call(Tally.add, 60)))
         try:
-            replica.machine.__bftkit_check__(keyed(b"new", encode_call(Tally.add, 60)))
+            replica.machine.check_state(keyed(b"new", encode_call(Tally.add, 60)))
         except Rejected as error:
             reason = error.reason
         else:

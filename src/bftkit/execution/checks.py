@@ -1,4 +1,4 @@
-"""Run the checks of a typed class on requests that are not ordered yet. They read the state, as queries do."""
+"""Run the checks of an application on requests that are not ordered yet. They read the state, as queries do."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -17,8 +17,8 @@ from bftkit.execution.requests import (
 
 
 def state_check_of(application: object) -> Callable[[bytes], None] | None:
-    """Return the function that checks a command against the state; None unless this is a typed class with checks."""
-    return getattr(application, "__bftkit_check__", None)
+    """Return the function that checks a command against the state; None if the state machine has none."""
+    return getattr(application, "check_state", None)
 
 
 def check_requests(executor: Executor, requests: Sequence[bytes]) -> list[Reason | None]:

@@ -115,7 +115,7 @@ class RefusalCode(IntEnum):
     REVOKED = 16
     """Made by the client: the replica refuses its certificate, which the operators have revoked."""
     CHECKED = 17
-    """A check of a typed class refuses a command in the present state. It may have passed in an earlier one."""
+    """A check of the application refuses a command in the present state. It may have passed in an earlier one."""
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

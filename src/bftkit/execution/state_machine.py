@@ -29,7 +29,10 @@ class StateMachine(Protocol):
       state and the request alone: clients compare the answers of several replicas.
     - `check(command: bytes) -> None` raises `bftkit.Rejected` to refuse a command before it is ordered. The replica
       that receives the command from its client calls it, on another thread, while `apply` may be running. So it must
-      look at the command alone, and read no state that changes. What depends on the state is decided in `apply`.
+      look at the command alone, and read no state that changes. What depends on the state is for `check_state`.
+    - `check_state(command: bytes) -> None` refuses a command likewise, by the last executed state. It runs as `query`
+      does, between commands, and must not change the state; it has `bftkit.caller()`. Any exception refuses the
+      command, and stops no node. This is `@name.check` of a typed class, and costs a trip to the thread of `apply`.
     - `next_due() -> datetime | None` returns the time of the first timer in the state, and `on_time()` runs before the
       commands of each block whose `bftkit.now()` has reached it. The group makes such a block also if it is idle.
       `on_time` should do a bounded amount of work: further blocks follow while `next_due` is not in the future.
@@ -47,8 +50,8 @@ class StateMachine(Protocol):
     A class attribute `application_name = "bank"` declares the name by which the cluster and its backups know the
     application. Without it, that is the name of the class.
 
-    `check` saves work but protects nothing: a Byzantine member may have a refused command ordered all the same. No
-    replica calls `check` again then, so `apply` must refuse such commands too.
+    A check saves work but protects nothing: a Byzantine member may have a refused command ordered all the same. No
+    replica checks it again then, so `apply` must refuse such commands too.
     """
 
     def apply(self, command: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Requests that wait for the checks of a typed class, which read the state and so run in the application's thread.
+"""Requests that wait for the checks of the application, which read the state and so run in the application's thread.
 
 What passes the checks is submitted. A refusal may only mean that this member lags behind a command that the client has
 seen. So the member then waits for a read index, as for a linearizable read, and runs the checks again.

@@ -294,7 +294,7 @@ class Requests:
         checks.add(client, client.holder or client.public_key, requests, partial(self._release, client, held))
 
     def _release(self, client: _Client, held: list[Submission], refusals: Sequence[Reason | None]) -> None:
-        """Submit the requests that have passed the checks of a typed class, and refuse the others."""
+        """Submit the requests that have passed the checks that read the state, and refuse the others."""
         client.is_held = False
         for submission, reason in zip(held, refusals, strict=True):
             if reason is not None:

@@ -206,7 +206,7 @@ class TypedMachine:
         if self.interface.genesis:
             self.genesis: Callable[[dict[str, Any]], None] = self._genesis
         if self.interface.checks:
-            self.__bftkit_check__: Callable[[bytes], None] = self._check
+            self.check_state: Callable[[bytes], None] = self._check
 
     @property
     def program(self) -> Program:

@@ -43,7 +43,7 @@ class TaggedMachine:
         if hasattr(machine, "check"):
             self.check: Callable[[bytes], object] = lambda command: machine.check(command[TAG_BYTES:])
         if (state_check := state_check_of(machine)) is not None:
-            self.__bftkit_check__: Callable[[bytes], None] = lambda command: state_check(command[TAG_BYTES:])
+            self.check_state: Callable[[bytes], None] = lambda command: state_check(command[TAG_BYTES:])
         if hasattr(machine, "apply_batch"):
             self.apply_batch: Callable[[Iterable[bytes]], Iterable[bytes]] = lambda commands: machine.apply_batch(
                 [command[TAG_BYTES:] for command in commands]
