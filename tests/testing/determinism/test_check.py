@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from bftkit import encode_call
 from bftkit.batteries.counter import Counter
 from bftkit.batteries.dictionary import Dict
 from bftkit.errors import ApplicationError, ConfigurationError
@@ -42,6 +43,13 @@ def test_the_usual_causes_are_found_and_named(machine, effect, cause):
     finding = check_application(machine).finding
     assert finding is not None
     assert (finding.effect, finding.cause, finding.batch) == (effect, cause, 1)
+
+
+@pytest.mark.parametrize("machine", [wrong.ClockInTimer, pytest.param(wrong.ClockInHook, marks=pytest.mark.slow)])
+def test_scheduled_commands_and_hooks_are_checked_too(machine):
+    finding = check_application(machine, [encode_call(machine.plan)] * 6, count=6).finding
+    assert finding is not None
+    assert (finding.effect, finding.cause) == ("state", "clock")
 
 
 def test_an_application_that_governs_gets_evidence_and_its_requests_are_compared():

@@ -7,13 +7,13 @@ import os
 import random
 import time
 import uuid
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import reduce
 from typing import Any, ClassVar
 
 import msgspec
 
-from bftkit import Evidence, change_members, emit, members
+from bftkit import Evidence, Replicated, caller, change_members, command, emit, end_of_block, members, now, schedule
 
 
 class Words:
@@ -195,3 +195,29 @@ class Purging(Words):
 
     def on_evidence(self, evidence: Evidence) -> None:
         change_members(remove=list({member.name for member in members()})[:1])
+
+
+class ClockInTimer(Replicated):
+    """Only its scheduled command reads the clock. That runs if the caller has a key, and the agreed time moves."""
+
+    hour: int = 0
+
+    @command
+    def plan(self) -> None:
+        if len(caller()) == 32:
+            schedule(now() + timedelta(seconds=1), ClockInTimer.ring)
+
+    @command(internal=True)
+    def ring(self) -> None:
+        self.hour = int(time.time() // 3600)
+
+
+class ClockInHook(Replicated):
+    hour: int = 0
+
+    @command
+    def plan(self) -> None: ...
+
+    @end_of_block
+    def ring(self) -> None:
+        self.hour = int(time.time() // 3600)

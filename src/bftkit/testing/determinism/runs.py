@@ -34,6 +34,7 @@ from bftkit.typed.machine import TypedMachine, state_machine_of
 
 _LENGTH_BYTES = 4
 _FIRST_BLOCK_MS = 1_700_000_000_000
+_CALLER = bytes(32)
 
 Interruption = Literal["snapshot", "restore"]
 """Take a snapshot without using it, or restore it into a new object of the same class."""
@@ -141,6 +142,7 @@ def _block(height: int, commands: list[bytes], version: int, group: GroupView) -
         0,
         height,
         list(commands),
+        clients=((_CALLER, len(commands)),),
         application_version=version,
         time_ms=time_ms,
         parent=parent,
