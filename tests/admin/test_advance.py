@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit import Cluster, Rejected, Replicated, command, now, query, schedule
+from bftkit.admin import SwapRequest, swap_engine
 from bftkit.clock import SystemClock
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, NotReady
@@ -38,6 +39,17 @@ async def test_advance_runs_the_timers_that_are_due_by_then_and_no_others(engine
         assert [node.runtime.apply_loop.executor.application.total for node in cluster.nodes] == [7 * HOUR] * members
         await cluster.advance(timedelta(hours=2), timeout=60)
         assert int(await cluster.query(b"")) == 10 * HOUR
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_timers_that_were_set_under_one_engine_run_once_under_the_next_ones():
+    async with Cluster.in_memory(4, LateSum, engine="pbft") as cluster:
+        for hours in (1, 3):
+            await cluster.submit(b"%d" % (hours * HOUR), timeout=60)
+        for engine, hours in (("hotstuff", 5), ("raft", 8)):
+            await swap_engine(cluster.nodes[0], SwapRequest(engine=engine, allow_downgrade=True), timeout=60)
+            await cluster.advance(timedelta(hours=2), timeout=60)
+            assert int(await cluster.query(b"", timeout=60)) == hours * HOUR
 
 
 async def test_a_timer_runs_in_an_idle_cluster_also_after_a_restart_of_all_members():

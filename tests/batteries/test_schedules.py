@@ -15,9 +15,8 @@ def test_no_bodies_overlap_tokens_rise_and_no_job_or_event_is_lost(engine):
         problem, counts = run_seed(engine, seed)
         assert problem is None, seed
         total.update(counts)
-    assert all(
-        total[name] for name in ("bodies under faults", "bodies after the hour", "leases lost", "jobs", "events seen")
-    )
+    names = "bodies under faults", "bodies after the hour", "leases lost", "jobs", "events seen", "swaps"
+    assert all(total[name] for name in names), total
     assert total["with a wrong clock" if engine == "raft" else "leases granted an hour late"]
 
 

@@ -2,7 +2,7 @@
 
 import sys
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import aclosing, contextmanager
 from datetime import timedelta
 from itertools import pairwise
 from random import Random
@@ -23,6 +23,7 @@ from bftkit.execution.user_code import CommandRunner
 from bftkit.node.history.store import BlockStore
 from bftkit.node.history.waiting import MAX_WAITING
 from bftkit.testing.faults.disk import SimulatedDisk
+from bftkit.testing.sim.workload import Sum
 from tests.execution.test_blocks import Chain
 from tests.history.diary import PATIENCE_S, Diary, Noted, take
 from tests.node.state.clusters import until
@@ -60,6 +61,21 @@ async def test_blocks_have_commands_results_and_the_events_of_calls_that_succeed
             await anext(cluster.blocks(after=-1))
         with pytest.raises(TypeError, match="only a query"):
             await anext(cluster.watch(Diary.note))
+
+
+@on_asyncio
+async def test_a_state_machine_of_bytes_is_followed_and_watched_too():
+    class Announcing(Sum):
+        def apply(self, command: bytes) -> bytes:
+            emit(b"add " + command)
+            return super().apply(command)
+
+    async with alone(Announcing) as cluster, aclosing(cluster.watch_query(b"")) as sums:
+        assert await anext(sums) == b"0"
+        for number in (b"0", b"5"):
+            await cluster.submit(number, timeout=PATIENCE_S)
+        assert await anext(sums) == b"5"
+        assert await take(cluster.emitted(bytes), 2) == [b"add 0", b"add 5"]
 
 
 class Emitting(Journal):
