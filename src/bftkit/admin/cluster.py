@@ -60,6 +60,22 @@ class _AdvancedClock:
         return self._clock.wall_time() + self._ahead()
 
 
+class _SignedCalls(TypedCalls):
+    """Submits with the key of one client."""
+
+    def __init__(self, key: SigningKey, node: Callable[[], Node]) -> None:
+        self._key = key
+        self._node = node
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
+        """Submit one command, as `Node.submit`."""
+        return await self._node().runtime.client_of(self._key).submit(command, timeout)
+
+    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+        """Query as `Node.query` does: a query has no caller."""
+        return await self._node().query(request, timeout=timeout)
+
+
 class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
     """Nodes connected through memory; everything else is as in separate processes.
 
@@ -274,6 +290,14 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
             self._first_node()  # raises if all of them have failed
             return
         raise NotReady(f"the agreed time and its timers have not reached {date_of(time_ms)} within {timeout} s")
+
+    def signed_by(self, key: SigningKey) -> TypedCalls:
+        """Return the calls of a client with a key: ``await cluster.signed_by(ann).call(Chain.pay, bob.public_key, 5)``.
+
+        `caller()` in its commands and checks is `key.public_key`, which a genesis argument may name. Each call goes
+        to the first running node.
+        """
+        return _SignedCalls(key, self._first_node)
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command to the first running node, as `Node.submit`."""

@@ -77,7 +77,7 @@ from bftkit.replica.sync.read_index import TOKEN_BITS
 from bftkit.storage.formats import check_formats
 from bftkit.storage.wal.log import Log
 from bftkit.typed.machine import typed_machine_in
-from bftkit.wire.auth import SignatureVerifier
+from bftkit.wire.auth import SignatureVerifier, SigningKey
 from bftkit.wire.framing import Frame
 
 LOG_DIRECTORY = "log"
@@ -364,6 +364,10 @@ class NodeRuntime:
     async def _run_checks(self, job: effects.RunChecks) -> None:
         loop = self.apply_loop
         self.driver.done(effects.Checked(await loop.call(check_requests, loop.executor, job.requests)))
+
+    def client_of(self, key: SigningKey) -> LocalClient:
+        """Return a client in this process whose commands a key signs; raises NotReady unless the node runs."""
+        return self.parts().local.signed_by(key, self._start_task)
 
     def _start_task(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
         if self._tasks is not None:

@@ -1,7 +1,7 @@
 """The client for callers in the node's own process. It uses no socket and trusts the node."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -61,6 +61,18 @@ class LocalClient:
         self._connector: LocalConnector | None = None
         self._wanted, self._opened = anyio.Event(), anyio.Event()
         self._scope = anyio.CancelScope()
+        self._key = SigningKey.generate()
+        self._further: dict[bytes, LocalClient] = {}
+
+    def signed_by(self, key: SigningKey, start: Callable[[Callable[[], Awaitable[None]]], None]) -> "LocalClient":
+        """Return the client whose commands a key signs; `start` runs a new one among the node's tasks."""
+        self._require_work()
+        if key.public_key not in self._further:
+            client = LocalClient(self._replica, self._edge, self._reads, self._activity, self.spans)
+            client._key, client._proofs = key, self._proofs
+            self._further[key.public_key] = client
+            start(client.run)
+        return self._further[key.public_key]
 
     async def submit(self, command: bytes, timeout: float) -> Receipt:
         """Submit one command; see `Node.submit`."""
@@ -173,7 +185,8 @@ class LocalClient:
 
     def end(self) -> None:
         """Cancel the client and all its callers: this node will send no more replies."""
-        self._scope.cancel()
+        for client in (self, *self._further.values()):
+            client._scope.cancel()
 
     def _require_work(self) -> None:
         if self._requests.closed:
@@ -188,7 +201,7 @@ class LocalClient:
     async def run(self) -> None:
         """Run the client once it is needed, until cancelled."""
         await self._wanted.wait()
-        settings, key = self._replica.settings, SigningKey.generate()
+        settings, key = self._replica.settings, self._key
         config, holder = settings.genesis.config, f"node {settings.name}".encode()  # no certificate has such a name
         connector = self._connector = LocalConnector(key.public_key, self._edge, holder)
         client = Client(
