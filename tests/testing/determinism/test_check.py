@@ -59,6 +59,19 @@ def test_an_application_that_governs_gets_evidence_and_its_requests_are_compared
     assert (finding.number, finding.cause, finding.detail[:11]) == (16, "hash seed", "it requests")
 
 
+def test_the_clients_that_the_genesis_names_are_callers():
+    founders = [b"a" * 32, "bb" * 32]
+    verdict = check_application(wrong.Founders, count=30, genesis_arguments={"founders": founders})
+    assert verdict.finding is not None
+    assert verdict.finding.cause == "clock"
+
+
+def test_given_commands_come_from_the_first_client_that_the_genesis_names():
+    votes, founders = [encode_call(wrong.Founders.vote)] * 10, [b"a" * 32, b"b" * 32]
+    verdict = check_application(wrong.Founders, votes, count=10, genesis_arguments={"founders": founders})
+    assert (verdict.ok, verdict.raised) == (True, {})
+
+
 def test_the_parts_of_the_state_that_differ_are_named():
     finding = check_application(wrong.BuiltinHash, [b"red", b"red", b"green"], count=3).finding
     assert finding is not None

@@ -13,7 +13,21 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from bftkit import Evidence, Replicated, caller, change_members, command, emit, end_of_block, members, now, schedule
+from bftkit import (
+    Evidence,
+    Rejected,
+    Replicated,
+    Table,
+    caller,
+    change_members,
+    command,
+    emit,
+    end_of_block,
+    genesis,
+    members,
+    now,
+    schedule,
+)
 
 
 class Words:
@@ -221,3 +235,20 @@ class ClockInHook(Replicated):
     @end_of_block
     def ring(self) -> None:
         self.hour = int(time.time() // 3600)
+
+
+class Founders(Replicated):
+    """Reads the clock, but only once all founders have voted."""
+
+    votes: Table[bytes, bool]
+
+    @genesis
+    def start(self, founders: list[bytes]) -> None:
+        self.votes = dict.fromkeys(founders, False)
+
+    @command
+    def vote(self) -> float:
+        if caller() not in self.votes:
+            raise Rejected("only founders vote")
+        self.votes[caller()] = True
+        return time.time() if all(self.votes.values()) else 0.0

@@ -4,8 +4,9 @@ The same commands are executed under different conditions: another order of sets
 snapshots and restarts in between. If a result differs, each condition is changed alone to find the cause.
 """
 
+import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import zip_longest
 from random import Random
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.epoch import Limits
-from bftkit.core.genesis_arguments import encode_arguments
+from bftkit.core.genesis_arguments import decode_arguments, encode_arguments
 from bftkit.errors import ConfigurationError
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.extras import missing_extra
@@ -35,6 +36,8 @@ WHOLE = 10
 DAMAGED = 0.2
 """Fraction of damaged commands after that."""
 LONGEST_RANDOM_COMMAND = 24
+UNNAMED_CALLERS = (b"\x01" * 32, b"\x02" * 32)
+"""Public keys of made-up clients, who call beside those that the genesis arguments name."""
 
 
 class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,7 +92,8 @@ def check_application(
     commands are extended to `count` by random ones, as in `simulate`, and by damaged
     copies, because clients may submit anything. `seed` determines all random choices. `genesis_arguments` are those of
     the class's `@genesis`, which runs under all conditions too. The class governs a made-up group of seven members,
-    and gets outcomes of its requests and evidence.
+    and gets outcomes of its requests and evidence. The callers are the public keys among the genesis arguments, and two
+    made-up ones; the first of them calls all given commands.
 
     Raises ConfigurationError if the class cannot be imported or created or its genesis fails, and ApplicationError if
     it ends its process.
@@ -101,9 +105,11 @@ def check_application(
         raise ConfigurationError(problem)
     random, arguments = Random(seed), encode_arguments(genesis_arguments)
     try_genesis(name, arguments, Limits(), first_config())
-    chosen = _enough(list(commands), getattr(load_application(name), "make_command", None), count, random)
-    with Laboratory(name, arguments) as laboratory:
-        batches = _in_batches(chosen, random)
+    given, keys = list(commands), [*_keys_in(decode_arguments(arguments)), *UNNAMED_CALLERS]
+    chosen = _enough(list(given), getattr(load_application(name), "make_command", None), count, random)
+    batches = _in_batches(chosen, random)
+    callers = keys[:1] * len(given) + random.choices(keys, k=len(chosen) - len(given))
+    with Laboratory(name, arguments, callers) as laboratory:
         usual = laboratory.execute(batches)
         finding = _find(laboratory, batches, usual)
     results = [result for step in usual.steps for result in step.results]
@@ -116,6 +122,17 @@ def check_application(
         finding=finding,
         warnings=tuple(large_field_warning(*field) for field in usual.large_fields.items()),
     )
+
+
+def _keys_in(value: Any) -> Iterator[bytes]:
+    """Yield what looks like a public key in a genesis argument: 32 bytes, or their hexadecimal digits."""
+    if isinstance(value, dict | list | tuple):
+        for item in value.items() if isinstance(value, dict) else value:
+            yield from _keys_in(item)
+    elif isinstance(value, str) and re.fullmatch(r"[0-9a-fA-F]{64}", value):
+        yield bytes.fromhex(value)
+    elif isinstance(value, bytes) and len(value) == len(UNNAMED_CALLERS[0]):
+        yield value
 
 
 def _enough(commands: list[bytes], make: Callable[[Random], bytes] | None, count: int, random: Random) -> list[bytes]:

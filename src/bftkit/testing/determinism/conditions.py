@@ -44,7 +44,9 @@ INTERRUPTED, RESTARTED = 0.3, 0.02
 class Laboratory:
     """Processes that run a state machine, one for each hash seed and locale."""
 
-    def __init__(self, application: str, arguments: EncodedArguments = msgspec.UNSET) -> None:
+    def __init__(self, application: str, arguments: EncodedArguments, callers: list[bytes]) -> None:
+        """`callers` has the key of each command's client, however the commands are split into batches."""
+        self._callers = callers
         self._arguments = arguments
         self._application = application
         self._processes: dict[tuple[int, bool], subprocess.Popen[bytes]] = {}
@@ -73,6 +75,7 @@ class Laboratory:
                 config=config,
                 requests=whole.steps[-1].requests if whole.steps else (),
                 batches=list(batches[begin:end]),
+                callers=self._callers[sum(map(len, batches[:begin])) :],
                 interruptions=_interruptions(begin, end, variant, changed),
                 now=LATER + variant * begin * 3601.0 if "clock" in changed else NOW,
                 time_zone=FAR_AWAY if "time zone" in changed else "UTC",

@@ -9,6 +9,7 @@ import os
 import random
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
 from importlib import import_module
@@ -34,7 +35,6 @@ from bftkit.typed.machine import TypedMachine, state_machine_of
 
 _LENGTH_BYTES = 4
 _FIRST_BLOCK_MS = 1_700_000_000_000
-_CALLER = bytes(32)
 
 Interruption = Literal["snapshot", "restore"]
 """Take a snapshot without using it, or restore it into a new object of the same class."""
@@ -56,6 +56,8 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
     requests: tuple[RequestedChange, ...] = ()
     """The changes of the group that the block of that height has requested."""
     batches: list[list[bytes]]
+    callers: list[bytes]
+    """The public key of the client of each command, through all batches."""
     interruptions: dict[int, Interruption] = {}
     """Interruptions after some batches, by the index of the batch."""
     now: float
@@ -106,10 +108,11 @@ def execute_run(run: ApplicationRun) -> Trace:
         else:
             run_genesis(machine, run.arguments, supported_version(machine), Limits(), config)
         trace.start = BatchResult(root=state_root_of(machine, run.height))
+        callers = iter(run.callers)
         for place, commands in enumerate(run.batches):
             height = run.height + place + 1
             group, runner = next_view(config, requests, height), CommandRunner(machine)
-            batch = _block(height, commands, supported_version(machine), group)
+            batch = _block(height, commands, callers, supported_version(machine), group)
             results = tuple(runner.run(batch))
             config = trace.config = group.config or config
             requests = runner.group_calls.requests if runner.group_calls is not None else ()
@@ -133,7 +136,9 @@ def execute_run(run: ApplicationRun) -> Trace:
     return trace
 
 
-def _block(height: int, commands: list[bytes], version: int, group: GroupView) -> CommittedBatch:
+def _block(
+    height: int, commands: list[bytes], callers: Iterator[bytes], version: int, group: GroupView
+) -> CommittedBatch:
     """Return the block of a height, which is equal in all runs. Its time moves ever faster, so that timers fire."""
     time_ms, parent = _FIRST_BLOCK_MS + 100 * height**3, sha256(b"%d" % height).digest()
     names = group.config.names() if group.config is not None else ("",)
@@ -142,7 +147,7 @@ def _block(height: int, commands: list[bytes], version: int, group: GroupView) -
         0,
         height,
         list(commands),
-        clients=((_CALLER, len(commands)),),
+        tuple((next(callers), 1) for _ in commands),
         application_version=version,
         time_ms=time_ms,
         parent=parent,
