@@ -35,7 +35,7 @@ FULLEST_FOLDER = 22
 USUAL_FOLDER = 17
 CODE_LINES = {
     "bftkit": 450,
-    "bftkit.admin": 4_250,
+    "bftkit.admin": 4_300,
     "bftkit.audit": 700,
     "bftkit.batteries": 500,
     "bftkit.bench": 3_100,

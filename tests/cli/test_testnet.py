@@ -2,9 +2,11 @@
 
 import json
 import re
+import socket
 
 import pytest
 
+from bftkit.admin import testnet
 from bftkit.cli.main import FINE, USAGE, run
 
 
@@ -22,6 +24,18 @@ def test_a_new_cluster_is_in_order(net, capsys):
     assert capsys.readouterr().out == "no errors\n"
     assert run(["config", "check", str(net), "--json"]) == FINE
     assert json.loads(capsys.readouterr().out) == {"ok": True, "errors": 0, "problems": []}
+
+
+def test_a_cluster_gets_the_usual_ports_unless_one_of_them_is_in_use(tmp_path, capsys, monkeypatch):
+    def client_address(folder: str) -> str:
+        assert run(["testnet", "new", str(tmp_path / folder), "--replicas", "1", "--engine", "raft", "--json"]) == FINE
+        return json.loads(capsys.readouterr().out)["replicas"][0]["client_address"]
+
+    first, second = testnet.choose_ports(0, 2)
+    monkeypatch.setattr(testnet, "DEFAULT_BASE_PORT", first)
+    assert client_address("a") == f"127.0.0.1:{second}"
+    with socket.create_server(("127.0.0.1", second)):
+        assert client_address("b") != f"127.0.0.1:{second}"
 
 
 def test_a_cluster_is_not_written_over_another(net, capsys):

@@ -229,6 +229,20 @@ def member_names(replicas: int) -> list[str]:
     return [f"n{index:0{width}}" for index in range(replicas)]
 
 
+def usual_base_port(replicas: int) -> int:
+    """Return `DEFAULT_BASE_PORT`; 0, for any free ports, if a program listens on one that a testnet needs there."""
+    try:
+        for port in range(DEFAULT_BASE_PORT, DEFAULT_BASE_PORT + 2 * replicas):
+            with socket.socket() as probe:
+                probe.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
+                )  # as a node: closed connections do not count
+                probe.bind((HOST, port))
+    except OSError:
+        return 0
+    return DEFAULT_BASE_PORT
+
+
 def choose_ports(base_port: int, count: int) -> range:
     """Return consecutive ports from a base on; for base 0, free ones, reserved against other calls of this function.
 

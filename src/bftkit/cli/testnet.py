@@ -16,12 +16,19 @@ def testnet() -> None:
 
 @testnet.command("new")
 @click.option("--replicas", default=4, show_default=True, type=click.IntRange(1, 100), help="Number of nodes.")
-@click.option("--base-port", default=None, type=click.IntRange(0, 65535), help="First port; 0: any free ports.")
+@click.option(
+    "--base-port",
+    default=None,
+    type=click.IntRange(0, 65535),
+    help="First port; 0: any free ports. Without it: 27100, unless those ports are in use.",
+)
 @click.option("--id", "cluster_id", default="testnet", show_default=True, help="Name of the cluster.")
 @new_cluster_options
 def new(directory: Path, base_port: int | None, as_json: bool, **settings: Any) -> None:
     """Write the keys, certificates and configuration files of a new cluster on loopback into DIRECTORY."""
-    from bftkit.admin.testnet import DEFAULT_BASE_PORT, NewCluster
+    from bftkit.admin.testnet import NewCluster, usual_base_port
 
-    cluster = NewCluster(base_port=DEFAULT_BASE_PORT if base_port is None else base_port, **settings)
+    cluster = NewCluster(
+        base_port=usual_base_port(settings["replicas"]) if base_port is None else base_port, **settings
+    )
     write_cluster(directory, cluster, f"bftkit up {directory}", as_json=as_json)
