@@ -3,6 +3,7 @@
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
@@ -24,6 +25,12 @@ class Paid(msgspec.Struct):
     name: str
     amount: int
     note: str = "none"
+
+
+@dataclass(frozen=True)
+class Stall:
+    name: str
+    rent: int = 5
 
 
 class Market(Replicated):
@@ -73,6 +80,10 @@ class OddMarket(Market):
     @query
     def pairs(self) -> dict[tuple[str, int], int]:
         return {("a", 1): 2}
+
+    @query
+    def stalls(self) -> dict[str, list[Stall]]:
+        return {"north": [Stall("a"), Stall("b", 7)]}
 
     @query
     def positive(self, name: str) -> int:

@@ -15,9 +15,10 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Mount, Route
 
 from bftkit import Client, ConfigurationError
+from bftkit.cli.options import as_plain
 from bftkit.typed.row_proof import RowProof
 from bftkit.web import GatewaySettings, Right, Tokens, app, serving
-from tests.web.market import Market, Offer, bearer, code_of, running, site_of, token_of_eve, until
+from tests.web.market import Market, OddMarket, Offer, bearer, code_of, running, site_of, token_of_eve, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 JSON = {"Content-Type": "application/json"}
@@ -35,6 +36,12 @@ async def test_a_command_and_a_query_take_arguments_by_name(site):
     page = await site.http.get("/queries/page", params={"limit": 1, "only": '["7"]'})
     assert page.json()["result"] == {"7": 5}
     assert (await site.http.get("/queries/pairs")).json()["result"] == {'["a", 1]': 2}
+
+
+async def test_a_dataclass_shows_the_attributes_that_have_their_default(site, client):
+    expected = {"north": [{"name": "a", "rent": 5}, {"name": "b", "rent": 7}]}
+    assert (await site.http.get("/queries/stalls")).json()["result"] == expected
+    assert as_plain(await client.call(OddMarket.stalls)) == expected
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from bftkit.errors import BftkitError, ConfigurationError, Rejected
 from bftkit.typed.calls import value_in
 from bftkit.typed.machine import TypedMachine
 from bftkit.typed.samples import call_from_words
-from bftkit.typed.values import decode_plain
+from bftkit.typed.values import decode_plain, with_defaults
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -365,7 +365,7 @@ def _as_text(value: Any) -> str:
 
 def as_plain(value: Any) -> Any:
     """Return a value of a typed class in lists and dictionaries, with all attributes of its objects."""
-    return msgspec.to_builtins(value, builtin_types=(bytes,))
+    return msgspec.to_builtins(with_defaults(value), builtin_types=(bytes,))
 
 
 def value_as_text(value: Any) -> str:

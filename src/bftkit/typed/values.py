@@ -204,6 +204,21 @@ def is_nested_too_deep(data: bytes) -> bool:
 # -- defaults -------------------------------------------------------------------------------------
 
 
+def with_defaults(value: Any) -> Any:
+    """Set the attributes that the dataclasses in a decoded value take from their class, and return the value.
+
+    Msgspec does not set such an attribute when it decodes, and so leaves it out when it encodes the object again.
+    """
+    waiting = [value]
+    while waiting:
+        part = waiting.pop()
+        if dataclasses.is_dataclass(part):
+            for field in dataclasses.fields(part):
+                object.__setattr__(part, field.name, getattr(part, field.name))  # it may be frozen
+        waiting += [inner for inner in _contents(part) if type(inner) not in _SIMPLE]
+    return value
+
+
 def compact_type(annotation: Any) -> Any:
     """Return a type that decodes the same bytes, and whose objects leave out their defaults when they are encoded."""
     origin, arguments = get_origin(annotation), get_args(annotation)

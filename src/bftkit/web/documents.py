@@ -22,7 +22,7 @@ from bftkit.typed.events import events_of
 from bftkit.typed.idempotency import KeyState, decode_outcome, keyed_call_in
 from bftkit.typed.machine import Interface
 from bftkit.typed.procedures import Procedure
-from bftkit.typed.values import decode_plain
+from bftkit.typed.values import decode_plain, with_defaults
 from bftkit.web.problems import HttpProblem, ProblemCode
 
 _COMPOSITE = (
@@ -51,7 +51,7 @@ _decode_whole_numbers = msgspec.json.Decoder(float_hook=_number).decode
 def to_json(value: Any) -> bytes:
     """Encode a value of an application. A key that JSON lacks, such as a tuple, is written as its JSON text."""
     try:
-        return msgspec.json.encode(value)
+        return msgspec.json.encode(with_defaults(value))
     except TypeError:
         return msgspec.json.encode(_with_text_keys(msgspec.to_builtins(value)))
 
