@@ -221,3 +221,17 @@ async def test_a_gateway_that_the_members_deny_their_blocks_says_so(site, folder
     async with Client.open(own, sessions=0) as client, site_of(folder / "clients/outsider", client) as new:
         for path in ("/events", "/blocks", "/blocks/1", "/proofs/accounts/a"):
             assert code_of(await new.http.get(path)) == (403, "forbidden")
+
+
+async def test_an_event_source_gets_a_temporary_problem_as_a_message_so_that_it_tries_again(folder, client):
+    accept = {"Accept": "text/event-stream"}
+    async with site_of(folder, client) as site:
+        await site.gateway.close()
+        assert code_of(await site.http.get("/events")) == (503, "unavailable")
+        assert code_of(await site.http.get("/events?after=x", headers=accept)) == (400, "malformed")
+        async with site.stream("/events", **accept) as messages:
+            assert [(each["type"], each["status"]) async for each in messages] == [("problem", 503)]
+    async with site_of(folder, client, rate=0.001) as site:
+        await site.http.get("/nothing")
+        async with site.stream("/events", **accept) as messages:
+            assert [each["status"] async for each in messages] == [429]

@@ -106,7 +106,7 @@ class Gateway:
         try:
             visit = scope[VISIT] = self._guard.admit(HTTPConnection(scope))
         except HttpProblem as problem:
-            await problem.response()(scope, receive, send)
+            await problem.response_to(HTTPConnection(scope))(scope, receive, send)
             return
         try:
             await self._routes(scope, receive, send)
@@ -116,7 +116,7 @@ class Gateway:
 
 async def _refuse(request: HTTPConnection, error: Exception) -> Response:
     if isinstance(error, HttpProblem | BftkitError):
-        return problem_of(error).response()
+        return problem_of(error).response_to(request)
     if not isinstance(error, HTTPException):  # Starlette raises it again, and the server logs it
         return HttpProblem(ProblemCode.DEFECT, "the gateway has failed; its log has the cause").response()
     code = next((code for code in ProblemCode if code.status == error.status_code), ProblemCode.DEFECT)

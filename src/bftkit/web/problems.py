@@ -6,11 +6,13 @@ from http import HTTPStatus
 from typing import Any
 
 import msgspec
+from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
 from bftkit.errors import BftkitError, CommandFailed, HistoryTrimmed, NotReady, OutcomeUnknown, Overloaded, Rejected
 
 PROBLEM_JSON = "application/problem+json"
+EVENT_STREAM = "text/event-stream"
 
 
 class ProblemCode(Enum):
@@ -64,6 +66,18 @@ class HttpProblem(Exception):
         if self.code is ProblemCode.UNAUTHORIZED:
             headers["WWW-Authenticate"] = "Bearer"
         return Response(msgspec.json.encode(self.document()), self.code.status, headers, PROBLEM_JSON)
+
+    def response_to(self, request: HTTPConnection) -> Response:
+        """Return the response; for an EventSource, a temporary problem is a stream with this one message.
+
+        An EventSource connects again when its stream ends, but never after another status than 200.
+        """
+        is_event_source = request.scope["type"] == "http" and request.headers.get("accept") == EVENT_STREAM
+        if self._retry_after is None or not is_event_source:
+            return self.response()
+        data = msgspec.json.encode({"type": "problem"} | self.document())
+        body = b"retry: %d\nevent: problem\ndata: %s\n\n" % (1000 * self._retry_after, data)
+        return Response(body, headers={"Cache-Control": "no-store", "Content-Type": EVENT_STREAM})
 
 
 def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
