@@ -70,6 +70,8 @@ async def test_a_dataclass_shows_the_attributes_that_have_their_default(site, cl
         ("GET", "/proofs/offers/a/b", "", (400, "malformed")),
         ("GET", "/proofs/bftkit.keys/00", "", (404, "not_found")),
         ("GET", "/events?after=-1", "", (400, "malformed")),
+        ("GET", "/events?from=0", "", (400, "malformed")),
+        ("GET", "/blocks?kind=Paid", "", (400, "malformed")),
         ("GET", "/nothing", "", (404, "not_found")),
     ],
 )

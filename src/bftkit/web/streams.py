@@ -190,6 +190,9 @@ class StreamRoutes:
         await self._follow("event", require(request, Right.EVENTS), request, receive, send)
 
     async def _follow(self, name: str, visit: Visit, request: HTTPConnection, receive: Receive, send: Send) -> None:
+        known = ["after", "kind"] if name == "event" else ["after"]
+        if unknown := sorted(request.query_params.keys() - {*known, TOKEN_PARAMETER}):
+            raise HttpProblem(ProblemCode.MALFORMED, f"this stream takes {' and '.join(known)}, not {unknown[0]!r}")
         place = _place_in(request, request.query_params.get("after"))
         reader = _Reader(request, visit, send, place or (0, WHOLE))
         reader.kinds = frozenset(request.query_params.getlist("kind"))
