@@ -18,6 +18,7 @@ from bftkit import Client, ConfigurationError
 from bftkit.cli.options import as_plain
 from bftkit.typed.row_proof import RowProof
 from bftkit.web import GatewaySettings, Right, Tokens, app, serving
+from bftkit.web.page import sampler
 from tests.web.market import Market, OddMarket, Offer, bearer, code_of, running, site_of, token_of_eve, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -273,3 +274,23 @@ async def test_without_a_quorum_the_status_says_whether_a_command_may_have_run(t
             assert code_of(await site.command("who")) == (504, "outcome_unknown")
             for refused in (await site.command("who", token=other), await site.http.get("/queries/page")):
                 assert (code_of(refused), refused.headers["retry-after"]) == ((503, "unavailable"), "1")
+
+
+async def test_probes_need_no_token_and_only_readiness_follows_the_quorum(tmp_path, monkeypatch):
+    async def until_readiness_is(status):
+        with anyio.fail_after(60):
+            while (await site.http.get(f"{site.url}/readyz")).status_code != status:
+                await anyio.sleep(0.05)
+
+    monkeypatch.setattr(sampler, "UNWATCHED_S", 0)
+    folder = tmp_path / "net"
+    async with (
+        running(folder, Market, "raft", 1) as (node,),
+        Client.open(folder, sessions=0) as client,
+        site_of(folder, client, require_token=True) as site,
+    ):
+        del site.http.headers["Authorization"]
+        await until_readiness_is(200)
+        await node.close()
+        await until_readiness_is(503)
+        assert (await site.http.get(f"{site.url}/livez")).text == "ok\n"

@@ -1,20 +1,20 @@
 """The ASGI application: it admits a request, finds its route, and turns errors into problems."""
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import cast
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import HTTPConnection, Request
-from starlette.responses import Response
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Route, WebSocketRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
-from bftkit.errors import BftkitError, ConfigurationError
+from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
 from bftkit.typed.machine import Interface, interface_of
 from bftkit.typed.replicated import Replicated
@@ -59,6 +59,8 @@ class Gateway:
                 *(Route(f"{API}/{path}", StreamEndpoint(each), methods=["GET"]) for path, each in streams.items()),
                 *(WebSocketRoute(f"{API}/{path}", StreamEndpoint(each)) for path, each in streams.items()),
                 Route("/openapi.json", self._describe),
+                Route("/livez", PlainTextResponse("ok\n"), methods=["GET"]),
+                Route("/readyz", self._readiness),
                 *routes,
                 *self._page.routes,
             ],
@@ -93,6 +95,13 @@ class Gateway:
     async def _describe(self, request: Request) -> Response:
         require(request, Right.READ)
         return json_response(self._description | {"servers": [{"url": request.scope.get("root_path") or "/"}]})
+
+    async def _readiness(self, _: Request) -> Response:
+        """It needs no token, so it names no member, and causes no request to one."""
+        with suppress(NotReady):
+            if (await self._page.sampler.newest()).can_decide:
+                return PlainTextResponse("ok\n")
+        raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway reaches no group that can decide", retry_after=1)
 
     @asynccontextmanager
     async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:

@@ -65,6 +65,10 @@ class ClusterSampler:
         self._viewed_at = now
         if with_blocks:
             self._blocks_viewed_at = now
+        return await self.newest()
+
+    async def newest(self) -> ClusterOverview:
+        """Return the newest overview without noting a viewer; raise NotReady if the client is not open."""
         await self.start()
         if self._sampled is not None:
             await self._sampled.wait()
