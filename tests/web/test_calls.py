@@ -168,6 +168,7 @@ async def test_a_mounted_gateway_serves_below_its_path_and_tells_browsers_its_or
     transport = httpx.ASGITransport(Starlette(routes=[Mount("/group", gateway)]))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost/group") as http:
         assert (await http.get("/openapi.json")).json()["servers"] == [{"url": "/group"}]
+        assert "/group/openapi.json" in (await http.get("/nothing")).json()["detail"]
         assert code_of(await http.post("/api/v1/commands/who")) == (401, "unauthorized")
         done = await http.post(
             "/api/v1/commands/who", headers=bearer(token_of_eve(folder)) | {"Origin": "https://shop.example"}
@@ -271,7 +272,9 @@ async def test_without_a_quorum_the_status_says_whether_a_command_may_have_run(t
             await site.deposit("a")
             await node.close()
             site.gateway._calls._settings = site.gateway._calls.clients._settings = GatewaySettings(timeout_s=0.2)
-            assert code_of(await site.command("who")) == (504, "outcome_unknown")
+            unknown = await site.command("who")
+            assert code_of(unknown) == (504, "outcome_unknown")
+            assert "may have been executed" in unknown.json()["detail"]
             for refused in (await site.command("who", token=other), await site.http.get("/queries/page")):
                 assert (code_of(refused), refused.headers["retry-after"]) == ((503, "unavailable"), "1")
 

@@ -179,7 +179,7 @@ class ClientReads:
 
         `took_s` is how long the replicas have needed for the same query before.
         """
-        reason = "no answer in time: no replica answers"
+        reason = "no answer in time: too few replicas answer"
         with anyio.move_on_after(timeout):
             while not self._closed:
                 concluded = anyio.Event()

@@ -129,7 +129,8 @@ async def _refuse(request: HTTPConnection, error: Exception) -> Response:
     if not isinstance(error, HTTPException):  # Starlette raises it again, and the server logs it
         return HttpProblem(ProblemCode.DEFECT, "the gateway has failed; its log has the cause").response()
     code = next((code for code in ProblemCode if code.status == error.status_code), ProblemCode.DEFECT)
-    response = HttpProblem(code, f"{error.detail}: /openapi.json describes the routes").response()
+    root = request.scope.get("root_path", "")
+    response = HttpProblem(code, f"{error.detail}: {root}/openapi.json describes the routes").response()
     response.headers.update(error.headers or {})
     return response
 

@@ -96,7 +96,8 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
         case NotReady():
             return HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=1)
         case OutcomeUnknown():
-            return HttpProblem(ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}")
+            advice = "it may have been executed, so repeat it only with its Idempotency-Key"
+            return HttpProblem(ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}; {advice}")
     return HttpProblem(ProblemCode.DEFECT, str(error))
 
 
