@@ -83,7 +83,7 @@ def test_node_calls_queries_and_follows(till):
 def test_the_page_runs(page):
     program("curl")
     with socket.create_server(("127.0.0.1", 0)) as free:
-        page.replacements[":8080"] = f":{free.getsockname()[1]}"
+        page.replacements["8080"] = str(free.getsockname()[1])
     page.run()
 
 
