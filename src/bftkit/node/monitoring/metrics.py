@@ -166,7 +166,9 @@ _HEALTH = (
     _gauge(
         "bftkit_waiting",
         "1 if the node waits for something, such as votes, a leader or free disk space; 0 if it is idle.",
-        lambda node: bool(node.replica.status().waiting_for) or node.member.disk.is_full,
+        lambda node: bool(
+            node.replica.status().waiting_for or node.replica.mempool.known_commands or node.member.disk.is_full
+        ),
     ),
     _gauge(
         "bftkit_tolerated_failures",
