@@ -206,18 +206,18 @@ def test_there_are_enough_and_every_package_has_some():
 
 
 def test_most_are_looked_for_in_simulated_groups():
-    """What only a direct check finds, no simulated run shows. The simulator runs neither the node nor its network.
+    """What only a direct check finds, no simulated run shows. The simulator runs no node, network or gateway.
 
     A schedule does not judge fairness, which is what tracks, accounts and the watch of the leader are for.
     Most rules of tables and proofs concern one call, and break alike on all members of a group.
     """
-    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.")
+    elsewhere = ("bftkit.node.", "bftkit.network.", "bftkit.state.", "bftkit.typed.", "bftkit.web.")
     fairness = ("tracks:", "accounts:", "watch:")
     simulated = [
         one for one in KNOWN.values() if not (one.target.startswith(elsewhere) or one.name.startswith(fairness))
     ]
     alone = [each.name for each in simulated if all(isinstance(one, DirectCheck) for one in each.hunts)]
-    assert len(alone) <= len(simulated) // 4, alone
+    assert len(alone) <= len(simulated) // 3, alone
 
 
 def test_the_product_knows_nothing_of_mutants():

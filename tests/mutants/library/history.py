@@ -5,15 +5,18 @@ from typing import Any
 
 from tests.history import test_feed, test_in_memory, test_remote, test_store
 from tests.mutants.library.battery_schedules import BatterySchedules
-from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
+from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
 
 _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
 _QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
 _WATCH = test_in_memory.test_a_watch_notices_rows_keys_and_time
+_IN_GROUPS = _ONCE[0], _QUICK_LIAR, test_feed.test_members_that_have_missed_the_end_of_trust_do_not_count
+"""The tests in which a reader follows simulated members."""
 
 
-def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], *test: Any) -> Mutant:
-    return Mutant(f"history: {name}", breaks, f"bftkit.{target}", make, fails(*test))
+def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], test: Any, *arguments: Any) -> Mutant:
+    hunts = (GroupTest(test, arguments),) if test in _IN_GROUPS else fails(test, *arguments)
+    return Mutant(f"history: {name}", breaks, f"bftkit.{target}", make, hunts)
 
 
 MUTANTS = (
