@@ -46,7 +46,7 @@ class Lock:
     def __init__(
         self, client: TypedCalls, name: str, *, ttl: float = 10.0, margin: float = 0.5, clock: Clock | None = None
     ) -> None:
-        """Take a `Client`, `Node` or `Cluster`; raise ValueError unless `ttl` is at least twice the margin."""
+        """Take a client, a node or a cluster; raise ValueError unless `ttl` is at least twice the margin."""
         if not (0 < ttl <= LONGEST_TTL_S and 0 <= 2 * margin <= ttl):
             raise ValueError(f"a lock needs a positive ttl of at least twice its margin, not {ttl} and {margin}")
         self._client = client
