@@ -17,14 +17,19 @@ import tempfile
 import time
 from asyncio import Protocol, gather, get_running_loop, run, sleep  # noqa: TID251 - a user must cost next to nothing
 from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
+from typing import Any, TypeVar
 
 import msgspec
 
 from bftkit import Client, ClientError, Replicated, command, emit
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.web import Right, Tokens
+
+P = TypeVar("P", bound=Protocol)
 
 ROOT = Path(__file__).resolve().parents[1]
 TOKENS = 8
@@ -55,11 +60,13 @@ class Processes(msgspec.Struct):
 
 
 @contextmanager
-def processes(engine, replicas, application="benchmarks.gateway:Bell", directory=ROOT, *flags):
+def processes(
+    engine: str, replicas: int, application: str = "benchmarks.gateway:Bell", directory: Path = ROOT, *flags: str
+) -> Iterator[Processes]:
     """Run a cluster and `bftkit gateway`; the application is imported from the directory."""
     with tempfile.TemporaryDirectory() as temporary, ExitStack() as stack:
 
-        def start(*arguments, **options):
+        def start(*arguments: str | Path, **options: Any) -> Any:
             process = stack.enter_context(
                 subprocess.Popen([sys.executable, "-m", *arguments], cwd=directory, **options)
             )
@@ -72,45 +79,46 @@ def processes(engine, replicas, application="benchmarks.gateway:Bell", directory
         node = ("bftkit.node.process", "--parent", str(os.getpid()))
         members = [start(*node, folder / f"n{index}", stderr=subprocess.DEVNULL).pid for index in range(replicas)]
         run(await_cluster(folder))
-        flags += ("--cluster", folder, "--listen", "127.0.0.1:0")
+        flags += ("--cluster", str(folder), "--listen", "127.0.0.1:0")
         gateway = start("bftkit", "gateway", *flags, stdout=subprocess.PIPE)
         yield Processes(folder, members, gateway.pid, int(re.findall(rb":(\d+)", gateway.stdout.readline())[0]), tokens)
 
 
-async def await_cluster(folder):
+async def await_cluster(folder: Path) -> None:
     async with Client.open(folder, open_timeout_s=120):
         pass
 
 
-def processor_s(pids):
+def processor_s(pids: list[int]) -> float:
     fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
     return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
 
 
-def resident_mib(pid):
+def resident_mib(pid: int) -> float:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * resource.getpagesize() / 2**20
 
 
-def percentile_ms(seconds, share):
+def percentile_ms(seconds: list[float], share: float) -> float:
     return 1_000 * sorted(seconds)[int(share * (len(seconds) - 1))] if seconds else float("nan")
 
 
-def post(token, body):
+def post(token: str, body: str) -> bytes:
     head = f"POST /api/v1/commands/ring HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n"
     return f"{head}Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
 
 
-async def connect(port, kind):
+async def connect(port: int, kind: Callable[[], P]) -> P:
     return (await get_running_loop().create_connection(kind, "127.0.0.1", port))[1]
 
 
 class Reader(Protocol):
     """A WebSocket that notes when what arrives; the messages here are short, and are decoded afterwards."""
 
-    def __init__(self, token):
-        self.token, self.arrivals, self.rest, self.is_open = token, [], b"", False
+    def __init__(self, token: str) -> None:
+        self.token, self.rest, self.is_open = token, b"", False
+        self.arrivals: list[tuple[float, bytes]] = []
 
-    def connection_made(self, transport):
+    def connection_made(self, transport: Any) -> None:
         self.transport = transport
         transport.write(
             f"GET /api/v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {self.token}\r\n"
@@ -118,7 +126,7 @@ class Reader(Protocol):
             "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n".encode()
         )
 
-    def data_received(self, data):
+    def data_received(self, data: bytes) -> None:
         now, data = time.monotonic(), self.rest + data
         if not self.is_open and b"\r\n\r\n" in data:
             if not data.startswith(b"HTTP/1.1 101"):
@@ -139,29 +147,30 @@ class Reader(Protocol):
 class Caller(Protocol):
     """An HTTP connection that counts statuses; with a request of its own it repeats that after each response."""
 
-    def __init__(self, statuses, request=None):
+    def __init__(self, statuses: Counter[int], request: bytes = b"") -> None:
         self.statuses, self.request = statuses, request
 
-    def connection_made(self, transport):
+    def connection_made(self, transport: Any) -> None:
         self.transport = transport
         if self.request:
             transport.write(self.request)
 
-    def data_received(self, data):
+    def data_received(self, data: bytes) -> None:
         found = re.findall(rb"HTTP/1.1 (\d\d\d)", data)
         self.statuses.update(map(int, found))
         if found and self.request:
             self.transport.write(self.request)
 
 
-async def follow(running, count, rate, seconds):
-    readers, tokens = [], itertools.cycle(running.tokens)
+async def follow(running: Processes, count: int, rate: float, seconds: float) -> None:
+    readers: list[Reader] = []
+    tokens = itertools.cycle(running.tokens)
     while len(readers) < count:
         new = range(min(100, count - len(readers)))
         readers += await gather(*(connect(running.port, lambda: Reader(next(tokens))) for _ in new))
         while not all(reader.arrivals for reader in readers[-100:]):
             await sleep(0.01)
-    statuses, sent = Counter(), []
+    statuses, sent = Counter[int](), []
     sender = await connect(running.port, lambda: Caller(statuses))
     sender.transport.write(post(running.tokens[0], '{"number": -1}'))  # the first command opens the token's client
     while len(readers[-1].arrivals) < 2:
@@ -174,8 +183,9 @@ async def follow(running, count, rate, seconds):
         await sleep(began + (number + 1) / rate - time.monotonic())
     members_s, gateway_s = processor_s(running.members) - members_s, processor_s([running.gateway]) - gateway_s
     await sleep(2)
-    memory, times = resident_mib(running.gateway), [[] for _ in sent]
-    for reader in (*readers, sender):
+    memory, times = resident_mib(running.gateway), [list[float]() for _ in sent]
+    sender.transport.abort()
+    for reader in readers:
         reader.transport.abort()
     for moment, payload in (arrival for reader in readers for arrival in reader.arrivals):
         if (number := json.loads(payload).get("data", {}).get("number", -1)) >= 0:
@@ -190,14 +200,14 @@ async def follow(running, count, rate, seconds):
     )
 
 
-async def readers(running, options):
+async def readers(running: Processes, options: argparse.Namespace) -> None:
     for count in (1, options.readers):
         await follow(running, count, options.rate, options.seconds)
 
 
-async def served_per_second(running, seconds):
-    statuses, requests = Counter(), [post(token, '{"number": 1}') for token in running.tokens]
-    callers = [await connect(running.port, lambda each=each: Caller(statuses, each)) for each in requests * 16]
+async def served_per_second(running: Processes, seconds: float) -> float:
+    statuses, requests = Counter[int](), [post(token, '{"number": 1}') for token in running.tokens]
+    callers = [await connect(running.port, partial(Caller, statuses, each)) for each in requests * 16]
     while statuses[200] < 2 * len(callers):
         await sleep(0.1)
     statuses.clear()
@@ -207,7 +217,7 @@ async def served_per_second(running, seconds):
     return statuses[200] / seconds
 
 
-async def flood(running, per_second, options, statuses):
+async def flood(running: Processes, per_second: float, options: argparse.Namespace, statuses: Counter[int]) -> int:
     """Send requests when they are due, without waiting for responses; return how many the sockets have taken."""
     good = [post(token, '{"number": 1}') for token in running.tokens]
     bodies = ['{"number": "x"}', "{{{", "[" * 2_000, '{"other": 1}']
@@ -231,9 +241,9 @@ async def flood(running, per_second, options, statuses):
     return sent
 
 
-async def overload(running, options):
+async def overload(running: Processes, options: argparse.Namespace) -> None:
     capacity = await served_per_second(running, min(5, options.seconds))
-    memory, statuses, delays, failures = [resident_mib(running.gateway)], Counter(), [], 0
+    memory, statuses, delays, failures = [resident_mib(running.gateway)], Counter[int](), [], 0
     async with Client.open(running.folder) as other:
         flooding = get_running_loop().create_task(flood(running, 10 * capacity, options, statuses))
         while not flooding.done():
@@ -253,7 +263,7 @@ async def overload(running, options):
     print(f"afterwards it serves {await served_per_second(running, min(5, options.seconds)):.0f} commands/s")
 
 
-def report(arguments):
+def report(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=["readers", "overload"])
     parser.add_argument("--engine", default="pbft")

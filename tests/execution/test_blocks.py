@@ -9,13 +9,13 @@ from bftkit import block, now
 from bftkit.execution.blocks import UNIX_EPOCH, milliseconds_of
 from bftkit.execution.hooks import RETRY_MS
 from bftkit.reconfig.commands import ChangeState
-from tests.replica.parts import Journal, genesis_of
+from tests.replica.parts import LIMITS, Journal, genesis_of
 from tests.typed.agenda import Agenda, Chain
 
 
 def test_a_block_has_the_hash_of_its_parent_and_the_name_of_its_origin():
     chain = Chain()
-    assert chain.executor.last_block.header.parent == genesis_of().digest()
+    assert chain.executor.last_block.header.parent == genesis_of(limits=replace(LIMITS, clock_ms=250)).digest()
     parent = chain.executor.last_block.hash
     chain.block(at=5_000, origin=3)
     assert chain.call(Agenda.last) == (2, UNIX_EPOCH + timedelta(seconds=5), parent, "n3")

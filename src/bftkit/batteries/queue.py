@@ -12,7 +12,7 @@ from bftkit import NotReady, OutcomeUnknown, Overloaded, Replicated, Table, comm
 from bftkit.batteries.ttl import end_of
 
 if TYPE_CHECKING:
-    from bftkit import Client, Cluster, Node
+    import bftkit
 
 AGAIN_S = 0.5
 """Pause of `pop` after a command that the cluster has not answered."""
@@ -97,7 +97,7 @@ class Queue(Replicated):
         return job
 
 
-async def pop(client: "Client | Node | Cluster", queue: str, *, ttl: float) -> Job:
+async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str, *, ttl: float) -> Job:
     """Wait without a limit until a job is due, and take it as `Queue.take` does. Waiting causes no command.
 
     If this is cancelled just when it takes a job, that one is due again after `ttl` seconds.

@@ -77,7 +77,7 @@ def _genesis_arguments(context: click.Context, parameter: click.Parameter, texts
     return arguments
 
 
-genesis_argument_option = click.option(
+genesis_argument_option: Callable[[Any], Any] = click.option(
     "--genesis-argument",
     "genesis_arguments",
     multiple=True,

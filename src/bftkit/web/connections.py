@@ -36,6 +36,10 @@ class _Flow(FlowControl):
 class HttpConnection(H11Protocol):
     """A connection that speaks HTTP/1.1."""
 
+    logger: logging.Logger
+    access_log: bool
+    flow: FlowControl
+
     def connection_made(self, transport: Any) -> None:
         """Begin."""
         self.logger, self.access_log = _errors, False
@@ -46,6 +50,7 @@ class HttpConnection(H11Protocol):
 class ReaderConnection(WebSocketsSansIOProtocol):
     """A WebSocket. Uvicorn answers pings that are never read, and keeps any number of empty parts of a message."""
 
+    logger: logging.Logger
     _paid_until = 0.0
     """When the rate will have covered all that it has sent."""
 

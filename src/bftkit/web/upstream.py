@@ -232,6 +232,8 @@ class BlockUpstream(Upstream):
 class WatchUpstream(Upstream):
     """Follows the answer to one query. It reads when a member reports a change, and when readers join."""
 
+    problem: HttpProblem | None
+
     def __init__(self, client: Client, procedure: Procedure, query: bytes) -> None:
         super().__init__(client)
         self._procedure = procedure

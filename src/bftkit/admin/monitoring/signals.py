@@ -344,8 +344,16 @@ _PROCESS = (
     Signal("Open files", _of_process("process_open_fds")),
 )
 
-SECTIONS = {"Health": _HEALTH, "Consensus": _CONSENSUS, "Peers": _PEERS, "Disk": _DISK, "Process": _PROCESS}
+SECTIONS: dict[str, tuple[Signal, ...]] = {
+    "Health": _HEALTH,
+    "Consensus": _CONSENSUS,
+    "Peers": _PEERS,
+    "Disk": _DISK,
+    "Process": _PROCESS,
+}
 """All signals, by the row of the dashboard."""
 
-ALERTS = tuple((signal, alert) for signals in SECTIONS.values() for signal in signals for alert in signal.alerts)
+ALERTS: tuple[tuple[Signal, AlertRule], ...] = tuple(
+    (signal, alert) for signals in SECTIONS.values() for signal in signals for alert in signal.alerts
+)
 """Each alert with its signal."""

@@ -30,6 +30,8 @@ class GovernedSum(Sum):
     The sum covers the members, outcomes and evidence too, so members that learn other ones get other states.
     """
 
+    total: int
+
     def __init__(self, engines: Sequence[EngineSpec]) -> None:
         super().__init__()
         self._engines = engines

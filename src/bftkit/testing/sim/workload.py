@@ -54,6 +54,8 @@ class Sum:
 class LateSum(Sum):
     """Adds each number at once, and once more when so many hundredths of a second have passed."""
 
+    total: int
+
     def __init__(self) -> None:
         super().__init__()
         self._timers: list[tuple[datetime, int]] = []
