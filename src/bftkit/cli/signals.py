@@ -5,8 +5,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-import anyio
-
 from bftkit.errors import BftkitError
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -43,6 +41,8 @@ def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
 
     Raised within one of several tasks, that exception would keep the others from cleaning up.
     """
+    import anyio  # only here: `bftkit --help` loads no event loop
+
     received: list[int] = []
 
     async def run() -> None:

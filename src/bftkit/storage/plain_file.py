@@ -129,7 +129,7 @@ def _configuration_errors(path: Path) -> Iterator[None]:
 def _temporary_file(path: Path, content: bytes, mode: int) -> Iterator[Path]:
     """Write and sync a temporary file beside `path`. The caller renames it; then the directory is synced."""
     # In the same directory, because a rename cannot cross file systems.
-    temporary = path.with_name(f"{path.name}.{os.getpid()}.temporary")
+    temporary = path.parent / f"{path.name}.{os.getpid()}.temporary"
     temporary.unlink(missing_ok=True)  # from a killed process with the same process id
     try:
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
