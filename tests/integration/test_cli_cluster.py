@@ -128,6 +128,7 @@ def test_one_node_may_be_killed_and_comes_back(net):
         assert node.wait(60) == 0
 
 
+@pytest.mark.slow
 def test_a_node_that_is_missing_is_started_beside_those_that_run(net):
     for where in (net, net / "n1"):
         assert document_of(bftkit("down", ".", "--json", cwd=net / "n1"))["stopped"] == ["n1"]
@@ -183,6 +184,7 @@ def test_an_engine_that_is_written_into_the_genesis_is_proposed(tmp_path):
         assert up.wait(60) == 0
 
 
+@pytest.mark.slow
 def test_up_says_why_a_node_does_not_start_and_leaves_the_others_running(tmp_path):
     directory = tmp_path / "net"
     assert bftkit("testnet", "new", directory, "--base-port", "0").returncode == 0

@@ -79,6 +79,7 @@ async def test_results_arrive_whatever_was_sent_with_them(tmp_path: Path, engine
         assert proof.verify(tmp_path) == bytes(MIB + 99_000)
 
 
+@pytest.mark.slow
 @ENGINES
 async def test_limits_are_named_and_raised_and_hold_after_a_restart(tmp_path: Path, engine: str) -> None:
     write_testnet(tmp_path, NewCluster(engine=engine, base_port=0, limits=LIMITS))

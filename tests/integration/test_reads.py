@@ -135,6 +135,7 @@ async def test_reads_are_recent_while_nodes_are_killed_and_stand_still(tmp_path:
     assert min(ledger.known) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_one_node_that_knows_what_is_decided_answers_alone_and_after_a_kill_no_less(tmp_path: Path) -> None:
     ledger = Ledger()

@@ -50,6 +50,7 @@ async def all_equal(cluster: ProcessCluster, epoch: int) -> None:
             await anyio.sleep(0.05)
 
 
+@pytest.mark.slow
 async def test_nodes_come_back_into_the_epoch_that_the_others_are_in(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -52,6 +52,7 @@ async def patient_group(members: int, limits: Limits | None = None) -> AsyncIter
         yield cluster, first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [3, 5])
 async def test_leadership_is_transferred_before_the_leader_stops(members, monkeypatch):
     monkeypatch.setattr(handover, "TRANSFER_TIMEOUT_MS", 60_000)

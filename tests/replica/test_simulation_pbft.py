@@ -49,6 +49,7 @@ def test_schedules_of_the_network_exercise_what_they_are_for():
     assert total(outcomes, "caught up") > 0
 
 
+@pytest.mark.slow
 def test_schedules_of_crashes_exercise_what_they_are_for():
     outcomes = run_range(30_000, SEEDS, engine="pbft", replicas=4, profile="crash")
     assert total(outcomes, "crashes") > 2 * SEEDS

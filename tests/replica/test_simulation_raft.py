@@ -101,6 +101,7 @@ def test_it_heals_within_ten_elections():
     assert liveness_bound_ms(world) == 10 * 2 * 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["byzantine", "clock", "disk"])
 def test_other_profiles(profile):
     run_range(40_000, 10, engine="raft", replicas=3, profile=profile)

@@ -101,6 +101,7 @@ def violations_of(engine, seeds: int = 30, profile: str = "crash") -> list[str]:
     return [violation for outcome in outcomes for violation in outcome.violations]
 
 
+@pytest.mark.slow
 def test_lost_commits_are_detected():
     found = violations_of(Forgetful, 65)
     assert any("acknowledged" in text or "decides" in text or "executes" in text for text in found)
@@ -134,6 +135,7 @@ def test_a_log_that_does_not_sync_is_detected(monkeypatch):
     assert any("lost records up to" in text for texts in found for text in texts)
 
 
+@pytest.mark.slow
 def test_a_forgotten_vote_is_detected(monkeypatch):
     from bftkit.replica.signing_guard import SigningGuard
 

@@ -112,6 +112,7 @@ def test_with_a_cut_link_no_block_waits_for_a_second_request_for_its_batches():
     assert world.events.run(450_000, lambda: all(client.done for client in world.clients))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", one_in(2, [(0, 1), (2, 3)]))
 def test_a_cut_link_costs_few_rounds_if_the_group_is_often_idle(link):
     world = World(1, Profile(clients=1, envelopes=1_000, think_ms=10), engine="hotstuff", replicas=4)

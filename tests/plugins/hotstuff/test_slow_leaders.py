@@ -261,6 +261,7 @@ def test_who_was_passed_over_leads_again():
     assert after[0] - before[0] == pytest.approx(after[1] - before[1], abs=4), "a prompt leader needs no patience"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaders", one_in(2, ["reputation", "round_robin"]))
 def test_who_is_dead_for_long_costs_nothing_when_another_round_fails(leaders):
     """After a failed round leaders go in turn, be they dead or not."""

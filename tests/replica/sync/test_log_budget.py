@@ -112,6 +112,7 @@ def test_a_member_that_ignores_the_limit_leaves_the_others_their_part():
     assert replica.log_budget.room_in_flight() == whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("engine", "members"), [("raft", 3), ("pbft", 4), ("hotstuff", 4)])
 def test_simulated_groups_with_a_tight_limit_and_different_snapshots_stay_safe_and_live(engine, members):
     away = {"duration_ms": 3_000, "crashes": 2, "down_ms": (1_500, 500), "clients": 4, "envelopes": 30, "think_ms": 100}

@@ -393,6 +393,7 @@ def test_no_single_mutation_of_a_primary_s_message_does_harm(part):
     expect_no_harm(without_a_fault, changes[part::PARTS])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", one_in(PARTS_OF_A_VIEW_CHANGE, range(PARTS_OF_A_VIEW_CHANGE)))
 def test_no_single_mutation_around_a_view_change_does_harm(part):
     """All changes of what is said on the way to a view, and every fourth of what is said before and afterwards."""

@@ -76,6 +76,7 @@ def worker_processes(scheduler, *programs):
 # --- What comes of it --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_campaign_brings_the_same_on_a_cluster(scheduler, capsys):
     """With a program's own engine, state machine and profile, and by the command."""
     with dask_executor(scheduler) as cluster:

@@ -47,6 +47,7 @@ def test_one_side_ends_the_epoch_before_the_other_learns_of_it(monkeypatch):
     assert epochs[0] == [1, 1, 1, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("broken", "says"),
     [

@@ -28,6 +28,7 @@ def test_the_plan_holds_every_fault_in_order_of_time():
         assert 1 <= fault.share < 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", one_in(len(PLANNED), PLANNED))
 def test_every_planned_fault_happens(kind):
     counted = {
@@ -58,6 +59,7 @@ def test_leaving_faults_out_leaves_the_others_as_they_are():
     assert fewer == tuple(fault for number, fault in enumerate(plan) if number not in (1, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PLANNED)
 def test_no_fault_strikes_a_healed_world(kind):
     """Neither planned faults nor later steps of earlier ones; only bits that were flipped before are still read."""

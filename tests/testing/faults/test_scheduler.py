@@ -250,6 +250,7 @@ def test_a_bug_of_message_order_shrinks_to_that_order(monkeypatch):
     assert len(small.decisions) < len(case.decisions) / 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
 @pytest.mark.parametrize("in_order", [True, False])
 def test_an_adversarial_order_does_not_split_the_group(engine, in_order):

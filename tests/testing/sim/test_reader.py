@@ -264,6 +264,7 @@ def test_false_read_replies_of_a_byzantine_member_are_not_accepted():
     assert outcome.faults_hit["invented answers"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 def test_ordered_reads_alone_let_the_log_be_trimmed_and_members_catch_up(monkeypatch, engine):
     """Their checkpoints and snapshots all have the same height."""

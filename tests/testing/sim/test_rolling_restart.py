@@ -66,6 +66,7 @@ def check(engine: str, seed: int) -> None:
     assert max(max(client.latencies_us) for client in world.clients) < 1_000 * POLICY.retry_after_ms // 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_rolling_restart_waits_for_no_timer(engine, seed):

@@ -90,6 +90,7 @@ def test_a_corrupted_frame_only_ends_its_connection():
     assert outcome.faults_hit["resets"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "counted"),
     [
@@ -127,6 +128,7 @@ def test_real_signatures_give_the_same_run():
     assert (real.commits, real.steps) == (fake.commits, fake.steps)
 
 
+@pytest.mark.slow
 def test_only_members_with_a_damaged_disk_stop():
     stopped = 0
     for seed in range(30):
