@@ -115,8 +115,8 @@ MUTANTS = (
         "each entry has the same holder",
         "The late release of one block frees the lock under the next.",
         "lock:Lock._acquire",
-        "holder, pause = secrets.token_hex(16),",
-        "holder, pause = str(id(self)),",
+        "lease.\n        holder, pause = secrets.token_hex(16),",
+        "lease.\n        holder, pause = str(id(self)),",
         *fails(test_lock.test_a_release_that_arrives_late_does_not_end_the_next_lease),
     ),
     _mutant(

@@ -98,7 +98,7 @@ MUTANTS = (
         "gateway: other machines read without a token",
         "Only loopback reads without a token.",
         _ADMIT,
-        rewriting("is_loopback(peer) and ", ""),
+        rewriting("is_loopback(peer)", "True"),
         _LOCAL,
     ),
     Mutant(
