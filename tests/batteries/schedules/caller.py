@@ -62,15 +62,15 @@ class Caller(SimulatedClient, Subscriber, TypedCalls):
         self._sent += 1
         command = tagged((1 + self._number) << 32 | self._sent, command)
         answer = self._waiting[command] = asyncio.get_running_loop().create_future()
-        ((run, _, _),) = session.submit([command])
-        self._record_submission(session, run.first, [command])
+        run, offset = session.submit_one(command)  # it joins earlier commands that could not be sent yet
+        self._record_submission(session, run.first, list(run.commands))
         self._promises.submitted(command)
         sends = session.flush(self._now_ms)
         self._post(sends if self.origin is None else [Transmit(send.data, (self.origin,)) for send in sends])
         self._tick_later()
         with anyio.move_on_after(timeout):
             return SimpleNamespace(result=await answer)
-        raise OutcomeUnknown((session.id, run.first))
+        raise OutcomeUnknown((session.id, run.first + offset))
 
     async def query(self, request: bytes, *, timeout: float = TIMEOUT_S) -> bytes:
         await anyio.sleep(0.002)
@@ -87,6 +87,7 @@ class Caller(SimulatedClient, Subscriber, TypedCalls):
 
     def _answered(self, run: CommandRun, reply: Reply | Refusal) -> None:
         super()._answered(run, reply)
-        answer = self._waiting.pop(run.commands[0], None)
-        if isinstance(reply, Reply) and answer is not None and not answer.done():
-            answer.set_result(reply.results[0])
+        answers = [self._waiting.pop(command, None) for command in run.commands]
+        for answer, result in zip(answers, reply.results if isinstance(reply, Reply) else (), strict=False):
+            if answer is not None and not answer.done():
+                answer.set_result(result)

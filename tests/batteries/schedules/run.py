@@ -213,6 +213,8 @@ class Schedule:
             return is_done and all(time_ms is None or time_ms > promises.true_ms + 2 * HOUR_MS for time_ms in due)
 
         self._expect("timers do not run in an idle group", is_idle)
+        self._advance(world.settings.limits.clock_ms)  # for batches with repetitions of commands that were answered
+        self._expect("timers do not run in an idle group", is_idle)
         promises.skipped_ms, blocks = HOUR_MS, promises.blocks
         for node in world.nodes:
             node.wall_clock.skip(HOUR_MS)
