@@ -6,6 +6,7 @@ Members and gateway are processes. This process is all users, and needs a proces
 """
 
 import argparse
+import gc
 import itertools
 import json
 import os
@@ -201,8 +202,10 @@ async def follow(running: Processes, count: int, rate: float, seconds: float) ->
 
 
 async def readers(running: Processes, options: argparse.Namespace) -> None:
+    gc.disable()  # a collection in this process would count as the gateway's delay
     for count in (1, options.readers):
         await follow(running, count, options.rate, options.seconds)
+    gc.enable()
 
 
 async def served_per_second(running: Processes, seconds: float) -> float:

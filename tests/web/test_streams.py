@@ -12,6 +12,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from bftkit import Client
 from bftkit.admin.clients import add_client
 from bftkit.web import Right, Tokens, streams, upstream
+from bftkit.web.connections import ReaderConnection
 from tests.web.market import code_of, site_of, token_of_eve, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -111,6 +112,26 @@ async def test_many_readers_cost_the_members_and_the_encoder_as_much_as_one(site
         assert [json.loads(await reader.recv())["type"] for reader in readers] == ["event", "answer"] * 10
         assert len(new.gateway._streams._shared) == 2
     assert sorted(calls) == ["blocks", "event", "value_in"]
+
+
+async def test_an_idle_websocket_is_written_to_directly_unless_it_is_full(site, monkeypatch):
+    write, written = ReaderConnection.write_frames, []
+
+    def full_each_second_time(connection, frames):
+        if len(written) % 2:
+            connection.pause_writing()
+        written.append(write(connection, frames))
+        connection.resume_writing()
+        return written[-1]
+
+    monkeypatch.setattr(ReaderConnection, "write_frames", full_each_second_time)
+    async with site.stream("/events") as other, socket_of(site, "/events") as reader:
+        await take(other, 1)
+        await reader.recv()
+        for _ in range(6):
+            await site.deposit("direct", times=2)
+            assert [json.loads(await reader.recv()) for _ in range(2)] == await take(other, 2)
+    assert written[:4] == [True, False, True, False]
 
 
 @pytest.mark.parametrize("cause", ["lags", "stalled"])

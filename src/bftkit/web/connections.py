@@ -12,6 +12,8 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
+from bftkit.web.upstream import WRITE_FRAMES
+
 MAX_HEAD_BYTES = 16_384
 READER_RATE, READER_BURST_S = 1_024, 16
 """Bytes a second that a WebSocket may send, and for how many seconds at once. It needs them only for pings."""
@@ -59,6 +61,19 @@ class ReaderConnection(WebSocketsSansIOProtocol):
         self.logger = self.conn.logger = _errors
         self.conn.debug = False
         super().connection_made(transport)
+
+    async def run_asgi(self) -> None:
+        """Run the application, and offer it `write_frames` as an extension."""
+        extensions: Any = self.scope["extensions"]
+        extensions[WRITE_FRAMES] = self.write_frames
+        await super().run_asgi()
+
+    def write_frames(self, frames: bytes) -> bool:
+        """Send whole frames without waiting; return False instead if the connection is full or closing."""
+        if self.close_sent or not self.writable.is_set() or self.transport.is_closing():
+            return False
+        self.transport.write(frames)
+        return True
 
     def data_received(self, data: bytes) -> None:
         """Handle frames; cut off a peer that sends too much, or a message in parts."""

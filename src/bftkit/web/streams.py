@@ -20,7 +20,17 @@ from bftkit.web.guard import TOKEN_PARAMETER, Places, Visit, require
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Tokens
-from bftkit.web.upstream import WHOLE, Backlog, BlockUpstream, Place, PushMessage, Upstream, WatchUpstream, id_of
+from bftkit.web.upstream import (
+    WHOLE,
+    WRITE_FRAMES,
+    Backlog,
+    BlockUpstream,
+    Place,
+    PushMessage,
+    Upstream,
+    WatchUpstream,
+    id_of,
+)
 
 TICK_S = 0.5
 """How often the readers are checked. A timer for each message would cost as much as sending it."""
@@ -63,6 +73,7 @@ class _Reader:
         """When it has last begun to send."""
         self._is_websocket = request.scope["type"] == "websocket"
         self._send = send
+        self._write_frames: Callable[[bytes], bool] | None = (request.scope.get("extensions") or {}).get(WRITE_FRAMES)
 
     def drop(self, problem: HttpProblem) -> None:
         self.problem = problem
@@ -90,6 +101,23 @@ class _Reader:
         elif is_quiet:
             self.tick = last_tick
         self.is_sending = False
+
+    async def await_news(self, backlog: Backlog, news: anyio.Event) -> None:
+        """Return when there is work. Waking a task costs more than a write, so the backlog may write until then."""
+        if self._write_frames is None or self.kinds or news.is_set() or self.place != backlog.top:
+            await news.wait()
+            return
+        woken = backlog.idle[self._take] = anyio.Event()
+        try:
+            await woken.wait()
+        finally:
+            del backlog.idle[self._take]
+
+    def _take(self, frames: bytes, end: Place) -> bool:
+        if self.problem is not None or self._write_frames is None or not self._write_frames(frames):
+            return False
+        self.place = end
+        return True
 
     async def end(self, problem: HttpProblem) -> None:
         """Send the reason, with the place to resume from, and close."""
@@ -234,7 +262,7 @@ class StreamRoutes:
             elif problem is not None:
                 raise problem.with_traceback(None)
             else:
-                await news.wait()
+                await reader.await_news(backlog, news)
 
     @asynccontextmanager
     async def _reading(self, reader: _Reader, request: HTTPConnection, receive: Receive) -> AsyncIterator[None]:

@@ -3,12 +3,14 @@
 import logging
 from abc import ABC, abstractmethod
 from bisect import bisect_right
+from collections.abc import Callable
 from contextlib import aclosing
 from typing import Any
 
 import anyio
 import msgspec
 from anyio.abc import TaskStatus
+from websockets.frames import Frame, Opcode
 
 from bftkit.client.client import Client
 from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S, Block
@@ -27,6 +29,11 @@ PAGE_BLOCKS, PAGE_BYTES = 256, 512 << 10
 """Where a page for a reader that catches up ends."""
 WATCH_BYTES = 1 << 20
 """Longest answer of a watched query."""
+
+AT_ONCE_BYTES = 16 << 10
+"""So much of one height is written to idle readers directly. More goes through their tasks, which can wait."""
+WRITE_FRAMES = "bftkit.write_frames"
+"""The ASGI extension by which our own server lets one task write to many WebSockets."""
 
 WHOLE = 1 << 62
 """The index of a place that lies behind all events of its block."""
@@ -61,6 +68,10 @@ class PushMessage:
         self.sse: dict[str, Any] = {"type": "http.response.body", "body": body, "more_body": True}
         self.websocket: dict[str, Any] = {"type": "websocket.send", "text": data.decode()}
 
+    def frame(self) -> bytes:
+        """Return it as a server's WebSocket frame."""
+        return Frame(Opcode.TEXT, self.websocket["text"].encode()).serialize(mask=False)
+
 
 class Backlog:
     """The latest messages of one stream."""
@@ -72,6 +83,8 @@ class Backlog:
         """It has all messages up to this place."""
         self.news: anyio.Event = anyio.Event()
         """Is set, and replaced, when readers should look again."""
+        self.idle: dict[Callable[[bytes, Place], bool], anyio.Event] = {}
+        """Readers that have had all messages, and can take frames up to a place; each with what wakes it otherwise."""
         self.readers: int = 0
         self.quiet_ticks: int = 0
         """Counted up by the owner, since the readers were last woken."""
@@ -97,7 +110,8 @@ class Backlog:
             self.floor = self._places[count - 1]
             del self._messages[:count], self._places[:count]
         self._insert(len(self._places), messages)
-        self.wake()
+        is_short = self.idle and sum(message.size for message in messages) <= AT_ONCE_BYTES
+        self.wake(b"".join(message.frame() for message in messages) if is_short else b"")
 
     def prepend(self, floor: Place, messages: list[PushMessage], end: Place) -> None:
         """Add the messages between two places, if they join it and fit: after a restart all readers want the same."""
@@ -115,8 +129,11 @@ class Backlog:
         self._places[index:index] = [message.place for message in messages]
         self._bytes += sum(message.size for message in messages)
 
-    def wake(self) -> None:
-        """Let the readers look again."""
+    def wake(self, frames: bytes = b"") -> None:
+        """Let the readers look again, except the idle ones that take these frames of the newest messages."""
+        for take, event in self.idle.items():
+            if not (frames and not event.is_set() and take(frames, self.top)):
+                event.set()
         news, self.news, self.quiet_ticks = self.news, anyio.Event(), 0
         news.set()
 
