@@ -85,7 +85,7 @@ MUTANTS = (
         "locks:Locks.lease",
         " and now() < lease.until",
         "",
-        _SCHEDULES,
+        BatterySchedules(first=64),
     ),
     _mutant(
         "a lease is judged by its ttl",
