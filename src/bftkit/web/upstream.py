@@ -89,12 +89,11 @@ class Backlog:
         self.quiet_ticks: int = 0
         """Counted up by the owner, since the readers were last woken."""
         self._messages: list[PushMessage] = []
-        self._places: list[Place] = []
         self._bytes = 0
 
     def after(self, place: Place, most: int) -> list[PushMessage]:
         """Return the first messages behind a place."""
-        start = bisect_right(self._places, place)
+        start = bisect_right(self._messages, place, key=lambda message: message.place)
         return self._messages[start : start + most]
 
     def append(self, height: int, messages: list[PushMessage]) -> None:
@@ -107,9 +106,9 @@ class Backlog:
             while self._bytes > BACKLOG_BYTES:
                 self._bytes -= self._messages[count].size
                 count += 1
-            self.floor = self._places[count - 1]
-            del self._messages[:count], self._places[:count]
-        self._insert(len(self._places), messages)
+            self.floor = self._messages[count - 1].place
+            del self._messages[:count]
+        self._insert(len(self._messages), messages)
         is_short = self.idle and sum(message.size for message in messages) <= AT_ONCE_BYTES
         self.wake(b"".join(message.frame() for message in messages) if is_short else b"")
 
@@ -121,12 +120,11 @@ class Backlog:
 
     def replace(self, height: int, message: PushMessage) -> None:
         """Keep one message only."""
-        self._messages, self._places, self._bytes = [], [], 0
+        self._messages, self._bytes = [], 0
         self.append(height, [message])
 
     def _insert(self, index: int, messages: list[PushMessage]) -> None:
         self._messages[index:index] = messages
-        self._places[index:index] = [message.place for message in messages]
         self._bytes += sum(message.size for message in messages)
 
     def wake(self, frames: bytes = b"") -> None:
