@@ -145,10 +145,12 @@ def _default_of(field: msgspec.structs.FieldInfo) -> Any:
 
 def json_calls_of(interface: Interface | None) -> dict[str, JsonCalls]:
     """Return what clients can call, by name; log what JSON cannot call."""
+    if interface is None:
+        return {}
     found = {}
-    for name, procedure in interface.procedures.items() if interface else ():
+    for name, procedure in interface.procedures.items():
         try:
-            found[name] = JsonCalls(procedure, interface)  # type: ignore[arg-type]  # it has procedures
+            found[name] = JsonCalls(procedure, interface)
         except TypeError as error:
             _log.warning("the gateway does not offer %s: %s", name, error)
     return found
