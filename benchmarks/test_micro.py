@@ -11,9 +11,9 @@ import pytest
 
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Commit
+from bftkit.core.shard_router import CACHED_LANES, ShardRouter
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally
-from bftkit.member.shard_router import CACHED_LANES, ShardRouter
 from bftkit.replica.records import RecordKind
 from bftkit.storage.files import FileStorage
 from bftkit.storage.memory import MemoryStorage

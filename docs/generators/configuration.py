@@ -66,6 +66,10 @@ def _paragraphs(text: str, end: str = "") -> list[str]:
 
 
 def _key(table: type[msgspec.Struct], field: msgspec.structs.FieldInfo, *bounds: str, applies: str = "") -> str:
+    if _table_of(field.type):
+        return definition(
+            f"`{field.name}` (optional)", attribute_docstrings(table.__module__, table.__name__)[field.name]
+        )
     if meta := meta_of(field.type):
         text, applies = meta.description or "", (meta.extra or {})["applies"]
     else:

@@ -115,12 +115,14 @@ class Operator:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, where: Path | str, *, address: str = "", timeout: float = 10.0) -> AsyncIterator[Self]:
+    async def open(
+        cls, where: Path | str, *, address: str = "", timeout: float = 10.0, group: int | None = None
+    ) -> AsyncIterator[Self]:
         """Connect to the cluster of a folder that `testnet new` wrote, with the operator's keys in it, if any.
 
-        `address` is that of `Client.open`.
+        `address` and `group` are those of `Client.open`.
         """
-        parts = client_parts(Path(where), address, as_operator=True)
+        parts = client_parts(Path(where), address, as_operator=True, group=group)
         # Admin requests need no session. Without one, the client also opens while the cluster has no quorum, which an
         # operator may want to repair.
         settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)

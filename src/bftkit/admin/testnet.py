@@ -24,9 +24,12 @@ import msgspec
 
 from bftkit.admin.deploy import write_instructions
 from bftkit.admin.node_folder import listen_for, write_identity, write_node
+from bftkit.admin.placement import place_groups
 from bftkit.client.config import OPERATOR_TLS_FOLDER
 from bftkit.config.addresses import next_port
 from bftkit.config.file_format import FORMAT_LINES
+from bftkit.config.genesis_schema import GroupSection
+from bftkit.config.groups import MOST_GROUPS, PORTS_OF_A_GROUP, group_genesis
 from bftkit.config.loader import (
     GENESIS_FILE,
     ClusterSection,
@@ -89,6 +92,10 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """Number of members on this machine; ignored with `machines`."""
     machines: dict[str, str] = {}
     """For each member by name, where the others reach it, as "host:port". Clients reach it at the next port."""
+    groups: int = 1
+    """With more than one, the cluster is sharded, and each machine needs two ports in a row for each group."""
+    replication: int = 0
+    """Members of each group; 0: all machines."""
     engine: str = "pbft"
     base_port: int = DEFAULT_BASE_PORT
     """0: ports that are free now."""
@@ -117,7 +124,7 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise ConfigurationError(f"{directory} exists and is not empty")
     spec = load_engine(cluster.engine)
-    problem = size_problem(spec, len(cluster.machines) or cluster.replicas)
+    problem = _shape_problem(cluster, spec)
     if problem is not None:
         raise ConfigurationError(problem)
     machines = cluster.machines or _on_loopback(cluster)
@@ -147,8 +154,9 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
             )
             for name, address in machines.items()
         ),
+        groups=_groups(cluster, list(machines)),
     )
-    governed = epoch_config(genesis, spec, 0) if cluster.application_governs else None
+    governed = epoch_config(group_genesis(genesis, 0), spec, 0) if cluster.application_governs else None
     try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits(), governed)
     text = render_genesis(genesis)
     checked = _write_genesis(directory, text, {cluster.engine: spec})
@@ -197,8 +205,25 @@ def parse_members(texts: Iterable[str]) -> dict[str, str]:
 
 
 def _on_loopback(cluster: NewCluster) -> dict[str, str]:
-    ports = choose_ports(cluster.base_port, 2 * cluster.replicas)[::2]
+    each = PORTS_OF_A_GROUP * cluster.groups
+    ports = choose_ports(cluster.base_port, each * cluster.replicas)[::each]
     return {name: f"{HOST}:{port}" for name, port in zip(member_names(cluster.replicas), ports, strict=True)}
+
+
+def _groups(cluster: NewCluster, machines: list[str]) -> tuple[GroupSection, ...]:
+    placed = place_groups(machines, cluster.groups, cluster.replication or len(machines))
+    return tuple(GroupSection(members=members) for members in placed) if cluster.groups > 1 else ()
+
+
+def _shape_problem(cluster: NewCluster, spec: EngineSpec) -> str | None:
+    machines = len(cluster.machines) or cluster.replicas
+    if not 1 <= cluster.groups <= MOST_GROUPS:
+        return f"a cluster has from 1 to {MOST_GROUPS} groups, not {cluster.groups}"
+    if cluster.replication > machines:
+        return f"groups of {cluster.replication} members need as many machines, not {machines}"
+    if 0 < cluster.groups * cluster.replication < machines:
+        return f"the groups have {cluster.groups * cluster.replication} members in all, too few for {machines} machines"
+    return size_problem(spec, cluster.replication or machines)
 
 
 def size_problem(spec: EngineSpec, replicas: int) -> str | None:

@@ -69,16 +69,25 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         self._spans: Spans | None = None
 
     @classmethod
-    def open(cls, where: str | Path, *, address: str = "", as_operator: bool = False, **options: Any) -> Self:
+    def open(
+        cls,
+        where: str | Path,
+        *,
+        address: str = "",
+        as_operator: bool = False,
+        group: int | None = None,
+        **options: Any,
+    ) -> Self:
         """Return the client that a folder written by `testnet new` (or its `client` folder) describes.
 
         `address`, "host:port" of any one member, leads to the others where the folder's addresses are out of date.
         `as_operator` connects with the operator's certificate if the folder has one, also to a full port.
+        With `group`, the client knows only that group of a sharded cluster.
         `options` override fields of `ClientSettings`. Raises `ConfigurationError` if the files cannot be used. Enter
         the client (``async with``) to connect, or await it; this raises `NotReady` if the cluster is not reached in
         time.
         """
-        parts = client_parts(Path(where), address, as_operator=as_operator)
+        parts = client_parts(Path(where), address, as_operator=as_operator, group=group)
         return cls._from_parts(parts, options, Path(where), as_operator)
 
     @classmethod

@@ -25,6 +25,7 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.config.addresses import address_hints, peer_problem
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
+from bftkit.config.groups import GroupGenesis, group_address, group_folder, group_genesis
 from bftkit.config.loader import GenesisConfig, first_genesis, load_genesis
 from bftkit.config.schema import optional_address_rule
 from bftkit.core.epoch import Genesis, Limits
@@ -182,20 +183,26 @@ def cluster_of(where: Path) -> GenesisConfig:
 
 
 @reading_files()
-def client_parts(where: Path, address: str = "", *, as_operator: bool = False) -> dict[str, Any]:
+def client_parts(
+    where: Path, address: str = "", *, as_operator: bool = False, group: int | None = None
+) -> dict[str, Any]:
     """Return the arguments of `Client` for a client's folder, or a testnet's; raises `ConfigurationError`.
 
     With an `address`, the client asks the replica there for the members and their addresses first. With
     `as_operator` it shows the operator's certificate, if the folder has one: members admit that beyond their limits.
+    In a sharded cluster they are those of one `group`, and `address` is that of the machine, so of its group 0.
     """
     if (problem := optional_address_rule(address)) is not None:
         raise ConfigurationError(f"{address!r}: {problem}")
     path = find_client_file(where)
     file = read_client_file(path)
     engines = load_engines()
-    genesis = load_genesis(path.parent / file.genesis, engines)
+    genesis = group_genesis(load_genesis(path.parent / file.genesis, engines), group)
+    shift = genesis.cluster.group if isinstance(genesis, GroupGenesis) else 0
+    address = group_address(address, shift)
+    peers = {name: group_address(peer, shift) for name, peer in file.peers.items()}
     first = first_genesis(genesis, engines[genesis.cluster.engine])
-    chain_file = path.parent / CHAIN_FILE
+    chain_file = group_folder(path.parent, genesis) / CHAIN_FILE
     chain = read_proved_chain(chain_file, path.parent / file.genesis) if chain_file.is_file() else None
     links = chain.links if chain else ()
     # The members of the first epoch may all have left. Connect to those of the newest epoch that the chain proves.
@@ -217,7 +224,7 @@ def client_parts(where: Path, address: str = "", *, as_operator: bool = False) -
         genesis=first.cluster_digest(),
     )
     hints = (chain.addresses if chain else {}, address_hints(genesis))
-    book = AddressBook(first.cluster_digest(), peers=file.peers, hints=hints, for_clients=True)
+    book = AddressBook(first.cluster_digest(), peers=peers, hints=hints, for_clients=True)
     introduction = None
     if address:
         # Users know a member by its address for other members, which would refuse a client and report that.

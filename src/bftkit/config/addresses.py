@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from bftkit.config.genesis_schema import GenesisConfig
+from bftkit.config.group_checks import check_ports
 from bftkit.config.node_schema import NodeSection
 from bftkit.config.schema import address_rule, is_wildcard, reachable_address_rule
 from bftkit.config.toml_file import ConfigFile
@@ -46,7 +47,7 @@ def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any
             file.note(("peers", name), problem)
     own = own_addresses(node, genesis)
     # An unknown name and a malformed address are reported already.
-    if not own.listen and node.name in names and not file.content["node"].get("address"):
+    if not own.listen and (node.name in names or genesis.groups) and not file.content["node"].get("address"):
         hint = 'write address = "HOST:PORT" into [node]'
         file.note(("node",), f"{node.name} has no address, here or in the genesis file", hint, at_key=True)
     elif own.listen and own.client_listen in ("", own.listen):
@@ -54,6 +55,8 @@ def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any
         file.note(
             ("node",), f"members connect at {own.listen}, and clients need a port of their own", hint, at_key=True
         )
+    elif genesis.groups:
+        check_ports(file, {("node",): (own.listen, own.client_listen)}, len(genesis.groups))
 
 
 def peer_problem(name: str, address: object) -> str | None:
@@ -70,7 +73,7 @@ def address_hints(genesis: GenesisConfig) -> dict[str, tuple[str, str]]:
     """Return the peer address and the client address that the genesis file has for each member; either may be empty."""
     return {
         member.name: (member.peer_address, member.client_address or next_port(member.peer_address))
-        for member in genesis.members
+        for member in genesis.machines()
     }
 
 

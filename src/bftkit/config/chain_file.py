@@ -12,7 +12,8 @@ from typing import Final, Literal
 import msgspec
 
 from bftkit.config.file_format import read_json_file, toml_format_problem
-from bftkit.config.loader import GenesisConfig
+from bftkit.config.genesis_schema import GenesisConfig
+from bftkit.config.groups import group_genesis
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import canonical
 from bftkit.core.membership import sorted_by_name
@@ -133,6 +134,9 @@ def first_genesis_problem(genesis: Genesis, path: Path | None) -> str | None:
         if unreadable := toml_format_problem(content):
             raise ConfigurationError(f"{path}: {unreadable}")
         file = msgspec.convert(content, GenesisConfig)
+        groups = len(file.groups)
+        if 0 <= genesis.config.group < groups:
+            file = group_genesis(file, genesis.config.group)
         # The engine is left out: an operator may have written the next one into the file. That is safe, because members
         # sign nothing under a genesis with another engine than theirs.
         described = {
@@ -149,4 +153,6 @@ def first_genesis_problem(genesis: Genesis, path: Path | None) -> str | None:
     differing = [name for name, value in first.items() if described[name] != value]
     if (genesis.start, genesis.parent.hex()) != (file.start.checkpoint(), file.start.origin):
         differing.append("start")
+    if groups != len(genesis.groups or ()):
+        differing.append("groups")
     return f"the chain begins with another genesis than {path}: {', '.join(differing)}" if differing else None

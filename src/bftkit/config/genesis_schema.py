@@ -313,6 +313,20 @@ class StartSection(msgspec.Struct, frozen=True, kw_only=True):
         return Checkpoint(self.position, self.height, ZERO_DIGEST, *roots)
 
 
+def _group_rule(value: tuple[str, ...]) -> str | None:
+    return None if 0 < len(value) == len(set(value)) else "a group has at least one member, and each of them once"
+
+
+class GroupSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[[groups]]`: one group of a sharded cluster. They are numbered from 0, and their number never changes."""
+
+    members: Annotated[
+        tuple[str, ...], key("Names of the members that the group begins with.", CLUSTER_CHANGE, _group_rule)
+    ]
+    start: StartSection = StartSection()
+    """The group's state in a restored cluster, with the keys of `[start]`."""
+
+
 class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     """`genesis.toml`."""
 
@@ -325,7 +339,13 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     limits: LimitsSection = LimitsSection()
     operators: OperatorsSection = OperatorsSection()
     members: tuple[MemberSection, ...]
+    groups: tuple[GroupSection, ...] = ()
+    """Without any, all members form one group."""
     start: StartSection = StartSection()
     slots: SlotsSection = SlotsSection()
     epochs: tuple[EpochSection, ...] = ()
     """Files may differ here: a node that holds an operator's key proposes what its own file says."""
+
+    def machines(self) -> tuple[MemberSection, ...]:
+        """Return all machines that the file has addresses of."""
+        return self.members

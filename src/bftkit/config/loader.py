@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 
-from bftkit.config.addresses import check_addresses
+from bftkit.config.addresses import OwnAddresses, check_addresses
+from bftkit.config.chain_file import CHAIN_FILE
 from bftkit.config.comparison import differing_settings
 from bftkit.config.engines import (
     DEFAULT_ENGINE,
@@ -28,6 +29,8 @@ from bftkit.config.genesis_schema import (
     OperatorsSection,
     SlotsSection,
 )
+from bftkit.config.group_checks import check_groups
+from bftkit.config.groups import GroupGenesis, group_address, group_folder, group_genesis
 from bftkit.config.node_schema import (
     DATA_FOLDER,
     AuditSection,
@@ -79,6 +82,7 @@ __all__ = [
     "engine_options",
     "epoch_config",
     "first_genesis",
+    "group_config",
     "load_genesis",
     "load_node_config",
     "render",
@@ -122,6 +126,25 @@ def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = T
     if config is None:
         raise ConfigurationError(render(problems), problems)
     return msgspec.structs.replace(config, warnings=tuple(problems))
+
+
+def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
+    """Return the settings of a machine's node in one group; raises as `group_genesis`."""
+    genesis, replace = group_genesis(config.genesis, group), msgspec.structs.replace
+    if genesis is config.genesis:
+        return config
+    number, data = genesis.cluster.group, group_folder(Path(config.node.data), genesis)
+    addresses = {name: group_address(getattr(config.node, name), number) for name in OwnAddresses.__struct_fields__}
+    chain = str(data / CHAIN_FILE) if (data / CHAIN_FILE).is_file() else ""
+    return replace(
+        config,
+        genesis=genesis,
+        node=replace(config.node, data=str(data), chain=chain, **addresses),
+        peers={name: group_address(address, number) for name, address in config.peers.items()},
+        # Both belong to the machine: its workers run the groups, and it has one page of metrics for all of them.
+        runtime=replace(config.runtime, workers=0),
+        metrics=MetricsSection(),
+    )
 
 
 def load_genesis(path: str | Path, engines: Engines) -> GenesisConfig:
@@ -211,7 +234,17 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
 
 
 def first_genesis(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
-    """Return the genesis of the first epoch, as this genesis file describes it."""
+    """Return the genesis of the first epoch, as this genesis file describes it; raises as `group_genesis`."""
+    first = _first_alone(group_genesis(genesis, None), engine)
+    if not isinstance(genesis, GroupGenesis):
+        return first
+    # An operator may have written the next engine into the file, whose options this one would refuse.
+    whole = msgspec.structs.replace(genesis.whole, engine_options=genesis.engine_options)
+    groups = (_first_alone(group_genesis(whole, group), engine) for group in range(len(whole.groups)))
+    return msgspec.structs.replace(first, groups=tuple(each.cluster_digest() for each in groups))
+
+
+def _first_alone(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
     start, arguments = genesis.start, encode_arguments(genesis.genesis_arguments)
     return Genesis(epoch_config(genesis, engine, 0), start.checkpoint(), bytes.fromhex(start.origin), arguments)
 
@@ -252,12 +285,18 @@ def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> Gene
     _check_duplicates(file, members)
     _check_operators(file, values.get("operators", {}))
     engine = engines.get(cluster.get("engine", DEFAULT_ENGINE))
+    groups = [members]
+    if values.get("groups"):
+        check_groups(file, values)
+        groups = [[one for one in members if one.get("name") in each.get("members", ())] for each in values["groups"]]
     if engine is not None and "members" in values:
-        _check_quorum(file, len(members), engine.fault_model, cluster.get("min_faults"))
-        if _errors(problems) == before:
-            # Only valid members and options can be converted to what the engine expects.
-            _check_membership(file, members, engine, values["engine_options"], limits)
-        check_schedule(file, values, engines, engine, len(members))
+        smallest = min(map(len, groups))
+        _check_quorum(file, smallest, engine.fault_model, cluster.get("min_faults"))
+        for group in groups:
+            if _errors(problems) == before:
+                # Only valid members and options can be converted to what the engine expects.
+                _check_membership(file, group, engine, values["engine_options"], limits)
+        check_schedule(file, values, engines, engine, smallest)
     for name, message in limits_problems(limits):
         file.note(("limits", name), message)
     try:
@@ -336,8 +375,8 @@ def _check_membership(
     chosen = msgspec.convert(options, engine.options_type)
     problem = engine.leaders_problem(membership, chosen)
     if problem is not None:
-        heaviest = max(range(len(members)), key=lambda number: sections[number].weight)
-        file.note(("members", heaviest, "weight"), problem)
+        heaviest = max(sections, key=lambda section: section.weight).name
+        file.note(("members", [each["name"] for each in file.content["members"]].index(heaviest), "weight"), problem)
     problem = engine.window_problem(EngineContext(0, membership, chosen, limits))
     if problem is not None:
         file.note(("limits", "checkpoint_interval"), problem)
@@ -365,7 +404,7 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
             ("node", "chain"), f"there is no chain of epochs at {chain}", "`bftkit engine history --export` makes it"
         )
     # A member that joined later is not in the genesis file, but in the chain of epochs.
-    if genesis and not chain and "name" in node and node["name"] not in names:
+    if genesis and not (chain or genesis.groups) and "name" in node and node["name"] not in names:
         file.note(("node", "name"), f'the genesis has no member "{node["name"]}"', did_you_mean(node["name"], names))
     if genesis and "name" in node:
         check_addresses(file, msgspec.convert(node, NodeSection), values.get("peers", {}), genesis)

@@ -11,9 +11,11 @@ import msgspec
 
 from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
+from bftkit.config.groups import GroupGenesis
 from bftkit.config.node_schema import NodeFile
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
 from bftkit.core.genesis_arguments import decode_arguments, encode_arguments
+from bftkit.core.ids import digest_of
 
 WIDTH = 100
 """Longest line of a comment in written files."""
@@ -51,6 +53,10 @@ def _section(header: str, section: msgspec.Struct, *, comments: bool = True) -> 
     lines = [header]
     for field in msgspec.structs.fields(section):
         value, meta = getattr(section, field.name), meta_of(field.type)
+        if isinstance(value, msgspec.Struct):  # a table within this one; it is the last field
+            if value != field.default:
+                lines += _section(f"[{header.strip('[]')}.{field.name}]", value, comments=comments)
+            continue
         if comments and meta is not None:
             notes = [*_bounds(meta), (meta.extra or {})["applies"]]
             lines += _comment(f"{meta.description} ({', '.join(notes)})")
@@ -75,7 +81,12 @@ def render_genesis(genesis: GenesisConfig) -> str:
         lines += [f"{toml_key(name)} = {toml_value(value)}" for name, value in genesis.genesis_arguments.items()]
     lines += ["", *_section("[limits]", genesis.limits), "", *_section("[operators]", genesis.operators)]
     slots = (genesis.slots,) if genesis.slots.origin is not None else ()
-    tables = (("[[members]]", genesis.members), ("[slots]", slots), ("[[epochs]]", genesis.epochs))
+    tables = (
+        ("[[members]]", genesis.members),
+        ("[[groups]]", genesis.groups),
+        ("[slots]", slots),
+        ("[[epochs]]", genesis.epochs),
+    )
     for header, sections in tables:
         for number, section in enumerate(sections):
             # Explain the keys of a repeated table only once.
@@ -125,6 +136,10 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
         found.append(("genesis_arguments", msgspec.json.encode(arguments).decode()))
     if genesis.start != StartSection():
         found += [("start." + name, value) for name, value in msgspec.structs.asdict(genesis.start).items()]
+    if (whole := genesis.whole if isinstance(genesis, GroupGenesis) else genesis).groups:
+        keys = sorted((member.name, member.public_key.lower()) for member in whole.members)
+        digest = digest_of("groups", (whole.groups, keys)).hex()[:32]
+        found.append(("groups", f"{len(whole.groups)} groups with the digest {digest}"))
     for member in genesis.members:
         found += [
             (f"members.{member.name}.public_key", member.public_key.lower()),

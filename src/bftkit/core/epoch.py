@@ -180,6 +180,8 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     arguments: bytes | msgspec.UnsetType = msgspec.UNSET
     """The arguments of the application's `genesis`, as a map in canonical msgpack. Only a first epoch may have some;
     without any, the field is not encoded."""
+    groups: tuple[bytes, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The `cluster_digest` of every group of a sharded cluster, by its number. Only a first epoch has them."""
 
     @property
     def is_restored(self) -> bool:
@@ -190,8 +192,8 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the genesis digest."""
         # The configuration counts by its own digest, which does not depend on the order in which the replicas are
         # listed.
-        arguments = () if self.arguments is msgspec.UNSET else (self.arguments,)
-        return digest_of("genesis", (self.config.digest(), self.start, self.parent, *arguments))
+        optional = [each for each in (self.arguments, self.groups) if each is not msgspec.UNSET]
+        return digest_of("genesis", (self.config.digest(), self.start, self.parent, *optional))
 
     def first_epoch_problem(self) -> str | None:
         """Return why this is not a valid first epoch of a cluster, or None.

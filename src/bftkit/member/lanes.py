@@ -10,12 +10,12 @@ itself. So a worker that is slow, stuck or dead costs time, but never a message 
 from collections.abc import Iterable
 from contextlib import suppress
 
+from bftkit.core.shard_router import ShardRouter
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import WireError
 from bftkit.member.codec import PeerCodec
 from bftkit.member.context import MemberContext, Verifier
 from bftkit.member.effects import PeerFrame, Verified, Verify
-from bftkit.member.shard_router import ShardRouter
 from bftkit.wire.framing import Frame, FrameType
 from bftkit.wire.priority_channel import PriorityChannel
 

@@ -13,6 +13,7 @@ from bftkit.clock import Clock, SystemClock
 from bftkit.config.addresses import address_hints, own_addresses
 from bftkit.config.chain_file import ChainFile, read_proved_chain
 from bftkit.config.comparison import KEPT_SETTINGS
+from bftkit.config.groups import group_folder, group_genesis
 from bftkit.config.loader import (
     GENESIS_FILE,
     NODE_FILE,
@@ -21,6 +22,7 @@ from bftkit.config.loader import (
     consensus_settings,
     engine_options,
     first_genesis,
+    group_config,
     load_genesis,
     load_node_config,
 )
@@ -78,13 +80,14 @@ class EditedGenesis(ConfigurationError):
 
 
 @reading_files()
-def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
+def node_parts(path: str | Path, clock: Clock | None = None, group: int | None = None) -> NodeComponents:
     """Return the components of the node that a configuration file, or its folder, describes.
 
-    `clock` is the machine's by default. Raises ConfigurationError with the problems of the file, its genesis or keys.
+    `clock` is the machine's by default. A machine of a sharded cluster has a node for each `group`.
+    Raises ConfigurationError with the problems of the file, its genesis or keys.
     """
     clock = clock or SystemClock()
-    config = load_node_config(path, load_engines())
+    config = group_config(load_node_config(path, load_engines()), group)
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
     key = read_signing_key(Path(config.keys.consensus))
@@ -110,7 +113,7 @@ def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
         first_start=first_start,
         operators=(read_signing_key(Path(config.keys.operator)),) if config.keys.operator else (),
         audit=_audit(config),
-        start_file=Path(config.node.genesis).with_name(START_FILE),
+        start_file=group_folder(Path(config.node.genesis).parent, config.genesis) / START_FILE,
     )
 
 
@@ -282,6 +285,7 @@ def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
     if not kept.is_file():
         return config.genesis
     first = load_genesis(kept, load_engines())
+    first = group_genesis(first, config.genesis.cluster.group if first.groups else None)
     cluster = msgspec.structs.replace(config.genesis.cluster, engine=first.cluster.engine)
     genesis = msgspec.structs.replace(config.genesis, cluster=cluster, engine_options=first.engine_options)
     before, now = dict(consensus_settings(first)), dict(consensus_settings(genesis))

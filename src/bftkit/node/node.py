@@ -57,14 +57,16 @@ class Node(Openable, TypedCalls, RowProofs, Subscriptions):
         *,
         adapt: CustomizeComponents | None = None,
         clock: Clock | None = None,
+        group: int | None = None,
     ) -> Self:
         """Return the node that a configuration file or its folder describes.
 
         Enter it (``async with``) to start it, or await it: ``node = await Node.open(...)`` needs `close` in the end.
         `adapt` may replace components, such as the storage or the transport. The whole node uses `clock`.
+        In a sharded cluster, a node is the member of one `group`.
         Raises ConfigurationError with every problem of the file, its genesis and its keys.
         """
-        parts = node_parts(path, clock)
+        parts = node_parts(path, clock, group)
         return cls(parts if adapt is None else adapt(parts), machine)
 
     def __repr__(self) -> str:

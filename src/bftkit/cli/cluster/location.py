@@ -4,7 +4,7 @@ import os
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from bftkit.execution.state_machine import StateMachine
 
 CLUSTER_VARIABLE = "BFTKIT_CLUSTER"
-_CLIENT = "bftkit.client"
-"""Where `--client` leaves its value in click's context."""
+_CLIENT, _GROUP = "bftkit.client", "bftkit.group"
+"""Where `--client` and `--group` leave their values in click's context."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +32,8 @@ class ClusterLocation:
     """The folder of the cluster or of a client; None if there is an address, but no folder for it."""
     address: str = ""
     """The member to ask for the others, "host:port"; empty: the folder has their addresses."""
+    group: int | None = None
+    """The group of a sharded cluster that is meant; None for all."""
 
     @property
     def folder(self) -> Path:
@@ -44,17 +46,24 @@ class ClusterLocation:
             )
         return self.found
 
+    def each_group(self) -> list["ClusterLocation"]:
+        """Return a location for each group that is meant; this one alone if the cluster is not sharded."""
+        from bftkit.client.config import cluster_of
+
+        groups = range(len(cluster_of(self.folder).groups)) if self.group is None else ()
+        return [replace(self, group=group) for group in groups] or [self]
+
     def client(self, **options: Any) -> "Client":
         """Return a client, as `Client.open` does."""
         from bftkit.client.client import Client
 
-        return Client.open(self.folder, address=self.address, **options)
+        return Client.open(self.folder, address=self.address, group=self.group, **options)
 
     def operator(self, timeout: float = 10.0) -> "AbstractAsyncContextManager[Operator]":
         """Return an operator, as `Operator.open` does."""
         from bftkit.admin.operator import Operator
 
-        return Operator.open(self.folder, address=self.address, timeout=timeout)
+        return Operator.open(self.folder, address=self.address, timeout=timeout, group=self.group)
 
     def application(self) -> "StateMachine":
         """Return a state machine of the cluster's application; raise ConfigurationError if it cannot be made here."""
@@ -109,7 +118,16 @@ def _options(**settings: Any) -> Callable[[F], F]:
         show_default=f"$BFTKIT_CLIENT, else ., ./client or ./{DEFAULT_CLUSTER}",
         help="With an ADDRESS: folder of a client or of the cluster, for keys and genesis.",
     )
-    return lambda function: cluster(client(function))
+    group = click.option(
+        "--group",
+        type=click.IntRange(0),
+        metavar="N",
+        is_eager=True,
+        expose_value=False,
+        callback=lambda context, _, value: context.meta.update({_GROUP: value}),
+        help="Only this group of a sharded cluster.",
+    )
+    return lambda function: cluster(client(group(function)))
 
 
 def _keep_client(context: click.Context, _: click.Parameter, value: str | None) -> None:
@@ -119,6 +137,11 @@ def _keep_client(context: click.Context, _: click.Parameter, value: str | None) 
 
 
 def _locate(context: click.Context, _: click.Parameter, value: str | None) -> ClusterLocation | None:
+    location = _find(context, value)
+    return location and replace(location, group=context.meta[_GROUP])
+
+
+def _find(context: click.Context, value: str | None) -> ClusterLocation | None:
     client: Path | None = context.meta[_CLIENT]
     source = context.get_parameter_source("cluster")
     is_client_typed = context.get_parameter_source("client") is ParameterSource.COMMANDLINE

@@ -25,6 +25,20 @@ def new_cluster_options(function: F) -> F:
             help="The state machine, as package.module:Class. Without it, nodes take any, and `up` and `node run` run "
             "a key-value store.",
         ),
+        click.option(
+            "--groups",
+            default=1,
+            show_default=True,
+            type=click.IntRange(1),
+            help="Number of groups that share the keys. It never changes.",
+        ),
+        click.option(
+            "--replication",
+            default=0,
+            show_default="all machines",
+            type=click.IntRange(0),
+            help="Members of each group.",
+        ),
         genesis_argument_option,
         click.option(
             "--application-governs",

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.core.shard_router import ShardRouter, fnv1a_32, lane_of
 from bftkit.errors import ConfigurationError
-from bftkit.member.shard_router import ShardRouter, fnv1a_32, lane_of
 
 
 @pytest.mark.parametrize(
