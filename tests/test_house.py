@@ -49,7 +49,7 @@ CODE_LINES = {
     "bftkit.failpoints": 400,
     "bftkit.member": 2_150,
     "bftkit.network": 2_400,
-    "bftkit.node": 7_100,
+    "bftkit.node": 7_600,
     "bftkit.observability": 750,
     "bftkit.reconfig": 700,
     "bftkit.replica": 5_800,

@@ -55,6 +55,8 @@ if TYPE_CHECKING:
         PeerUp,
         Stopped,
     )
+    from bftkit.node.groups.messages import GroupState
+    from bftkit.node.groups.supervisor import ShardedNode
     from bftkit.node.monitoring.event_stream import EventStream
     from bftkit.node.node import Node
     from bftkit.node.setup import NodeSetup
@@ -108,6 +110,7 @@ __all__ = [
     "Frame",
     "FrameType",
     "Frozen",
+    "GroupState",
     "HasResult",
     "HistoryTrimmed",
     "LeaderChanged",
@@ -135,6 +138,7 @@ __all__ = [
     "RowProof",
     "Scan",
     "SessionPolicy",
+    "ShardedNode",
     "SigningKey",
     "StateDamaged",
     "StateMachine",

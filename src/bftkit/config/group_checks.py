@@ -5,6 +5,7 @@ from typing import Any
 
 from bftkit.config.errors import did_you_mean
 from bftkit.config.groups import MOST_GROUPS, PORTS_OF_A_GROUP
+from bftkit.config.node_schema import NodeSection
 from bftkit.config.toml_file import ConfigFile, Values
 from bftkit.config.toml_positions import KeyPath
 
@@ -30,6 +31,17 @@ def check_groups(file: ConfigFile, values: Values) -> None:
         for number, member in enumerate(members)
     }
     check_ports(file, pairs, len(groups))
+
+
+def check_node(file: ConfigFile, node: NodeSection, groups: int) -> None:
+    """Report the keys of `[node]` that do not fit the number of groups, which is 0 without sharding."""
+    if not node.skipped_by_group().keys() <= set(range(groups) or [None]):
+        form = f"GROUP:HEIGHT/INDEX, with a group from 0 to {groups - 1}" if groups else "HEIGHT/INDEX"
+        file.note(("node", "skip"), f"in this cluster, a command is named as {form}")
+    if groups and node.chain:
+        file.note(
+            ("node", "chain"), "each group has a chain of its own", "put it at group-N/chain.json in the data folder"
+        )
 
 
 def check_ports(file: ConfigFile, pairs: Mapping[KeyPath, Sequence[str | None]], groups: int) -> None:

@@ -29,7 +29,7 @@ from bftkit.config.genesis_schema import (
     OperatorsSection,
     SlotsSection,
 )
-from bftkit.config.group_checks import check_groups
+from bftkit.config.group_checks import check_groups, check_node
 from bftkit.config.groups import GroupGenesis, group_address, group_folder, group_genesis
 from bftkit.config.node_schema import (
     DATA_FOLDER,
@@ -136,10 +136,11 @@ def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
     number, data = genesis.cluster.group, group_folder(Path(config.node.data), genesis)
     addresses = {name: group_address(getattr(config.node, name), number) for name in OwnAddresses.__struct_fields__}
     chain = str(data / CHAIN_FILE) if (data / CHAIN_FILE).is_file() else ""
+    skip = ", ".join(config.node.skipped_by_group().get(number, ()))
     return replace(
         config,
         genesis=genesis,
-        node=replace(config.node, data=str(data), chain=chain, **addresses),
+        node=replace(config.node, data=str(data), chain=chain, skip=skip, **addresses),
         peers={name: group_address(address, number) for name, address in config.peers.items()},
         # Both belong to the machine: its workers run the groups, and it has one page of metrics for all of them.
         runtime=replace(config.runtime, workers=0),
@@ -408,6 +409,7 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
         file.note(("node", "name"), f'the genesis has no member "{node["name"]}"', did_you_mean(node["name"], names))
     if genesis and "name" in node:
         check_addresses(file, msgspec.convert(node, NodeSection), values.get("peers", {}), genesis)
+        check_node(file, msgspec.convert(node, NodeSection), len(genesis.groups))
     written = msgspec.structs.asdict(msgspec.convert(values.get("keys", {}), KeysSection))
     keys = {name: str(folder / value) if value else "" for name, value in written.items()}
     if check_keys:

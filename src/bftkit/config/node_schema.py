@@ -14,7 +14,7 @@ MOST_WORKERS: Final = 16
 """Worker processes of one node; its event loop can keep about four of them busy."""
 MAX_CLIENTS: Final = 2_000
 """Default of `runtime.max_clients`: 1,000 workers, and as many that replace them."""
-_PLACE = re.compile(r"[0-9]{1,18}/-?[0-9]{1,9}")
+_PLACE = re.compile(r"((0|[1-9][0-9]{0,2}):)?[0-9]{1,18}/-?[0-9]{1,9}")
 
 
 def _workers_rule(value: int | str) -> str | None:
@@ -111,7 +111,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         key(
             "Commands that fail without being executed, as HEIGHT/INDEX with commas between them. Only for a command "
             "that stops every member: the last log line of the node names it. All members need the same value, and "
-            "keep it.",
+            "keep it. In a sharded cluster, write GROUP:HEIGHT/INDEX.",
             RESTART,
             _skip_rule,
         ),
@@ -126,9 +126,16 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = False
 
+    def skipped_by_group(self) -> dict[int | None, list[str]]:
+        """Return the commands in `skip` as HEIGHT/INDEX, by their group; None stands for no group."""
+        found: dict[int | None, list[str]] = {}
+        for group, _, place in (each.strip().rpartition(":") for each in self.skip.split(",") if each.strip()):
+            found.setdefault(int(group) if group else None, []).append(place)
+        return found
+
     def skipped_commands(self) -> frozenset[tuple[int, int]]:
-        """Return height and index of each command in `skip`."""
-        places = [place.strip().partition("/") for place in self.skip.split(",") if place.strip()]
+        """Return height and index of each command in `skip` that names no group."""
+        places = [place.partition("/") for place in self.skipped_by_group().get(None, ())]
         return frozenset((int(height), int(index)) for height, _, index in places)
 
     def skipped_text(self) -> str:
@@ -164,7 +171,8 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     workers: Annotated[
         int | Literal["auto"],
         key(
-            f"Processes that verify signatures under load, from 0 to {MOST_WORKERS}, or auto: by the number of cores.",
+            f"Processes that verify signatures under load, from 0 to {MOST_WORKERS}, or auto: by the number of cores. "
+            "In a sharded cluster: processes that run the groups, at least 1, or auto: one for each core.",
             RESTART,
             _workers_rule,
         ),

@@ -79,15 +79,18 @@ class EditedGenesis(ConfigurationError):
     WAY_OUT = f"If the other members have the earlier value, undo the edit. {KEPT_SETTINGS}"
 
 
-@reading_files()
 def node_parts(path: str | Path, clock: Clock | None = None, group: int | None = None) -> NodeComponents:
     """Return the components of the node that a configuration file, or its folder, describes.
 
     `clock` is the machine's by default. A machine of a sharded cluster has a node for each `group`.
     Raises ConfigurationError with the problems of the file, its genesis or keys.
     """
-    clock = clock or SystemClock()
-    config = group_config(load_node_config(path, load_engines()), group)
+    return parts_of(group_config(load_node_config(path, load_engines()), group), clock or SystemClock())
+
+
+@reading_files()
+def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
+    """Return the components of a node with these settings; raises as `node_parts`."""
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
     key = read_signing_key(Path(config.keys.consensus))

@@ -12,8 +12,10 @@ import os
 import platform
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import anyio
 import anyio.abc
@@ -38,7 +40,7 @@ from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.from_files import node_parts
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.load_application import load_application
-from bftkit.node.monitoring.readiness import report_readiness
+from bftkit.node.monitoring.readiness import report_readiness, report_ready
 from bftkit.node.node import Node
 from bftkit.node.reconfig.config_watch import watch_genesis_file
 from bftkit.node.reconfig.proposer import Proposer, keep_policy
@@ -47,6 +49,8 @@ from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.observability.log_lines import JsonLines, defect_in, log_event, log_to_stderr
 from bftkit.plugins import load_engines, load_policy
 from bftkit.storage.existing import check_folder
+
+T = TypeVar("T")
 
 PR_SET_PDEATHSIG = 1
 """From linux/prctl.h: sets the signal that this process gets when its parent dies."""
@@ -70,34 +74,92 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
 
     `adapt` and `clock` are those of `Node.open`. Failpoints from the environment wrap the adapted components.
     """
-    text = os.environ.get(VARIABLE, "")
-    failpoints = parse_failpoints(text)
+    parse_failpoints(os.environ.get(VARIABLE, ""))  # for its error, also where only workers use them
     config = load_node_config(path, load_engines())
+    if config.genesis.groups:
+        if adapt is not None or clock is not None:
+            raise ConfigurationError("`adapt` and `clock` cannot reach worker processes: use Node.open with `group`")
+        logging.getLogger().setLevel(config.node.log_level.upper())
+        anyio.run(_supervise, config)
+        return 0
     check_folder(config.node.data)  # before the application, which may write there
     application = load_application(config.genesis.cluster.application, Path(config.node.data))
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    _use_one_heap()
-    # Before the components are made: the client port derives its limit of connections from this one.
-    raise_open_files(config.runtime.max_clients)
-    if failpoints:
-        # Before the level is set: armed failpoints must always be visible in the log.
-        log_event(_LOGGER, logging.WARNING, config.node.name, "failpoints", f"failpoints are armed: {text}", armed=text)
-    logging.getLogger().setLevel(config.node.log_level.upper())
+    arm = armed_failpoints(config)
+    tune_process(config)
 
     def make_parts() -> NodeComponents:
         # This process has no other work than the node.
         parts = msgspec.structs.replace(node_parts(config.path, clock), may_block=True)
-        if adapt is not None:
-            parts = adapt(parts)
-        if failpoints:
-            storage = FailpointStorage(parts.storage, failpoints.hit)
-            audit = msgspec.structs.replace(parts.audit, storage=FailpointStorage(parts.audit.storage, failpoints.hit))
-            parts = msgspec.structs.replace(parts, storage=storage, audit=audit, hit=failpoints.hit)
-        return parts
+        return arm(parts if adapt is None else adapt(parts))
 
-    options = {"use_uvloop": _use_uvloop(config)}
-    failure = run_near_fixed_depth(lambda: anyio.run(_serve, config, application, make_parts, backend_options=options))
+    failure = run_loop(config, partial(_serve, config, application, make_parts))
     return 0 if failure is None else exit_code(failure)
+
+
+def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
+    """Return what adds the failpoints of the environment to a node. Call it before a log level can hide its warning."""
+    text = os.environ.get(VARIABLE, "")
+    if not (failpoints := parse_failpoints(text)):
+        return lambda parts: parts
+    log_event(_LOGGER, logging.WARNING, config.node.name, "failpoints", f"failpoints are armed: {text}", armed=text)
+
+    def arm(parts: NodeComponents) -> NodeComponents:
+        storage = FailpointStorage(parts.storage, failpoints.hit)
+        audit = msgspec.structs.replace(parts.audit, storage=FailpointStorage(parts.audit.storage, failpoints.hit))
+        return msgspec.structs.replace(parts, storage=storage, audit=audit, hit=failpoints.hit)
+
+    return arm
+
+
+def tune_process(config: NodeConfig, nodes: int = 1) -> None:
+    """Set up the interpreter, the limit of open files and the log level, before the nodes of this process are made."""
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    _use_one_heap()
+    raise_open_files(nodes * config.runtime.max_clients)
+    logging.getLogger().setLevel(config.node.log_level.upper())
+
+
+def freeze_heap() -> None:
+    """Exclude all objects so far from later garbage collections: they live as long as the process."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(GC_THRESHOLD, 50, 50)
+
+
+def run_loop(config: NodeConfig, function: Callable[[], Awaitable[T]]) -> T:
+    """Run an async function in the event loop that a node's settings choose."""
+    options = {"use_uvloop": _use_uvloop(config)}
+    return run_near_fixed_depth(lambda: anyio.run(function, backend_options=options))
+
+
+def propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) -> None:
+    """Start the tasks that propose what the genesis file and the policy of a running node call for."""
+    genesis, has_key = Path(config.node.genesis), bool(config.keys.operator)
+    proposer = Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
+    tasks.start_soon(watch_genesis_file, genesis, proposer.propose_edit)
+    tasks.start_soon(keep_schedule, genesis, proposer)
+    if config.policy.use:
+        tasks.start_soon(keep_policy, proposer, load_policy(config.policy.use), config.policy.options)
+
+
+async def _supervise(config: NodeConfig) -> None:
+    """Run the groups of a machine until a signal; raises the reason if none can start."""
+    from bftkit.node.groups.supervisor import ShardedNode
+
+    try:
+        async with anyio.create_task_group() as tasks:
+            with anyio.CancelScope() as running:
+                await tasks.start(_watch_signals, config.node.name, running.cancel)
+                async with ShardedNode.open(config.path) as node:
+                    groups = list(await node.status())
+                    text = f"listens for the groups {groups}"
+                    log_event(_LOGGER, logging.INFO, node.name, "listening", text, pid=os.getpid(), groups=groups)
+                    await node.ready()
+                    report_ready(node.name)
+                    await node.run_until_stopped()
+            tasks.cancel_scope.cancel()
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
 
 
 def _use_one_heap() -> None:
@@ -121,21 +183,13 @@ async def _serve(
     async with anyio.create_task_group() as tasks:
         try:
             # Handle signals before the start, which may take long: it executes the log again.
-            await tasks.start(_watch_signals, node)
+            await tasks.start(_watch_signals, node.name, node.stop)
             is_listening = anyio.Event()
             tasks.start_soon(report_readiness, node, is_listening)
             async with node:
                 started = True
-                genesis, has_key = Path(config.node.genesis), bool(config.keys.operator)
-                proposer = Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
-                tasks.start_soon(watch_genesis_file, genesis, proposer.propose_edit)
-                tasks.start_soon(keep_schedule, genesis, proposer)
-                if config.policy.use:
-                    tasks.start_soon(keep_policy, proposer, load_policy(config.policy.use), config.policy.options)
-                # All objects so far live as long as the node: exclude them from later collections.
-                gc.collect()
-                gc.freeze()
-                gc.set_threshold(GC_THRESHOLD, 50, 50)
+                propose_changes(tasks, node, config)
+                freeze_heap()
                 _log_listening(node, parts.port)
                 is_listening.set()
                 await node.run_until_stopped()
@@ -167,13 +221,13 @@ def _refusal(error: Exception) -> Exception:
     return refusal
 
 
-async def _watch_signals(node: Node, *, task_status: anyio.abc.TaskStatus[None]) -> None:
+async def _watch_signals(node: str, stop: Callable[[], None], *, task_status: anyio.abc.TaskStatus[None]) -> None:
     with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         task_status.started()
         async for number in signals:
             name = signal.Signals(number).name
-            log_event(_LOGGER, logging.INFO, node.name, "stopping", f"stops because of {name}", signal=name)
-            node.stop()
+            log_event(_LOGGER, logging.INFO, node, "stopping", f"stops because of {name}", signal=name)
+            stop()
 
 
 def exit_code(error: Exception) -> int:

@@ -345,12 +345,14 @@ class NodeRuntime:
         from bftkit.node.monitoring.collector import page_of  # only a node with metrics loads prometheus_client
 
         page = page_of(self.metrics)
-        return MonitoringServer(self._parts.metrics_address, page, self._why_not_live, self._why_not_ready, self.name)
+        return MonitoringServer(self._parts.metrics_address, page, self.why_not_live, self.why_not_ready, self.name)
 
-    def _why_not_live(self) -> str:
+    def why_not_live(self) -> str:
+        """Return why the node is frozen or has failed; empty otherwise."""
         return self.member.requests.closed if self.failure is not None else ""
 
-    def _why_not_ready(self) -> str:
+    def why_not_ready(self) -> str:
+        """Return why the node cannot serve now; empty if it can."""
         activity = self.member.health.activity()
         return activity.text if activity is not None else "" if self.is_running else "it is starting"
 

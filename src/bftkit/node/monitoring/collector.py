@@ -103,3 +103,23 @@ def page_of(source: MetricsSource) -> Callable[[], bytes]:
     export(source, registry)
     ProcessCollector(registry=registry)
     return partial(generate_latest, registry)
+
+
+class _Collected(Collector):
+    """Metrics that were read already."""
+
+    def __init__(self, families: list[Metric]) -> None:
+        self._families = families
+
+    def collect(self) -> list[Metric]:
+        return self._families
+
+
+def page_of_groups(nodes: dict[_Labels, MetricValues], workers: dict[int, int]) -> bytes:
+    """Return the page of a machine of a sharded cluster; `workers` has the process id of each by its number."""
+    families = {metric.name: family for metric in METRICS if (family := _family(metric, nodes)).samples}
+    for number, pid in workers.items():
+        for own in ProcessCollector(pid=partial(int, pid), registry=None).collect():
+            family = families.setdefault(own.name, Metric(own.name, own.documentation, own.type))
+            family.samples += [sample._replace(labels={"worker": str(number)}) for sample in own.samples]
+    return generate_latest(_Collected(list(families.values())))

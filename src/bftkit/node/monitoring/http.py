@@ -2,7 +2,8 @@
 
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 import anyio
 from anyio import TASK_STATUS_IGNORED
@@ -13,6 +14,8 @@ from bftkit.network.connection import close_stream
 from bftkit.network.listener import ADDRESS_POLL_S, AddressMissing, Refusals, accept_all, listening, stream_of
 from bftkit.network.socket_stream import DirectStream
 from bftkit.observability.log_lines import log_event
+
+T = TypeVar("T")
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -31,9 +34,9 @@ class MonitoringServer:
     def __init__(
         self,
         listen_address: str,
-        page: Callable[[], bytes],
-        why_not_live: Callable[[], str],
-        why_not_ready: Callable[[], str],
+        page: Callable[[], bytes | Awaitable[bytes]],
+        why_not_live: Callable[[], str | Awaitable[str]],
+        why_not_ready: Callable[[], str | Awaitable[str]],
         node: str = "",
     ) -> None:
         """Prepare to listen at "host:port"; `page` returns the metrics, the others a reason or an empty text."""
@@ -71,30 +74,34 @@ class MonitoringServer:
         try:
             opened = DirectStream(stream)
             with anyio.move_on_after(REQUEST_TIMEOUT_S):
-                await opened.send(self._answer(await _read_head(opened)))
+                await opened.send(await self._answer(await _read_head(opened)))
         except (OSError, anyio.EndOfStream, anyio.BrokenResourceError, anyio.ClosedResourceError):
             return  # the client has closed the connection
         finally:
             with anyio.CancelScope(shield=True):
                 await close_stream(opened)
 
-    def _answer(self, head: bytes) -> bytes:
+    async def _answer(self, head: bytes) -> bytes:
         words = head.split(b"\r\n", 1)[0].split(b" ")
         if len(words) != 3 or not words[2].startswith(b"HTTP/1."):
             return b"".join(_response("400 Bad Request", b"not an HTTP request\n"))
         if words[0] not in (b"GET", b"HEAD"):
             return b"".join(_response("405 Method Not Allowed", b"only GET and HEAD\n"))
-        header, body = self._get(words[1].split(b"?", 1)[0])
+        header, body = await self._get(words[1].split(b"?", 1)[0])
         return header + body if words[0] == b"GET" else header
 
-    def _get(self, path: bytes) -> tuple[bytes, bytes]:
+    async def _get(self, path: bytes) -> tuple[bytes, bytes]:
         if path == b"/metrics":
-            return _response("200 OK", self._page(), _METRICS_TYPE)
+            return _response("200 OK", await _result(self._page()), _METRICS_TYPE)
         if path not in self._probes:
             return _response("404 Not Found", b"there are only /livez, /readyz and /metrics\n")
-        if reason := self._probes[path]():
+        if reason := await _result(self._probes[path]()):
             return _response("503 Service Unavailable", f"{reason}\n".encode())
         return _response("200 OK", b"ok\n")
+
+
+async def _result(value: T | Awaitable[T]) -> T:
+    return await value if isinstance(value, Awaitable) else value
 
 
 async def _read_head(stream: DirectStream) -> bytes:

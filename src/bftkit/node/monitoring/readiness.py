@@ -30,8 +30,13 @@ async def report_readiness(node: Node, is_listening: anyio.Event) -> None:
             return  # the node logs why it has stopped
         finally:
             tasks.cancel_scope.cancel()
-    log_event(_LOGGER, logging.INFO, node.name, "ready", "is ready: it answers reads", pid=os.getpid())
-    _notify(node, "READY=1\nSTATUS=")
+    report_ready(node.name)
+
+
+def report_ready(name: str) -> None:
+    """Tell the log and systemd that the node of this process is ready."""
+    log_event(_LOGGER, logging.INFO, name, "ready", "is ready: it answers reads", pid=os.getpid())
+    _notify(name, "READY=1\nSTATUS=")
 
 
 async def _report_activities(node: Node) -> None:
@@ -46,10 +51,10 @@ async def _report_activities(node: Node) -> None:
             logged, logged_s = activity, anyio.current_time()
             fields = {"code": activity.code.value, "done": activity.done, "total": activity.total}
             log_event(_LOGGER, logging.INFO, node.name, "not_ready", f"is not ready: {activity.text}", None, **fields)
-            _notify(node, f"STATUS={activity.text}")
+            _notify(node.name, f"STATUS={activity.text}")
 
 
-def _notify(node: Node, state: str) -> None:
+def _notify(name: str, state: str) -> None:
     """Send a state to the service manager, if there is one: see sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
@@ -59,4 +64,4 @@ def _notify(node: Node, state: str) -> None:
             manager.setblocking(False)
             manager.sendto(state.encode(), "\0" + address[1:] if address.startswith("@") else address)
     except OSError as error:
-        log_event(_LOGGER, logging.WARNING, node.name, "not_notified", f"cannot notify systemd at {address}: {error}")
+        log_event(_LOGGER, logging.WARNING, name, "not_notified", f"cannot notify systemd at {address}: {error}")

@@ -1,0 +1,279 @@
+"""Run all groups of a machine in worker processes, start those again that end, and report on them (decision 0080)."""
+
+import logging
+import os
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+import anyio
+import msgspec
+from anyio.abc import Process, TaskStatus
+
+from bftkit.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.embedding.background import BackgroundTask
+from bftkit.embedding.home import Home
+from bftkit.embedding.lifetime import Openable
+from bftkit.errors import ConfigurationError, NotReady
+from bftkit.node.cores import cores
+from bftkit.node.groups.arrival import is_placed
+from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
+from bftkit.node.lane_process import LENGTH_BYTES
+from bftkit.node.monitoring.http import MonitoringServer
+from bftkit.node.monitoring.metrics import LIVE
+from bftkit.observability.log_lines import log_event
+from bftkit.plugins import load_engines
+
+ANSWER_S = 2.0
+"""How long a worker may take for a report; then its groups count as silent."""
+POLL_S = 0.1
+"""Pause between two reports while a caller waits for the groups."""
+STOP_S = 20.0
+"""How long a worker may take to stop; then it is killed."""
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 16.0
+
+_LOGGER = logging.getLogger("bftkit.process")
+_decode = msgspec.msgpack.Decoder(WorkerReport | WorkerLog).decode
+
+
+class RestartPause:
+    """Exponential backoff for something that is started again; it begins anew after a long run."""
+
+    def __init__(self) -> None:
+        self._pause_s = self._started_s = 0.0
+
+    def next_s(self) -> float:
+        """Return the seconds until the next start."""
+        has_lasted = anyio.current_time() > self._started_s + LONGEST_PAUSE_S or not self._pause_s
+        self._pause_s = FIRST_PAUSE_S if has_lasted else min(2 * self._pause_s, LONGEST_PAUSE_S)
+        self._started_s = anyio.current_time() + self._pause_s
+        return self._pause_s
+
+
+class _WorkerProcess:
+    """One worker, through all its restarts."""
+
+    def __init__(self, config: NodeConfig, groups: list[int]) -> None:
+        self._config, self._groups = config, groups
+        self.pid = 0
+        self._present = [group for group in groups if is_placed(group_config(config, group))]
+        """The groups that this machine was a member of at the last report."""
+        self._socket: socket.socket | None = None
+        self._asked: dict[WorkerRequest, anyio.Event] = {}
+        self._reports: dict[WorkerRequest, WorkerReport] = {}
+        self._without_report = GroupState("starting", "its worker is starting", 0)
+
+    async def run(self) -> None:
+        """Keep the process alive until cancelled; then stop it."""
+        pause = RestartPause()
+        while True:
+            try:
+                code = await self._run_once()
+                problem = f"has ended with {'signal' if code < 0 else 'exit code'} {abs(code)}"
+            except OSError as error:
+                problem = f"cannot be started: {error}"
+            self._without_report, pause_s = GroupState("failed", f"its worker {problem}", 0), pause.next_s()
+            text = f"the worker of the groups {self._groups} {problem}; it starts again in {pause_s:g} s"
+            log_event(_LOGGER, logging.ERROR, self._config.node.name, "worker_ended", text, groups=self._groups)
+            await anyio.sleep(pause_s)
+
+    async def _run_once(self) -> int:
+        own, other = socket.socketpair()
+        with own, other:
+            arguments = map(str, (os.getpid(), other.fileno(), self._config.path, *self._groups))
+            process = await anyio.open_process(
+                [sys.executable, "-m", "bftkit.node.groups.worker", *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=None,
+                stderr=None,
+                pass_fds=[other.fileno()],
+                # The worker imports the application from where this program would.
+                env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+            )
+            other.close()
+            text, about = (
+                f"process {process.pid} runs the groups {self._groups}",
+                {"pid": process.pid, "groups": self._groups},
+            )
+            log_event(_LOGGER, logging.INFO, self._config.node.name, "worker_started", text, None, **about)
+            self.pid, self._socket, received = process.pid, own, bytearray()
+            try:
+                await self._read(own, received)
+                return await process.wait()
+            finally:
+                self.pid, self._socket = 0, None
+                self._reports.clear()
+                while self._asked:
+                    self._asked.popitem()[1].set()
+                await self._stop(process, own, received)
+
+    async def _stop(self, process: Process, own: socket.socket, received: bytearray) -> None:
+        with anyio.CancelScope(shield=True):
+            async with process:
+                with anyio.move_on_after(STOP_S), suppress(ProcessLookupError):
+                    process.terminate()
+                    await self._read(own, received)
+                    await process.wait()
+                with suppress(ProcessLookupError):
+                    process.kill()
+
+    async def _read(self, own: socket.socket, received: bytearray) -> None:
+        """Handle the messages of the process until it ends."""
+        with suppress(ConnectionError):
+            while True:
+                await anyio.wait_readable(own)
+                if not (data := own.recv(1 << 16)):
+                    return
+                received += data
+                while len(received) >= (end := LENGTH_BYTES + int.from_bytes(received[:LENGTH_BYTES])):
+                    self._take(_decode(received[LENGTH_BYTES:end]))
+                    del received[:end]
+
+    def _take(self, message: WorkerReport | WorkerLog) -> None:
+        if isinstance(message, WorkerLog):
+            record = logging.makeLogRecord(message.attributes)
+            if (logger := logging.getLogger(record.name)).isEnabledFor(record.levelno):
+                logger.handle(record)
+        elif message.request in self._asked:
+            self._reports[message.request], self._present = message, list(message.groups)
+            self._without_report = GroupState("silent", "its worker does not answer", self.pid)
+            self._asked.pop(message.request).set()
+
+    async def report(self, request: WorkerRequest) -> WorkerReport:
+        """Return the worker's report, or one that says why there is none. Concurrent callers share a request."""
+        with anyio.move_on_after(ANSWER_S), suppress(ConnectionError):
+            if self._socket is not None:
+                if request not in self._asked:
+                    self._socket.send(bytes([request]))
+                    self._asked[request] = anyio.Event()
+                await self._asked[request].wait()
+                if request in self._reports:
+                    return self._reports[request]
+        return WorkerReport(request, dict.fromkeys(self._present, self._without_report), {})
+
+
+class ShardedNode(Openable):
+    """All groups of one machine of a sharded cluster: ``async with ShardedNode.open("net/n0") as node``.
+
+    They run in worker processes, which import the application that the genesis file names; call it through a `Client`.
+    The workers' log records go to the loggers of this program, with the attribute `group`.
+    """
+
+    def __init__(self, path: str | Path) -> None:
+        """Prepare, as `open` does."""
+        config = self._config = load_node_config(path, load_engines())
+        if not config.genesis.groups:
+            raise ConfigurationError(f"{config.node.genesis} has no [[groups]]: open this member with Node.open")
+        self.name: str = config.node.name
+        """The name of this member, in all its groups."""
+        self._workers = [_WorkerProcess(config, groups) for groups in groups_of_workers(config, cores())]
+        self._task: BackgroundTask | None = None
+        self._home: Home | None = None
+
+    @classmethod
+    def open(cls, path: str | Path) -> Self:
+        """Return the machine that a configuration file or its folder describes; raises ConfigurationError."""
+        return cls(path)
+
+    async def __aenter__(self) -> Self:
+        """Start the workers, and wait until each group listens or has failed; ConfigurationError if all have failed."""
+        if self._task is not None:
+            raise NotReady("a node can be started only once")
+        self._home, self._task = Home("this node"), BackgroundTask(self._run)
+        await self._task.start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Let all groups hand over their leadership and stop, and wait until the workers have ended."""
+        if self._task is not None and self._home is not None:
+            self._home.require()
+            await self._task.cancel()
+            if self._task.failure not in (None, error):
+                raise self._task.failure
+
+    async def _run(self, *, task_status: TaskStatus[None]) -> None:
+        try:
+            async with anyio.create_task_group() as tasks:
+                if address := self._config.metrics.address:
+                    server = MonitoringServer(address, self.metrics, self._why_not_live, self._why_not_ready, self.name)
+                    await tasks.start(server.run)
+                for worker in self._workers:
+                    tasks.start_soon(worker.run)
+                while True:
+                    states = await self.status()
+                    if "starting" not in (modes := {state.mode for state in states.values()}):
+                        break
+                    await anyio.sleep(POLL_S)
+                if modes == {"failed"}:
+                    raise ConfigurationError(f"no group can start: {_problems(states)}")
+                task_status.started()
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    async def status(self) -> dict[int, GroupState]:
+        """Return the state of each group that this machine is a member of, within two seconds; NotReady unless open."""
+        return dict(sorted((await self._report(WorkerRequest.STATES)).groups.items()))
+
+    async def ready(self) -> None:
+        """Wait until this machine has caught up in each of its groups, and each can decide; NotReady unless open."""
+        while True:
+            if not await self._why_not_ready():
+                return
+            await anyio.sleep(POLL_S)
+
+    async def run_until_stopped(self) -> None:
+        """Wait until this object is closed, or has failed: then `close` raises why."""
+        if self._task is not None:
+            await self._task.ended.wait()
+
+    async def metrics(self) -> bytes:
+        """Return the metrics of all groups and workers in the text format of Prometheus; NotReady unless open."""
+        from bftkit.node.monitoring.collector import page_of_groups
+
+        report, cluster = await self._report(WorkerRequest.METRICS), self._config.genesis.cluster.id
+        nodes = {
+            (cluster, str(group), self.name): report.metrics.get(group) or {LIVE.name: {(): 0}}
+            for group in report.groups
+        }
+        return page_of_groups(nodes, {number: each.pid for number, each in enumerate(self._workers) if each.pid})
+
+    async def _report(self, request: WorkerRequest) -> WorkerReport:
+        if self._task is None or self._home is None or self._task.ended.is_set():
+            raise NotReady("the node is not running")
+        self._home.require()
+        whole = WorkerReport(request, {}, {})
+
+        async def add(worker: _WorkerProcess) -> None:
+            report = await worker.report(request)
+            whole.groups.update(report.groups)
+            whole.metrics.update(report.metrics)
+
+        async with anyio.create_task_group() as tasks:
+            for worker in self._workers:
+                tasks.start_soon(add, worker)
+        return whole
+
+    async def _why_not_live(self) -> str:
+        states = await self.status()
+        return _problems({group: each for group, each in states.items() if each.mode in ("frozen", "silent")})
+
+    async def _why_not_ready(self) -> str:
+        return _problems(await self.status())
+
+
+def groups_of_workers(config: NodeConfig, cores: int) -> list[list[int]]:
+    """Deal all groups to the workers of a machine: first those that it is a member of, then those that may come."""
+    groups = range(len(config.genesis.groups))
+    in_turn = sorted(groups, key=lambda group: not is_placed(group_config(config, group)))
+    count = min(len(groups), cores if config.runtime.workers == "auto" else max(1, config.runtime.workers))
+    return [sorted(in_turn[first::count]) for first in range(count)]
+
+
+def _problems(states: dict[int, GroupState]) -> str:
+    return "; ".join(f"group {group}: {state.problem}" for group, state in states.items() if state.problem)

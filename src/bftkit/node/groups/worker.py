@@ -1,0 +1,190 @@
+"""A worker process: it runs the nodes of some groups on one event loop, and reports to its supervisor.
+
+``python -m bftkit.node.groups.worker PARENT DESCRIPTOR FILE GROUP...``. Each node listens at its own ports.
+"""
+
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from pathlib import Path
+from queue import SimpleQueue
+
+import anyio
+import msgspec
+
+from bftkit.clock import SystemClock
+from bftkit.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.node.from_files import parts_of
+from bftkit.node.groups.arrival import wait_until_placed
+from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
+from bftkit.node.groups.supervisor import RestartPause
+from bftkit.node.lane_process import with_length
+from bftkit.node.load_application import load_application
+from bftkit.node.node import Node
+from bftkit.node.process import (
+    armed_failpoints,
+    die_with_parent,
+    freeze_heap,
+    log_refusal,
+    propose_changes,
+    run_loop,
+    tune_process,
+)
+from bftkit.node.safety.data_folder import room_for_clients
+from bftkit.observability.log_lines import defect_in, log_event
+from bftkit.plugins import load_engines
+
+MOST_RECORDS = 10_000
+"""Log records that wait for the supervisor; further ones are dropped."""
+
+_LOGGER = logging.getLogger("bftkit.process")
+_group: ContextVar[int | None] = ContextVar("bftkit_group", default=None)
+
+
+class _Supervisor(logging.Handler):
+    """Sends log records and reports from a thread, so that a blocked supervisor holds up no group."""
+
+    def __init__(self, descriptor: int) -> None:
+        super().__init__()
+        self.socket = socket.socket(fileno=descriptor)
+        self.socket.set_inheritable(False)
+        self._waiting = SimpleQueue[bytes]()
+        self._thread = threading.Thread(target=self._write, name="bftkit reports", daemon=True)
+        self._thread.start()
+
+    def send(self, message: WorkerLog | WorkerReport) -> None:
+        self._waiting.put(with_length(message))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._waiting.qsize() >= MOST_RECORDS:
+            return
+        try:
+            self.format(record)  # sets `message` and `exc_text`
+            attributes = vars(record) | {"msg": record.message, "args": (), "exc_info": None}
+            if (group := _group.get()) is not None:
+                attributes |= {"group": group, "msg": f"group {group}: {record.message}"}
+            self.send(WorkerLog(msgspec.to_builtins(attributes, enc_hook=str)))
+        except Exception:  # as every handler: a record of the application must not change the result of its command
+            self.handleError(record)
+
+    def close(self) -> None:
+        self._waiting.put(b"")
+        self._thread.join()
+        super().close()
+
+    def _write(self) -> None:
+        with suppress(ConnectionError):  # the supervisor has ended, which ends this process as well
+            while data := self._waiting.get():
+                self.socket.sendall(data)
+
+
+class _Worker:
+    """The groups of this process."""
+
+    def __init__(self, machine: NodeConfig, groups: Sequence[int], supervisor: _Supervisor) -> None:
+        self._machine, self._groups, self._supervisor = machine, groups, supervisor
+        self._arm = armed_failpoints(machine)
+        self._nodes: dict[int, Node] = {}
+        self._failures: dict[int, str] = {}
+
+    async def run(self) -> None:
+        """Run the groups until SIGTERM, or the end of the supervisor; then stop them in order."""
+        with anyio.open_signal_receiver(signal.SIGTERM) as signals:
+            async with anyio.create_task_group() as tasks:
+                for group in self._groups:
+                    tasks.start_soon(self._keep_group, group)
+                tasks.start_soon(self._report)
+                await anext(signals)
+                tasks.cancel_scope.cancel()
+                for node in self._nodes.values():
+                    node.stop()
+
+    async def _keep_group(self, group: int) -> None:
+        """Run a node whenever this machine is in the group, and start it again when it fails."""
+        _group.set(group)
+        pause, has_left = RestartPause(), False
+        while True:
+            try:
+                await wait_until_placed(group_config(self._machine, group), has_left=has_left)
+                has_left = False
+                await anyio.lowlevel.checkpoint_if_cancelled()
+                with anyio.CancelScope(shield=True):  # `run` stops the node, which then hands over its leadership
+                    await self._run_node(group)
+                await anyio.lowlevel.checkpoint()
+                has_left = True
+            except Exception as error:
+                while isinstance(error, ExceptionGroup):
+                    error = error.exceptions[0]
+                self._failures[group], pause_s = str(error), pause.next_s()
+                text, kind = f"starts again in {pause_s:g} s: {error}", type(error).__name__
+                log_event(
+                    _LOGGER, logging.ERROR, self._machine.node.name, "group_failed", text, defect_in(error), kind=kind
+                )
+                await anyio.sleep(pause_s)
+
+    async def _run_node(self, group: int) -> None:
+        config, sharing = group_config(self._machine, group), len(self._groups)
+        # The clients of one group must not use up the file descriptors of the others.
+        clients = max(1, room_for_clients(sharing * config.runtime.max_clients) // sharing)
+        config = msgspec.structs.replace(config, runtime=msgspec.structs.replace(config.runtime, max_clients=clients))
+        # Groups that share the event loop run their commands and syncs in threads: one that hangs stops no other.
+        parts = msgspec.structs.replace(parts_of(config, SystemClock()), may_block=sharing == 1)
+        node = Node(self._arm(parts), load_application(config.genesis.cluster.application, Path(config.node.data)))
+        self._nodes[group] = node
+        try:
+            async with node, anyio.create_task_group() as tasks:
+                self._failures.pop(group, None)
+                propose_changes(tasks, node, config)
+                await node.run_until_stopped()
+                tasks.cancel_scope.cancel()
+        finally:
+            del self._nodes[group]
+
+    async def _report(self) -> None:
+        with suppress(ConnectionError):
+            while True:
+                await anyio.wait_readable(self._supervisor.socket)
+                if not (data := self._supervisor.socket.recv(1)):
+                    break
+                request = WorkerRequest(data[0])
+                states = {group: self._state(group) for group in (*self._nodes, *self._failures)}
+                measured = self._nodes if request is WorkerRequest.METRICS else {}
+                metrics = {group: node.runtime.metrics.request().result() for group, node in measured.items()}
+                self._supervisor.send(WorkerReport(request, states, metrics))
+        signal.raise_signal(signal.SIGTERM)
+
+    def _state(self, group: int) -> GroupState:
+        if group in self._failures:
+            return GroupState("failed", self._failures[group], os.getpid())
+        runtime = self._nodes[group].runtime
+        if not runtime.is_running:
+            return GroupState("starting", "it is starting", os.getpid())
+        frozen = runtime.why_not_live()
+        return GroupState("frozen" if frozen else "running", frozen or runtime.why_not_ready(), os.getpid())
+
+
+def main(parent: str, descriptor: str, path: str, *groups: str) -> int:
+    """Run groups of the machine that a file describes; return the exit code."""
+    die_with_parent(int(parent))
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C in a terminal reaches the supervisor too
+    supervisor = _Supervisor(int(descriptor))
+    logging.getLogger().addHandler(supervisor)
+    try:
+        machine = load_node_config(path, load_engines())
+        worker = _Worker(machine, list(map(int, groups)), supervisor)
+        tune_process(machine, len(groups))
+        freeze_heap()  # before the nodes, which may end while the process goes on
+        run_loop(machine, worker.run)
+    except Exception as error:
+        return log_refusal(error)
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(*sys.argv[1:]))
