@@ -110,19 +110,31 @@ def test_a_client_needs_no_membership_and_no_genesis(role, name, genesis):
     )
 
 
-def test_an_observer_has_a_nodes_certificate_and_no_membership():
+def test_an_observer_has_a_certificate_of_its_own_role_and_no_membership():
     initiator = side(identity("n2", role="observer"), True, channel("n1"))
     members = {"n0": MEMBERS["n0"], "n1": MEMBERS["n1"]}
     responder = side(
-        identity("n1"), False, channel("n2"), members=members, accepted_roles=frozenset({"peer", "observer"})
+        identity("n1"),
+        False,
+        channel("n2", "observer"),
+        members=members,
+        accepted_roles=frozenset({"peer", "observer"}),
     )
     run(initiator, responder)
     assert responder.result.role == "observer"
 
 
+def test_an_observers_certificate_does_not_make_a_member():
+    initiator, responder = (
+        side(identity("n2"), True, channel("n1")),
+        side(identity("n1"), False, channel("n2", "observer")),
+    )
+    assert_refused(initiator, responder, "a certificate for role 'observer' cannot be used as 'peer'")
+
+
 def test_an_observer_under_a_members_name_needs_the_members_key():
     initiator = side(identity("n2", role="observer", key=KEYS["client"]), True, channel("n1"))
-    responder = side(identity("n1"), False, channel("n2"), accepted_roles=frozenset({"observer"}))
+    responder = side(identity("n1"), False, channel("n2", "observer"), accepted_roles=frozenset({"observer"}))
     assert_refused(initiator, responder, "the key of 'n2' is not the registered one")
 
 

@@ -17,6 +17,7 @@ from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_FOLDER, read_client_f
 from bftkit.clock import SystemClock
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis
+from bftkit.config.observer_file import is_observer, load_observer_file
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.network.certificate_watch import is_issued_by
@@ -197,6 +198,9 @@ def _owners(cluster: Path, epochs: Sequence[EpochConfig]) -> list[_Owner]:
 
 
 def _owner_of(folder: Path) -> _Owner | None:
+    if is_observer(folder):
+        observer = load_observer_file(folder).observer
+        return _Owner(observer.name, "observer", _files_in(Path(observer.certificates)))
     if (folder / NODE_FILE).is_file():
         node = read_node_file(folder)
         keys = node.keys

@@ -27,7 +27,9 @@ def certs() -> None:
 )
 @click.option("--out", type=click.Path(path_type=Path), help="Write to OUT/NAME, and change no file that is in use.")
 @click.option(
-    "--role", type=click.Choice(["node", "client", "admin"]), help="Role of names that the cluster's folder lacks."
+    "--role",
+    type=click.Choice(["node", "observer", "client", "admin"]),
+    help="Role of names that the cluster's folder lacks.",
 )
 @click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="How long the certificates are valid.")
 @json_option
@@ -36,7 +38,7 @@ def renew(  # the options
     cluster: ClusterLocation,
     authority: Path | None,
     out: Path | None,
-    role: Literal["node", "client", "admin"] | None,
+    role: Literal["node", "observer", "client", "admin"] | None,
     days: int | None,
     as_json: bool,
 ) -> int:

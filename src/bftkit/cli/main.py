@@ -109,6 +109,7 @@ class Bftkit(LazyGroup):
         "up": "up:up",
         "down": "up:down",
         "node": "node:node",
+        "observer": "observer:observer",
         "gateway": "gateway:gateway",
         "call": "call:call",
         "submit": "submit:submit",

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import anyio
 import rich_click as click
 
-from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.options import (
     Decorator,
     Integer,
@@ -40,7 +40,7 @@ out_option: Decorator = click.option(
 @click.argument("height", type=Integer(0))
 @click.argument("command", nargs=-1, required=True)
 @out_option
-@cluster_option
+@cluster_or_observer
 @timeout_option
 @json_option
 def prove(
@@ -72,7 +72,7 @@ async def _prove(cluster: ClusterLocation, height: int, command: bytes, timeout:
 @click.argument("table")
 @click.argument("key", nargs=-1, required=True)
 @out_option
-@cluster_option
+@cluster_or_observer
 @timeout_option
 @json_option
 def prove_row(

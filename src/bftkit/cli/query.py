@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import anyio
 import rich_click as click
 
-from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.options import WordsCommand, emit, json_option, timeout_option, to_query, to_text
 
 if TYPE_CHECKING:
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 @click.command(cls=WordsCommand)
 @click.argument("request", nargs=-1, required=True)
 @click.option("--stale-ok", is_flag=True, help="Accept a result that may be outdated, but is faster.")
-@cluster_option
+@cluster_or_observer
 @timeout_option
 @json_option
 def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import anyio
 import rich_click as click
 
-from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.options import WordsCommand, emit, json_option, timeout_option, to_command, to_text
 from bftkit.cli.signals import explain_interruption
 from bftkit.errors import OutcomeUnknown
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @click.command(cls=WordsCommand)
 @click.argument("command", nargs=-1, required=True)
-@cluster_option
+@cluster_or_observer
 @timeout_option
 @json_option
 def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_json: bool) -> None:

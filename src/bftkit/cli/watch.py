@@ -9,7 +9,7 @@ import anyio
 import msgspec
 import rich_click as click
 
-from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import Integer, Number, WordsCommand, emit, json_option, print_progress, to_query, to_text
 from bftkit.cli.signals import ends_on_signals
@@ -23,7 +23,7 @@ ROOT_DIGITS = 12
 
 @click.command(cls=WordsCommand)
 @click.argument("words", metavar="[METHOD [ARGUMENT]...]", nargs=-1)
-@cluster_option
+@cluster_or_observer
 @click.option("--seconds", default=None, type=Number(0, min_open=True), help="Stop after so many seconds.")
 @click.option("--events", default=None, type=Integer(1), help="Stop after so many events.")
 @json_option
@@ -38,6 +38,8 @@ def watch(
         raise click.UsageError("--json prints one document at the end: set the end with --seconds or --events")
     if words:
         return _watch_query(words, cluster, seconds, events, as_json=as_json)
+    if cluster.observer:
+        raise click.UsageError("--observer needs a query: without one, this watches the members")
     watcher = Watcher(quiet=as_json)
     with ends_on_signals():
         try:

@@ -18,7 +18,7 @@ import anyio
 import msgspec
 
 from bftkit.client.admin import ClientAdmin
-from bftkit.client.config import ClientSettings, client_parts, parts_with_key
+from bftkit.client.config import ClientSettings, client_parts, parts_for_observer, parts_with_key
 from bftkit.client.connector import Connector
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
@@ -76,11 +76,14 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         address: str = "",
         as_operator: bool = False,
         group: int | None = None,
+        observer: str = "",
         **options: Any,
     ) -> Self:
         """Return the client that a folder written by `testnet new` (or its `client` folder) describes.
 
         `address`, "host:port" of any one member, leads to the others where the folder's addresses are out of date.
+        With `observer`, "host:port" or "name@host:port", the client connects to that observer only, and trusts it. Its
+        reads are then not linearizable: they cover all that this client has seen, and `read` returns their height.
         `as_operator` connects with the operator's certificate if the folder has one, also to a full port.
         With `group`, the client knows only that group of a sharded cluster.
         `options` override fields of `ClientSettings`. Raises `ConfigurationError` if the files cannot be used. Enter
@@ -88,6 +91,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         time.
         """
         parts = client_parts(Path(where), address, as_operator=as_operator, group=group)
+        if observer:
+            parts = parts_for_observer(parts, observer)
         return cls._from_parts(parts, options, Path(where), as_operator)
 
     @classmethod

@@ -19,7 +19,7 @@ import anyio
 import msgspec
 from anyio.lowlevel import RunVar
 
-from bftkit.client.connector import RemoteConnector
+from bftkit.client.connector import ObserverConnector, RemoteConnector
 from bftkit.client.introduction import introduce
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.config.addresses import address_hints, peer_problem
@@ -27,23 +27,24 @@ from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.groups import GroupGenesis, group_address, group_folder, group_genesis
 from bftkit.config.loader import GenesisConfig, first_genesis, load_genesis
-from bftkit.config.schema import optional_address_rule
+from bftkit.config.schema import address_rule, optional_address_rule
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.limits import excess
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
-from bftkit.errors import ConfigurationError, Rejected
-from bftkit.execution.requests import client_domain
+from bftkit.errors import ConfigurationError, HandshakeRefused, Rejected
+from bftkit.execution.requests import OBSERVERS_HOLDER, client_domain
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.search import MemberSearch
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import FramedConnection
 from bftkit.network.credentials import CredentialFiles, read_credentials, read_signing_key
+from bftkit.network.dialer import dial as dial_address
 from bftkit.plugins import load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.storage.plain_file import reading_files
 from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import LocalIdentity
+from bftkit.wire.handshake import OTHER_ROLE, LocalIdentity
 
 DIALS_AT_ONCE = 4
 """Handshakes that the clients of one event loop with the same certificate have under way with one member."""
@@ -258,18 +259,47 @@ class _Dialer(msgspec.Struct, frozen=True):
         return await _dial(self.book, self.identity, self.credentials, member)
 
 
+class _ObserverDialer(_Dialer, frozen=True):
+    """The same for an observer, which has "host:port" or "name@host:port" as its name."""
+
+    async def __call__(self, member: Member) -> FramedConnection:
+        (name, _, address), roles = member.name.rpartition("@"), frozenset({"observer"})
+        async with _turns_to_dial(member, self.credentials):
+            endpoint = Authenticator(lambda: self.identity, {}, credentials=self.credentials, accepted_roles=roles)
+            try:
+                return await dial_address(endpoint, address, name or None)
+            except HandshakeRefused as error:
+                if error.key != OTHER_ROLE:
+                    raise
+                raise HandshakeRefused("this is a member, and no observer") from error
+
+
+def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
+    """Return the parts of a client that trusts one observer in place of the members; raises ConfigurationError."""
+    if (problem := address_rule(observer.rpartition("@")[2])) is not None:
+        raise ConfigurationError(f"the observer {observer!r}: {problem}")
+    first, links = parts["connector"].dial, parts["settings"].links
+    identity = msgspec.structs.replace(first.identity, revoked=links[-1].config.revoked if links else ())
+    return parts | {
+        "connector": ObserverConnector(observer, _ObserverDialer(first.book, identity, first.credentials), first.book),
+        "settings": msgspec.structs.replace(parts["settings"], names=(observer,), holder=OBSERVERS_HOLDER),
+    }
+
+
 def parts_with_key(parts: dict[str, Any], key: SigningKey, links: Sequence[EpochTransition]) -> dict[str, Any]:
     """Return what `client_parts` has returned, for another key and from the last of these epochs; reads no file."""
     settings: ClientSettings = msgspec.structs.replace(parts["settings"], links=tuple(links))
     config = links[-1].config if links else parts["settings"].genesis.config
     members, first = config.membership().members, parts["connector"].dial
     dial = _Dialer(first.book, msgspec.structs.replace(first.identity, key=key), first.credentials)
-    return parts | {
+    further = parts | {
         "key": key,
         "quorum": Quorum.of(config.fault_model, len(members)),
         "connector": RemoteConnector(members, dial, first.book, config.learners),
         "settings": msgspec.structs.replace(settings, names=tuple(member.name for member in members)),
     }
+    connector = parts["connector"]
+    return parts_for_observer(further, connector.observer.name) if isinstance(connector, ObserverConnector) else further
 
 
 def _turns_to_dial(member: Member, credentials: CredentialFiles | None) -> anyio.Semaphore:

@@ -319,3 +319,12 @@ class RemoteConnector:
         """Send an encoded `AdminRequest`; return False if the replica is unreachable."""
         connection = self._connection(replica)
         return connection is not None and connection.send((frame_header(FrameType.ADMIN, len(question)), question))
+
+
+class ObserverConnector(RemoteConnector):
+    """Keeps one connection, to an observer that the user trusts. It has the index 0 in every epoch."""
+
+    def __init__(self, name: str, dial: Dial, book: AddressBook) -> None:
+        self.observer: Member = Member(name, b"")
+        """Stands for the observer where the client expects a member."""
+        super().__init__((self.observer,), dial, book, ())

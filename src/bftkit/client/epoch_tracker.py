@@ -54,12 +54,15 @@ class EpochTracker:
         on_quorum: Callable[[Quorum], None],
         on_members: FollowMembers = lambda members, changed: None,
         links: Sequence[EpochTransition] = (),
+        observer: Member | None = None,
     ) -> None:
         """Start from the first genesis and the transitions that are known; without a genesis, `quorum` stays.
 
-        `on_quorum` is called when the thresholds change, `on_members` when the members do.
+        `on_quorum` is called when the thresholds change, `on_members` when the members do. A trusted `observer` takes
+        the place of the members in every epoch.
         """
         self._initial_quorum = quorum
+        self._observer = observer
         self._on_quorum = on_quorum
         self._on_members = on_members
         self.genesis = genesis
@@ -71,6 +74,7 @@ class EpochTracker:
         self._was_byzantine = any(epoch.config.fault_model is FaultModel.BYZANTINE for epoch in epochs)
         """Whether any epoch so far tolerated Byzantine members."""
         self._members = self._newest.config.membership().members if self._newest is not None else ()
+        self._members = self._members if observer is None else (observer,)
         self._trust_ended = _end_of_trust(epochs)
         self.outdated: set[int] = set(range(len(self._members)) if self._trust_ended else ())
         """Members whose replies do not count: they may still be in a crash-tolerant epoch that has ended."""
@@ -160,7 +164,7 @@ class EpochTracker:
 
     def _enter(self, genesis: Genesis) -> None:
         before, self._newest = self._members, genesis
-        self._members = stable_indices(before, genesis.config)
+        self._members = stable_indices(before, genesis.config) if self._observer is None else before
         self._confirmed.clear()
         changed = changed_indices(before, self._members)
         if changed:

@@ -22,16 +22,16 @@ from bftkit.client.admin_messages import (
     Listen,
     StaleQuery,
 )
-from bftkit.client.admin_queries import AdminQueries
+from bftkit.client.admin_queries import RETRY_S, AdminQueries
 from bftkit.client.commands import TICK_S, ClientCommands
 from bftkit.client.config import ClientSettings, check_query
-from bftkit.client.connector import Connector, Reachability
+from bftkit.client.connector import Connector, ObserverConnector, Reachability
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.following.feed import Feed
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.ordered_reads import ClientReads, OrderedReads, QueryResult
 from bftkit.client.proofs import ClientProofs
-from bftkit.client.replies import answer_in, decode_reply
+from bftkit.client.replies import ReplyHead, answer_in, decode_reply
 from bftkit.client.session import Transmit
 from bftkit.client.session_pool import SessionPool
 from bftkit.clock import SystemClock
@@ -63,7 +63,12 @@ class ClientRuntime:
         self._connector = connector
         self._settings = settings
         self._clock = SystemClock()
-        self._epochs = EpochTracker(quorum, settings.genesis, self._use_quorum, self._use_members, settings.links)
+        self._observer = connector.observer if isinstance(connector, ObserverConnector) else None
+        self._seen_height = 0
+        """The greatest height in the observer's answers. After a restart it may be at a lower one for a while."""
+        self._epochs = EpochTracker(
+            quorum, settings.genesis, self._use_quorum, self._use_members, settings.links, self._observer
+        )
         quorum = self._epochs.quorum
         self._replicas = Reachability(settings.names or [f"replica {index}" for index in range(quorum.members)])
         self._sessions = SessionPool(key, domain, quorum, settings, self._replicas)
@@ -237,7 +242,7 @@ class ClientRuntime:
             why = [refusal.text for refusal in refusals] or self._replicas.problems() or ["too few replicas answer"]
             raise NotReady(f"no answer in time: {'; '.join(why)}")
         if answer is not None and answer.refusal is None:
-            return QueryResult(answer_in(answer.body), None if stale_ok else answer.height)
+            return QueryResult(answer_in(answer.body), None if stale_ok and not self._observer else answer.height)
         if answer is not None and answer.refusal and answer.refusal.code is not RefusalCode.READS_ARE_ORDERED:
             raise Rejected(answer.refusal.text)
         took_s = anyio.current_time() - began
@@ -247,6 +252,8 @@ class ClientRuntime:
         self, request: bytes, stale_ok: bool, on_refusal: Callable[[Reason], None]
     ) -> AdminResponse | None:
         epochs, queries, send = self._epochs, self._queries, self._send_query
+        if self._observer is not None:
+            return await self._ask_observer(request, on_refusal)
         while True:
             await epochs.settle()
             epoch = epochs.epoch
@@ -263,6 +270,19 @@ class ClientRuntime:
             answer = await queries.first_reply(query, send, on_refusal, partial(epochs.is_in, epoch))
             if answer is not None or epochs.is_in(epoch):
                 return answer
+
+    async def _ask_observer(self, request: bytes, on_refusal: Callable[[Reason], None]) -> AdminResponse | None:
+        """Return the observer's answer from a state that is no older than any that this client has seen."""
+        least = self._seen_height
+        while answer := await self._queries.first_reply(
+            StaleQuery(request), self._send_query, on_refusal, lambda: True
+        ):
+            if answer.refusal is not None or answer.height >= least:
+                self._seen_height = max(self._seen_height, answer.height)
+                break
+            on_refusal(Reason.unavailable(f"the observer is at height {answer.height}, and was at {least}"))
+            await anyio.sleep(RETRY_S)
+        return answer
 
     # -- replicas ---------------------------------------------------------------------------------
 
@@ -306,6 +326,10 @@ class ClientRuntime:
         now = self._clock.now_ms()
         for payload in payloads:
             reply = decode_reply(payload)
+            if self._observer is not None and isinstance(reply, ReplyHead | ReadReply):
+                if isinstance(reply, ReadReply) and reply.height < self._seen_height:
+                    continue  # the read is repeated
+                self._seen_height = max(self._seen_height, reply.height)
             if isinstance(reply, Busy) and reply.reason.code is RefusalCode.TOO_LONG:
                 # This client has checked the length, so the replica is in an earlier epoch. Others may execute it.
                 reply = msgspec.structs.replace(reply, retry_after_ms=BEHIND_RETRY_MS)

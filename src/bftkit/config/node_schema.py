@@ -30,18 +30,20 @@ def log_limit_rule(value: int | str) -> str | None:
     return f'the log needs at least {LEAST_LOG_BYTES} bytes (16 MiB) and at most 1 PiB; or write "auto"'
 
 
-def _skip_rule(value: str) -> str | None:
+def skip_rule(value: str) -> str | None:
+    """Return why a text does not name commands to skip, or None."""
     if all(_PLACE.fullmatch(place.strip()) for place in value.split(",") if place.strip()):
         return None
     return 'a command is named as "HEIGHT/INDEX", such as "120/3", and a hook or a timer as "120/-1"'
 
 
-def _file_rule(value: str) -> str | None:
+def file_rule(value: str) -> str | None:
+    """Return why a text is no path, or None."""
     return None if value and "\0" not in value else "a path is missing"
 
 
 def _optional_file_rule(value: str) -> str | None:
-    return _file_rule(value) if value else None
+    return file_rule(value) if value else None
 
 
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,7 +86,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
             optional_address_rule,
         ),
     ] = ""
-    genesis: Annotated[str, key("Path of the genesis file.", RESTART, _file_rule)] = "genesis.toml"
+    genesis: Annotated[str, key("Path of the genesis file.", RESTART, file_rule)] = "genesis.toml"
     chain: Annotated[
         str,
         key(
@@ -93,7 +95,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
             _optional_file_rule,
         ),
     ] = ""
-    data: Annotated[str, key("Folder for the log and snapshots.", RESTART, _file_rule)] = DATA_FOLDER
+    data: Annotated[str, key("Folder for the log and snapshots.", RESTART, file_rule)] = DATA_FOLDER
     failure_domain: Annotated[
         str,
         key(
@@ -113,7 +115,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
             "that stops every member: the last log line of the node names it. All members need the same value, and "
             "keep it. In a sharded cluster, write GROUP:HEIGHT/INDEX.",
             RESTART,
-            _skip_rule,
+            skip_rule,
         ),
     ] = ""
     accept_other_results: Annotated[
@@ -146,12 +148,12 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
 class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[keys]`: paths of keys and certificates. Private keys have mode 600, or 440 as platforms mount them."""
 
-    consensus: Annotated[str, key("Private key for consensus messages.", RESTART, _file_rule)] = "keys/consensus.key"
-    tls_key: Annotated[str, key("Private key for TLS connections.", RESTART, _file_rule)] = "keys/certificate.key"
-    tls_certificate: Annotated[str, key("Certificate for TLS connections.", RESTART, _file_rule)] = (
+    consensus: Annotated[str, key("Private key for consensus messages.", RESTART, file_rule)] = "keys/consensus.key"
+    tls_key: Annotated[str, key("Private key for TLS connections.", RESTART, file_rule)] = "keys/certificate.key"
+    tls_certificate: Annotated[str, key("Certificate for TLS connections.", RESTART, file_rule)] = (
         "keys/certificate.pem"
     )
-    authority: Annotated[str, key("Certificate of the authority that signs all others.", RESTART, _file_rule)] = (
+    authority: Annotated[str, key("Certificate of the authority that signs all others.", RESTART, file_rule)] = (
         "keys/authority.pem"
     )
     operator: Annotated[
@@ -198,6 +200,9 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
             le=100_000,
         ),
     ] = MAX_CLIENTS
+    max_observers: Annotated[
+        int, key("Observers that this member serves at a time. Further ones follow those.", RESTART, ge=0, le=64)
+    ] = 1
 
 
 class MetricsSection(msgspec.Struct, frozen=True, kw_only=True):

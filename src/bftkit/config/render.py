@@ -12,7 +12,6 @@ import msgspec
 from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
 from bftkit.config.groups import GroupGenesis
-from bftkit.config.node_schema import NodeFile
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
 from bftkit.core.genesis_arguments import decode_arguments, encode_arguments
 from bftkit.core.ids import digest_of
@@ -99,8 +98,8 @@ def render_start(start: StartSection) -> str:
     return "" if start == StartSection() else "\n".join(["", *_section("[start]", start), ""])
 
 
-def render_node(node: NodeFile) -> str:
-    """Return a commented `bftkit.toml` that loads as the same settings."""
+def render_node(node: msgspec.Struct) -> str:
+    """Return a commented `bftkit.toml` or `observer.toml` that loads as the same settings."""
     lines = [*_comment("This node's own settings; paths are relative to this file."), "", *FORMAT_LINES]
     for field in msgspec.structs.fields(node):
         table, meta = getattr(node, field.name), meta_of(field.type)

@@ -23,6 +23,10 @@ from bftkit.core.statement import SignedBytes
 SessionId = tuple[int, int]
 """Height of the batch that opened the session, and the request's index in it."""
 
+OBSERVERS_HOLDER = b"(observers)"
+"""The holder of all sessions that are opened through observers. A member cannot know the certificate of such a client,
+and an observer must not fill the share of another name. No certificate has this one."""
+
 
 class ClientRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Base class of the entries of a batch."""

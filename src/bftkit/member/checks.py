@@ -11,7 +11,7 @@ from itertools import islice
 import msgspec
 
 from bftkit.execution.requests import Reason
-from bftkit.member.context import MemberContext
+from bftkit.member.context import TurnContext
 from bftkit.member.effects import Checked, RunChecks
 from bftkit.member.reads import Read, Readers
 
@@ -32,7 +32,8 @@ class _Held(msgspec.Struct):
 class Checks:
     """The requests of one member that are being checked: a few for each connection, which sends no others meanwhile."""
 
-    def __init__(self, context: MemberContext, reads: Readers) -> None:
+    def __init__(self, context: TurnContext, reads: Readers | None) -> None:
+        """Without `reads`, as at an observer, the first result counts."""
         self._context = context
         self._reads = reads
         self._held: dict[Hashable, _Held] = {}
@@ -74,7 +75,7 @@ class Checks:
             held, refusals = self._held.get(connection), list(islice(results, count))
             if held is None:
                 continue
-            if held.refusals or not any(refusals):
+            if held.refusals or not any(refusals) or self._reads is None:
                 self._held.pop(connection).then(refusals)
             else:
                 held.refusals = refusals

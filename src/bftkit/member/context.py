@@ -63,6 +63,15 @@ class Counters(msgspec.Struct):
     throttled: int = 0
 
 
+class TurnContext(Protocol):
+    """The part of a `MemberContext` that serving clients needs, which an observer has too."""
+
+    now: int
+    counters: Counters
+    effects: list[Any]
+    inputs: deque[Any]
+
+
 class MemberContext:
     """The time and the effects of the present turn."""
 

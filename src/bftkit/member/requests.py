@@ -4,6 +4,7 @@ Form, size and signature of a request are checked before it costs the other memb
 of a refusal. Clients take turns, so one that sends many requests delays only other clients, and no vote.
 """
 
+from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -12,12 +13,13 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.epoch import EpochConfig
+from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.errors import Rejected
 from bftkit.execution.checks import state_check_of
 from bftkit.execution.executor import Executor
 from bftkit.execution.ordered_queries import is_well_formed
 from bftkit.execution.requests import (
+    OBSERVERS_HOLDER,
     OVERLOADED,
     SESSION_NOT_OPEN_YET,
     AnyReply,
@@ -42,7 +44,7 @@ from bftkit.execution.requests import (
     request_statement,
 )
 from bftkit.member.checks import Checks
-from bftkit.member.context import MemberContext, Verifier
+from bftkit.member.context import MemberContext, TurnContext, Verifier
 from bftkit.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
 from bftkit.member.effects import BatchAnswers, Connection, Disconnect, PauseClient, Respond
 from bftkit.member.lanes import Item, Lanes, Ticket
@@ -99,13 +101,14 @@ def check_problem(check: Callable[[bytes], None] | None, commands: Sequence[byte
 _encode_reply = Codec[Any](AnyReply).encode
 
 
-class _Client:
+class ConnectedClient:
     """One connection of a client."""
 
     __slots__ = (
         "connection",
         "holder",
         "is_held",
+        "is_observer",
         "is_paused",
         "one_suffices",
         "public_key",
@@ -115,10 +118,12 @@ class _Client:
         "ticket",
     )
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, *, is_observer: bool) -> None:
+        self.is_observer = is_observer
+        """Whether it passes on what other keys have signed. It gets no reply: an observer executes the commands."""
         self.connection: Connection | None = connection
         """None once it has ended: it must not stay in memory, with all its buffers, until its tokens expire."""
-        self.public_key = connection.public_key
+        self.public_key = b"" if is_observer else connection.public_key
         self.holder = connection.holder
         self.tag: bytes | None = None
         self.one_suffices = False
@@ -138,45 +143,34 @@ class _Client:
 
 
 class _Token(msgspec.Struct, frozen=True, gc=False):
-    client: _Client
+    client: ConnectedClient
     request: "RequestId"
 
 
-class Requests:
-    """Serves all clients of one member."""
+class ClientRequests(ABC):
+    """The clients of a member or an observer. Their valid requests become `Submitted` in the inputs of the context."""
 
-    def __init__(
-        self,
-        context: MemberContext,
-        replica: Replica,
-        executor: Executor,
-        verifier: Verifier,
-        disk: Disk,
-        lanes: Lanes | None,
-        checks: Checks,
-    ) -> None:
+    _session_holder = b""
+    """The holder of the sessions of all clients; empty for the name in the certificate of each."""
+
+    def __init__(self, context: TurnContext, executor: Executor, verifier: Verifier, checks: Checks) -> None:
         self._context = context
-        self._replica = replica
         self._executor = executor
         self._verifier = verifier
-        self._disk = disk
-        self._lanes = lanes
+        self._limits = executor.limits
         self._check: Callable[[bytes], None] | None = getattr(executor.application, "check", None)
         self._checks = checks if state_check_of(executor.application) is not None else None
         self.domain: bytes = executor.domain
         """What the signatures of clients are bound to."""
-        self._clients: dict[Connection, _Client] = {}
-        self._listeners: dict[bytes, dict[bytes | None, list[_Client]]] = {}
+        self._clients: dict[Connection, ConnectedClient] = {}
+        self._listeners: dict[bytes, dict[bytes | None, list[ConnectedClient]]] = {}
         """The clients by key, and then by their tag."""
         self._tokens: OrderedDict[int, _Token] = OrderedDict()
         self._next_token = 0
-        self.waiting: dict[_Client, None] = {}
+        self.waiting: dict[ConnectedClient, None] = {}
         """The clients that have requests here; the one whose turn it is comes first."""
-        self.replies: dict[_Client, list[bytes]] = {}
+        self.replies: dict[ConnectedClient, list[bytes]] = {}
         """The frames of this turn."""
-        self._held: list[tuple[_Client, bytes]] = []
-        self.held_bytes: int = 0
-        """Size of the replies that wait while the replica's state is in doubt."""
         self.closed: str = ""
         """Why all requests are refused; empty while they are accepted."""
         self.is_stopping: bool = False
@@ -187,9 +181,9 @@ class Requests:
 
     # -- connections ------------------------------------------------------------------------------
 
-    def connect(self, connection: Connection) -> None:
+    def connect(self, connection: Connection, *, is_observer: bool = False) -> None:
         """Add a connection. It gets all replies to its key, until it says which ones it waits for."""
-        self._clients[connection] = client = _Client(connection)
+        self._clients[connection] = client = ConnectedClient(connection, is_observer=is_observer)
         self._add_listener(client)
 
     def listen(self, connection: Connection, tag: bytes | None, *, one_suffices: bool) -> None:
@@ -209,10 +203,10 @@ class Requests:
         client.connection = None
         client.requests.clear()
 
-    def _add_listener(self, client: _Client) -> None:
+    def _add_listener(self, client: ConnectedClient) -> None:
         self._listeners.setdefault(client.public_key, {}).setdefault(client.tag, []).append(client)
 
-    def _remove_listener(self, client: _Client) -> None:
+    def _remove_listener(self, client: ConnectedClient) -> None:
         by_tag = self._listeners[client.public_key]
         by_tag[client.tag].remove(client)
         if not by_tag[client.tag]:
@@ -223,7 +217,7 @@ class Requests:
     @property
     def clients(self) -> int:
         """Return the number of keys with which clients are connected."""
-        return len(self._listeners)
+        return len(self._listeners) - (b"" in self._listeners)
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -243,24 +237,9 @@ class Requests:
         """Return whether some requests wait only for the next turn."""
         return bool(self.waiting) and any(client.is_ready for client in self.waiting)
 
-    def drop_revoked(self, config: EpochConfig) -> None:
-        """Drop the waiting requests of the names that a later epoch revokes; valid clients repeat theirs.
-
-        The driver closes their connections only once that epoch is durable, and that takes a moment too.
-        """
-        revoked = config.revoked_after(self._context.settings.epoch)
-        for client in self.waiting:
-            if client.holder in revoked:
-                client.requests.clear()
-
-    def take(self) -> None:
+    def _take_turns(self, limits: Limits) -> None:
         """Check a bounded number of requests, and submit the valid ones together; pause the clients that have more."""
-        context, waiting, lanes = self._context, self.waiting, self._lanes
-        if self._replica.settings.epoch != context.settings.epoch:
-            self.drop_revoked(self._replica.settings.genesis.config)
-        if lanes is not None and not self.closed and self.depth >= lanes.fewest:
-            for client in waiting:
-                client.ticket = client.ticket or lanes.submit(self._items(client))
+        context, waiting, self._limits = self._context, self.waiting, limits
         accepted: list[Submission] = []
         ready = deque([client for client in waiting if client.is_ready])
         left = PER_TURN
@@ -288,12 +267,12 @@ class Requests:
         if accepted:
             context.inputs.append(Submitted(context.now, tuple(accepted)))
 
-    def _hold(self, checks: Checks, client: _Client, held: list[Submission]) -> None:
+    def _hold(self, checks: Checks, client: ConnectedClient, held: list[Submission]) -> None:
         client.is_held = True
         requests = [submission.data for submission in held]
         checks.add(client, client.holder or client.public_key, requests, partial(self._release, client, held))
 
-    def _release(self, client: _Client, held: list[Submission], refusals: Sequence[Reason | None]) -> None:
+    def _release(self, client: ConnectedClient, held: list[Submission], refusals: Sequence[Reason | None]) -> None:
         """Submit the requests that have passed the checks that read the state, and refuse the others."""
         client.is_held = False
         for submission, reason in zip(held, refusals, strict=True):
@@ -302,12 +281,12 @@ class Requests:
         if passed := tuple(submission for submission, reason in zip(held, refusals, strict=True) if reason is None):
             self._context.inputs.append(Submitted(self._context.now, passed))
 
-    def _pause(self, client: _Client, *, is_paused: bool) -> None:
+    def _pause(self, client: ConnectedClient, *, is_paused: bool) -> None:
         client.is_paused = is_paused
         if client.connection is not None:
             self._context.effects.append(PauseClient(client.connection, is_paused))
 
-    def _check_some(self, client: _Client, count: int, accepted: list[Submission]) -> None:
+    def _check_some(self, client: ConnectedClient, count: int, accepted: list[Submission]) -> None:
         """Add the valid ones of a client's next requests to a list, and refuse the others."""
         for _ in range(count):
             data = client.requests.popleft()
@@ -336,47 +315,41 @@ class Requests:
                 commands, is_read = place.count or 1, type(request) is ReadRequest
                 accepted.append(Submission(self._next_token, key, bytes(data), commands, client.holder, is_read))
 
-    def _overload_ms(self, client: _Client, key: bytes, size: int) -> int:
-        """Return after which delay a client may repeat a request, or 0 if the replica accepts it now."""
-        if self._disk.is_full:
-            return FULL_DISK_RETRY_MS
-        if self._disk.unsynced_bytes > HIGH_BYTES:
-            self._context.counters.deferred += 1
-            return SLOW_DISK_RETRY_MS
-        return self._replica.dissemination.overload_ms(client.holder, key, size)
+    @abstractmethod
+    def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
+        """Return after which delay a client may repeat a request, or 0 if it is accepted now."""
 
-    def _items(self, client: _Client) -> Iterator[Item]:
-        """Yield the signatures of short requests that are not refused for overload: only those repay a lane."""
-        for data in client.requests:
-            with suppress(msgspec.DecodeError, RecursionError):  # `_check_some` finds that too
-                request = decode_request(data) if len(data) <= LITTLE_BYTES else None
-                if request is not None and not self._overload_ms(client, request_key(request), 0):
-                    for claim in request_claims((request,), self.domain, self._executor.sessions.owner_of):
-                        yield claim[2][:4], CLIENTS, claim
+    @abstractmethod
+    def _doubt(self) -> str:
+        """Return why the state may be a false one; empty if it is not."""
 
-    def _problem(self, client: _Client, request: AnyRequest) -> Reason | None:
+    def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
+        signer, holder = client.public_key, self._session_holder or client.holder
+        if client.is_observer:
+            owner_of, holder = self._executor.sessions.owner_of, OBSERVERS_HOLDER
+            signer = (owner_of(request.session) or b"") if isinstance(request, SignedCommands) else request.public_key
         if isinstance(request, SignedCommands):
-            problem = self._envelope_problem(client, request)
+            problem = self._envelope_problem(signer, request)
             if problem:
                 return problem
-        elif request.public_key != client.public_key:
+        elif request.public_key != signer:
             return Reason.invalid("the request is signed with another key than the connection")
-        elif isinstance(request, OpenSession) and request.holder != client.holder:
+        elif isinstance(request, OpenSession) and request.holder != holder:
             return Reason.invalid("the session is requested in another name than that of the certificate")
         elif isinstance(request, ReadRequest):
             if not is_well_formed(request):
                 return Reason.invalid("the nonce of a read has the wrong length")
-            size, limits = len(request.request or b""), self._replica.settings.limits
+            size, limits = len(request.request or b""), self._limits
             if size > limits.max_command_bytes:
                 return Reason.too_long("a query", size, limits)
         # The signature comes last, because it costs more than all other checks.
         statement = request_statement(self.domain, request)
-        if not self._verifier.verify(client.public_key, statement, request.signature):
+        if not self._verifier.verify(signer, statement, request.signature):
             return Reason.invalid("the signature is not valid")
         return None
 
-    def _envelope_problem(self, client: _Client, envelope: SignedCommands) -> Reason | None:
-        limits = self._replica.settings.limits
+    def _envelope_problem(self, signer: bytes, envelope: SignedCommands) -> Reason | None:
+        limits = self._limits
         if envelope.first < 1 or not 1 <= envelope.count <= limits.session_window or envelope.acknowledged < 0:
             return Reason.invalid("the sequences are out of range")
         try:
@@ -391,17 +364,17 @@ class Requests:
         # Read the height before the owner: the executor's thread may open the session in between.
         executed = self._executor.height
         owner = self._executor.sessions.owner_of(envelope.session)
-        if self._executor.is_unverified or (owner not in (None, client.public_key) and self._replica.doubt()):
+        if self._executor.is_unverified or (owner not in (None, signer) and self._doubt()):
             return SESSION_NOT_OPEN_YET
         if owner is None:
             return missing_session_problem(envelope.session, executed)
         # Requests are deduplicated by session and sequence: a request in another client's session would suppress its
         # own.
-        return None if owner == client.public_key else Reason.invalid("the session belongs to another client")
+        return None if owner == signer else Reason.invalid("the session belongs to another client")
 
     # -- replies ----------------------------------------------------------------------------------
 
-    def _refuse(self, client: _Client, place: "RequestId", reason: Reason, retry_after_ms: int) -> None:
+    def _refuse(self, client: ConnectedClient, place: "RequestId", reason: Reason, retry_after_ms: int) -> None:
         self.last_refusal = reason.text
         self.refusals[reason.code] += 1
         self.replies.setdefault(client, []).append(self._frame(place.busy(reason, retry_after_ms)))
@@ -411,6 +384,84 @@ class Requests:
         token = self._tokens.pop(refuse.token, None)
         if token is not None:
             self._refuse(token.client, token.request, refuse.reason, refuse.retry_after_ms)
+
+    def _frame(self, reply: AnyReply) -> bytes:
+        """Return a reply with its header. A connection over the network cuts a long one into pieces."""
+        payload = _encode_reply(reply)
+        return message_header(FrameType.REPLY, len(payload)) + payload
+
+    def end_turn(self) -> None:
+        """Write to each client once."""
+        replies, self.replies = self.replies, {}
+        for client, frames in replies.items():
+            client.reply_bytes = 0
+            if client.connection is not None and not client.is_observer:
+                self._context.effects.append(Respond(client.connection, frames))
+
+
+class Requests(ClientRequests):
+    """Serves all clients of one member."""
+
+    _context: MemberContext
+
+    def __init__(
+        self,
+        context: MemberContext,
+        replica: Replica,
+        executor: Executor,
+        verifier: Verifier,
+        disk: Disk,
+        lanes: Lanes | None,
+        checks: Checks,
+    ) -> None:
+        super().__init__(context, executor, verifier, checks)
+        self._replica = replica
+        self._disk = disk
+        self._lanes = lanes
+        self._held: list[tuple[ConnectedClient, bytes]] = []
+        self.held_bytes: int = 0
+        """Size of the replies that wait while the replica's state is in doubt."""
+
+    def drop_revoked(self, config: EpochConfig) -> None:
+        """Drop the waiting requests of the names that a later epoch revokes; valid clients repeat theirs.
+
+        The driver closes their connections only once that epoch is durable, and that takes a moment too.
+        """
+        revoked = config.revoked_after(self._context.settings.epoch)
+        for client in self.waiting:
+            if client.holder in revoked:
+                client.requests.clear()
+
+    def take(self) -> None:
+        """Check a bounded number of requests, and submit the valid ones together."""
+        context, waiting, lanes = self._context, self.waiting, self._lanes
+        if self._replica.settings.epoch != context.settings.epoch:
+            self.drop_revoked(self._replica.settings.genesis.config)
+        if lanes is not None and not self.closed and self.depth >= lanes.fewest:
+            for client in waiting:
+                client.ticket = client.ticket or lanes.submit(self._items(client))
+        self._take_turns(self._replica.settings.limits)
+
+    def _doubt(self) -> str:
+        return self._replica.doubt()
+
+    def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
+        """Return after which delay a client may repeat a request, or 0 if the replica accepts it now."""
+        if self._disk.is_full:
+            return FULL_DISK_RETRY_MS
+        if self._disk.unsynced_bytes > HIGH_BYTES:
+            self._context.counters.deferred += 1
+            return SLOW_DISK_RETRY_MS
+        return self._replica.dissemination.overload_ms(client.holder, key, size)
+
+    def _items(self, client: ConnectedClient) -> Iterator[Item]:
+        """Yield the signatures of short requests that are not refused for overload: only those repay a lane."""
+        for data in client.requests:
+            with suppress(msgspec.DecodeError, RecursionError):  # `_check_some` finds that too
+                request = decode_request(data) if len(data) <= LITTLE_BYTES else None
+                if request is not None and not self._overload_ms(client, request_key(request), 0):
+                    for claim in request_claims((request,), self.domain, self._executor.sessions.owner_of):
+                        yield claim[2][:4], CLIENTS, claim
 
     def answer(self, batches: Sequence[BatchAnswers]) -> None:
         """Send each reply of executed batches to the connections that wait for it; hold it while in doubt."""
@@ -443,19 +494,6 @@ class Requests:
     def drop_held(self) -> None:
         """Discard the held replies."""
         self._held, self.held_bytes = [], 0
-
-    def _frame(self, reply: AnyReply) -> bytes:
-        """Return a reply with its header. A connection over the network cuts a long one into pieces."""
-        payload = _encode_reply(reply)
-        return message_header(FrameType.REPLY, len(payload)) + payload
-
-    def end_turn(self) -> None:
-        """Write to each client once."""
-        replies, self.replies = self.replies, {}
-        for client, frames in replies.items():
-            client.reply_bytes = 0
-            if client.connection is not None:
-                self._context.effects.append(Respond(client.connection, frames))
 
 
 class RequestId(msgspec.Struct, frozen=True, gc=False):

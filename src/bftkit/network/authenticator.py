@@ -20,6 +20,7 @@ from bftkit.errors import HandshakeRefused, WireError
 from bftkit.network.claim import NO_ROOM, server_name
 from bftkit.network.connection import FramedConnection, NetworkTuning, close_stream, loss_reason
 from bftkit.network.credentials import (
+    SERVER_ROLES,
     CredentialFiles,
     certificate_file_digest,
     client_context,
@@ -35,6 +36,7 @@ from bftkit.wire.framing import (
     ADMIN_FRAMES,
     CLIENT_FRAMES,
     HANDSHAKE_FRAMES,
+    NEIGHBOUR_FRAMES,
     PEER_FRAMES,
     REPLY_FRAMES,
     FrameDecoder,
@@ -48,7 +50,7 @@ digest."""
 
 _FRAMES_OF_ROLE: Final[Mapping[str, frozenset[FrameType]]] = {
     "peer": PEER_FRAMES,
-    "observer": PEER_FRAMES,
+    "observer": NEIGHBOUR_FRAMES,
     "client": CLIENT_FRAMES,
     "admin": ADMIN_FRAMES,
 }
@@ -121,7 +123,7 @@ class Authenticator:
         """Use what these files hold now, from the next connection on; a ConfigurationError changes nothing."""
         client = client_context(credentials)
         # TLS accepts only a node's certificate at the listening end (extended key usage).
-        server = server_context(credentials) if credentials.role == "node" else None
+        server = server_context(credentials) if credentials.role in SERVER_ROLES else None
         # Not `credentials.digest`: a client dials with the same paths after its files were renewed.
         digest = certificate_file_digest(credentials.certificate)
         self._client, self._server, self._digest = client, server, digest
@@ -224,6 +226,8 @@ class Authenticator:
             self._pause(handshake.result.name)
         connection = FramedConnection(stream, decoder, handshake, address, self.tuning, self.clock)
         accepted = _FRAMES_OF_ROLE[handshake.result.role] if local.role in _REPLICAS else REPLY_FRAMES
+        if local.role == "observer" and initiator:
+            accepted = NEIGHBOUR_FRAMES
         # The other side may send its first messages right behind its proof, so they may be in the decoder already.
         connection.push_back(decoder.accept(accepted))
         return connection

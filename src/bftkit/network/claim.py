@@ -16,7 +16,7 @@ NO_ROOM_ALERT: Final = bytes([21, 3, 3, 0, 2, 2, 80])
 NO_ROOM: Final = "no room"
 """The `key` of the refusal that this alert causes."""
 
-_SERVER_NAME: Final = re.compile(rb"([0-9a-f]{16})\.(client|admin)\.bftkit")
+_SERVER_NAME: Final = re.compile(rb"([0-9a-f]{16})\.(client|admin|observer)\.bftkit")
 
 
 class Claim(NamedTuple):
@@ -27,8 +27,8 @@ class Claim(NamedTuple):
 
 
 def server_name(local: LocalIdentity, credentials: bytes) -> str | None:
-    """Return the claim of a client, None for a replica; `credentials` stand for its certificate and its authority."""
-    if local.role not in ("client", "admin"):
+    """Return the claim of a client or observer, else None; `credentials` stand for its certificate and authority."""
+    if local.role == "peer":
         return None
     tag = sha256(credentials + local.genesis + local.cluster.encode()).hexdigest()[:16]
     return f"{tag}.{local.role}.bftkit"

@@ -38,6 +38,8 @@ CERTIFICATE_KEY_FILE: Final = "certificate.key"
 
 ROLES: Final[tuple[str, ...]] = get_args(CertificateRole)
 """The roles that a certificate can give its owner."""
+SERVER_ROLES: Final = ("node", "observer")
+"""The roles whose owners accept connections."""
 AUTHORITY_DAYS: Final = 3650
 """Default validity of an authority."""
 CERTIFICATE_DAYS: Final = 825
@@ -156,7 +158,7 @@ def issue(
     _check_name(role, name)
     key = ec.generate_private_key(ec.SECP256R1())
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if role == "node":
+    if role in SERVER_ROLES:
         # Only nodes may be TLS servers, so that a client's certificate cannot be used to impersonate one.
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     uri = x509.UniformResourceIdentifier(f"{_URI_SCHEME}{authority.cluster_id}/{role}/{name}")

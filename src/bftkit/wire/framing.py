@@ -66,6 +66,8 @@ class FrameType(IntEnum):
     """State transfer: chunks of snapshots and logs."""
     TRACE = 21
     """The context of a sampled call, from a client or a member; see `bftkit.wire.trace_note`."""
+    GOSSIP = 22
+    """A message between an observer and its neighbour, which is a member or another observer."""
     REQUEST = 32
     """A client's commands."""
     REPLY = 33
@@ -75,7 +77,7 @@ class FrameType(IntEnum):
     ADMIN_REPLY = 35
     """The `AdminResponse`."""
     PIECE = 36
-    """A part of a REPLY or ADMIN_REPLY, which the next frame continues; see `bftkit.wire.pieces`."""
+    """A part of a REPLY, ADMIN_REPLY or GOSSIP, which the next frame continues; see `bftkit.wire.pieces`."""
 
 
 CAPS: Final[dict[FrameType, int]] = {
@@ -92,6 +94,7 @@ CAPS: Final[dict[FrameType, int]] = {
     FrameType.BODY: 1 * _MIB + 4 * _KIB,
     FrameType.BULK: 2 * _MIB,
     FrameType.TRACE: 1 * _KIB,
+    FrameType.GOSSIP: 1 * _MIB,
     FrameType.REQUEST: 1 * _MIB + 4 * _KIB,
     FrameType.REPLY: 1 * _MIB,
     FrameType.ADMIN: 1 * _MIB,
@@ -121,6 +124,8 @@ ADMIN_FRAMES: Final = CLIENT_FRAMES
 """What an operator may send to a replica."""
 REPLY_FRAMES: Final = _ALWAYS | {FrameType.ADDRESSES, FrameType.REPLY, FrameType.ADMIN_REPLY, FrameType.PIECE}
 """What a replica may send to a client or an operator."""
+NEIGHBOUR_FRAMES: Final = _ALWAYS | {FrameType.GOSSIP, FrameType.PIECE}
+"""What an observer and its neighbour may send each other."""
 
 _HEADER = Layout(">II")
 _read_header = _HEADER.unpack_from

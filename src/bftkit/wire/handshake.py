@@ -43,18 +43,18 @@ REASON_CHARACTERS: Final = 400
 """Greatest length of a refusal's reason."""
 
 Role = Literal["peer", "observer", "client", "admin"]
-"""The role of one side for the other: a voting replica, a learner, a client or an operator."""
-CertificateRole = Literal["node", "client", "admin"]
+"""The role of one side for the other: a member or learner, an observer, a client or an operator."""
+CertificateRole = Literal["node", "observer", "client", "admin"]
 """The role in a TLS certificate."""
 
 CERTIFICATE_ROLES: Final[Mapping[str, CertificateRole]] = {
     "peer": "node",
-    "observer": "node",
+    "observer": "observer",
     "client": "client",
     "admin": "admin",
 }
 """The certificate role that each role requires."""
-_REPLICAS: Final = frozenset({"peer", "observer"})
+_REPLICAS: Final = frozenset({"peer"})
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 _Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
@@ -69,7 +69,7 @@ class ChannelIdentity(msgspec.Struct, frozen=True):
     """The identity in the other side's TLS certificate."""
 
     role: str
-    """"node", "client" or "admin"."""
+    """"node", "observer", "client" or "admin"."""
     name: str
     """The name of the certificate's owner."""
     certificate_digest: bytes
@@ -166,7 +166,7 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     newer_keys: tuple[SigningKey, ...] = ()
     """Keys by which members in a later epoch may know it, the newest first; a handshake uses only `key`."""
     revoked: tuple[Revocation, ...] = ()
-    """The certificates of clients that it refuses."""
+    """The certificates of clients and observers that it refuses."""
 
 
 # The codecs accept canonical encodings only, so a signature over the bytes of a hello is one over its content.
@@ -351,8 +351,7 @@ class Handshake:
         # The replica has connected to itself, or two nodes were started with one key.
         if remote.public_key == local.key.public_key:
             raise HandshakeRefused("the other side uses this side's own key")
-        # A learner needs no entry in `members`. But a replica that uses a member's name must have that member's key, in
-        # either role.
+        # An observer needs no entry in `members`. But one that uses a member's name must have that member's key.
         if remote.role == "peer" or (remote.role == "observer" and remote.name in self._members):
             self._check_member(remote)
         if remote.role in _REPLICAS and local.role in _REPLICAS:

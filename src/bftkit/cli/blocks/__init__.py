@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
-from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.options import Integer, emit, json_option, print_progress, timeout_option
 from bftkit.cli.signals import ends_on_signals
 from bftkit.errors import HistoryTrimmed, NotReady
@@ -22,7 +22,7 @@ HASH_DIGITS = 12
 @click.command()
 @click.option("--after", type=Integer(0), show_default="from the oldest block", help="Begin after this height.")
 @click.option("--follow", is_flag=True, help="Wait for further blocks, until Ctrl-C.")
-@cluster_option
+@cluster_or_observer
 @timeout_option
 @json_option
 def blocks(*, after: int | None, follow: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:

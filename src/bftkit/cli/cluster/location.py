@@ -5,8 +5,9 @@ import shlex
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, replace
+from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import rich_click as click
 from click.core import ParameterSource
@@ -34,6 +35,8 @@ class ClusterLocation:
     """The member to ask for the others, "host:port"; empty: the folder has their addresses."""
     group: int | None = None
     """The group of a sharded cluster that is meant; None for all."""
+    observer: str = ""
+    """The observer that clients use in place of the members, if any."""
 
     @property
     def folder(self) -> Path:
@@ -57,7 +60,7 @@ class ClusterLocation:
         """Return a client, as `Client.open` does."""
         from bftkit.client.client import Client
 
-        return Client.open(self.folder, address=self.address, group=self.group, **options)
+        return Client.open(self.folder, address=self.address, group=self.group, observer=self.observer, **options)
 
     def operator(self, timeout: float = 10.0) -> "AbstractAsyncContextManager[Operator]":
         """Return an operator, as `Operator.open` does."""
@@ -99,6 +102,19 @@ def cluster_option(function: F) -> F:
         default=DEFAULT_CLUSTER,
         show_default=f"${CLUSTER_VARIABLE}, else ./{DEFAULT_CLUSTER}",
     )(function)
+
+
+def cluster_or_observer(function: F) -> F:
+    """Add the options of `cluster_option`, and `--observer`, which `ClusterLocation.client` then uses."""
+
+    @wraps(function)
+    def verb(*arguments: Any, cluster: ClusterLocation, observer: str, **options: Any) -> Any:
+        return function(*arguments, cluster=replace(cluster, observer=observer), **options)
+
+    text = "Use and trust this observer in place of the members; its answers may be older than theirs."
+    return cast(
+        "F", cluster_option(click.option("--observer", default="", metavar="[NAME@]HOST:PORT", help=text)(verb))
+    )
 
 
 def optional_cluster(text: str, envvar: str | None = None) -> Callable[[F], F]:

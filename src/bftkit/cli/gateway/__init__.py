@@ -10,7 +10,7 @@ import anyio
 import rich_click as click
 from click.core import ParameterSource
 
-from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option, cluster_or_observer
 from bftkit.cli.main import FINE, VerbGroup
 from bftkit.cli.options import SECONDS, Integer, Number, emit, json_option, print_progress, table
 
@@ -33,7 +33,7 @@ def _tokens(cluster: ClusterLocation, file: Path | None) -> "Tokens":
 
 
 @click.group(cls=VerbGroup, invoke_without_command=True)
-@cluster_option
+@cluster_or_observer
 @click.option("--listen", default="127.0.0.1:8080", show_default=True, metavar="HOST:PORT", help="Where to listen.")
 @_tokens_option
 @click.option("--require-token", is_flag=True, help="Reading needs a token on loopback too, as behind a proxy.")

@@ -1,0 +1,89 @@
+"""Write the folder of an observer. The group is not told: it admits every certificate of that role."""
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from bftkit.admin.certificates import newest_config, valid_authority
+from bftkit.admin.deploy import write_unit
+from bftkit.admin.node_folder import listen_for
+from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, ISSUED_FOLDER, choose_ports, record_issued
+from bftkit.client.config import cluster_of, find_client_file, read_client_file
+from bftkit.config.groups import group_genesis
+from bftkit.config.node_schema import MetricsSection
+from bftkit.config.observer_file import OBSERVER_FILE, ObserverFile, ObserverSection, dialled_address_rule
+from bftkit.config.render import render_node
+from bftkit.config.schema import optional_address_rule
+from bftkit.core.membership import name_problem
+from bftkit.errors import ConfigurationError
+from bftkit.network.credentials import issue, write_credentials, write_signing_key
+from bftkit.storage.plain_file import reading_files, replace_file
+from bftkit.wire.auth import SigningKey
+
+
+@reading_files()
+def new_observer(
+    folder: Path,
+    cluster: Path,
+    seeds: Sequence[str],
+    *,
+    address: str = "",
+    seeds_only: bool = False,
+    group: int | None = None,
+    metrics: str = "",
+    authority: Path | None = None,
+) -> str:
+    """Write the folder of an observer, which has the name of that folder; return its address.
+
+    `seeds`, `address` and `metrics` are "host:port". Without an address it gets a free port of loopback. Raises
+    ConfigurationError if an address is malformed, the folder exists, or a member or a certificate has the name.
+    """
+    name, authority, model = folder.absolute().name, authority or cluster / AUTHORITY_FOLDER, find_client_file(cluster)
+    _check_addresses(seeds, address, metrics)
+    group_genesis(cluster_of(cluster), group)  # only for its exception
+    if folder.exists():
+        raise ConfigurationError(f"{folder} exists: move it away, or name another folder")
+    _check_name(name, cluster, authority)
+    client, address = read_client_file(model), address or f"{HOST}:{choose_ports(0, 1)[0]}"
+    credentials = issue(valid_authority(authority), "observer", name)
+    own = ObserverSection(
+        name=name,
+        address=address,
+        listen=listen_for(address),
+        seeds=tuple(seeds),
+        seeds_only=seeds_only,
+        group=group,
+        insecure=client.insecure,
+    )
+    try:
+        write_signing_key(folder / own.signing_key, SigningKey.generate())
+        write_credentials(credentials, folder / own.certificates)
+        shutil.copyfile(model.parent / client.genesis, folder / own.genesis)
+        (folder / own.data).parent.mkdir(mode=0o700)
+        write_unit(folder)
+        file = ObserverFile(observer=own, metrics=MetricsSection(address=metrics))
+        replace_file(folder / OBSERVER_FILE, render_node(file).encode())
+        record_issued(authority, name, credentials)
+    except (OSError, ConfigurationError) as error:
+        shutil.rmtree(folder, ignore_errors=True)  # a certificate that is not on record must not stay
+        raise ConfigurationError(f"the observer cannot be written to {folder}: {error}") from error
+    return address
+
+
+def _check_addresses(seeds: Sequence[str], address: str, metrics: str) -> None:
+    if not seeds:
+        raise ConfigurationError("an observer needs a seed: the address of a member or of another observer")
+    for each in (*seeds, *filter(None, [address])):
+        if problem := dialled_address_rule(each):
+            raise ConfigurationError(f"{each!r}: {problem}")
+    if problem := optional_address_rule(metrics):
+        raise ConfigurationError(f"{metrics!r}: {problem}")
+
+
+def _check_name(name: str, cluster: Path, authority: Path) -> None:
+    if problem := name_problem(name):
+        raise ConfigurationError(f"an observer has the name of its folder, here {name!r}: {problem}")
+    newest = newest_config(cluster, ())
+    members = [member.name for member in cluster_of(cluster).members] + list(newest.names() if newest else ())
+    if name in members or (authority / ISSUED_FOLDER / name).exists():
+        raise ConfigurationError(f"{name} has a certificate already: give the folder another name")

@@ -1,0 +1,49 @@
+"""`bftkit observer`: nodes that follow, verify and serve, and never vote."""
+
+from pathlib import Path
+from typing import Any
+
+import rich_click as click
+
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.main import VerbGroup
+from bftkit.cli.options import emit, json_option
+
+
+@click.group(cls=VerbGroup)
+def observer() -> None:
+    """Make nodes that follow the cluster and serve clients, without a vote."""
+
+
+@observer.command()
+@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@cluster_option
+@click.option(
+    "--seed", "seeds", multiple=True, required=True, metavar="HOST:PORT", help="A member or another observer."
+)
+@click.option("--seeds-only", is_flag=True, help="Let it dial no other node than the seeds.")
+@click.option(
+    "--address",
+    default="",
+    metavar="HOST:PORT",
+    show_default="a free port of 127.0.0.1",
+    help="Where clients and other observers reach it.",
+)
+@click.option("--metrics", default="", metavar="HOST:PORT", help="Where it serves /livez, /readyz and /metrics.")
+@click.option(
+    "--authority",
+    type=click.Path(path_type=Path),
+    show_default="authority in the cluster's folder",
+    help="Folder with the authority's key.",
+)
+@json_option
+def new(*, folder: Path, cluster: ClusterLocation, as_json: bool, **options: Any) -> None:
+    """Write the folder DIR of an observer with that name; `bftkit node run DIR` starts it.
+
+    Its certificate lets it read all data of the cluster. The cluster does not change, and need not run.
+    """
+    from bftkit.admin.observers import new_observer
+
+    address, name = new_observer(folder, cluster.folder, group=cluster.group, **options), folder.absolute().name
+    text = f"observer {name} will serve at {address}\nnext: bftkit node run {folder}"
+    emit({"name": name, "address": address, "folder": str(folder)}, text, as_json=as_json)
