@@ -74,6 +74,7 @@ def _cluster_around(directory: Path) -> Path:
 
 def _require_client(directory: Path, folders: list[Path]) -> None:
     """Raise ConfigurationError unless there are a client's files, with which `up` asks whether nodes have joined."""
+    from bftkit.admin.each_group import groups_in
     from bftkit.client.config import client_parts, find_client_file
     from bftkit.errors import ConfigurationError
 
@@ -86,7 +87,7 @@ def _require_client(directory: Path, folders: list[Path]) -> None:
             f"that stands alone with `bftkit node run {folders[0]}`, by hand or as a service; its log names each "
             "member that connects or refuses"
         ) from None
-    client_parts(cluster)
+    client_parts(cluster, group=0 if groups_in(cluster) else None)
 
 
 def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, detach: bool, as_json: bool) -> int:
@@ -120,12 +121,15 @@ async def _watch(
     directory: Path, nodes: "list[NodeProcess]", genesis_file: "RequestedEngines", killed: Collection[str] = ()
 ) -> None:
     """Follow the genesis file until a node fails or all have ended; those `killed` from the page do not count."""
+    from bftkit.admin.each_group import groups_in
+
+    groups = groups_in(_cluster_around(directory))
     while not _ended(nodes, killed):
         await anyio.sleep(WATCH_S)
         requested = genesis_file.newest()
         # A node that was started alone watches its own genesis file.
         if requested is not None and nodes[0].folder != directory:
-            await _swap(directory, requested)
+            await _swap(directory, groups, requested)
 
 
 async def _serve(
@@ -152,7 +156,7 @@ def _ended(nodes: "list[NodeProcess]", killed: Collection[str]) -> "list[NodePro
     return [node for node in ended if node.exit_code or all(other.name in killed for other in nodes)]
 
 
-async def _swap(directory: Path, requested: "EngineProposal") -> None:
+async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> None:
     """Swap to the engine that the user has written into the cluster's genesis file."""
     from bftkit.admin.operator import Operator
     from bftkit.client.reconfigure import SwapRequest
@@ -160,12 +164,14 @@ async def _swap(directory: Path, requested: "EngineProposal") -> None:
     from bftkit.errors import BftkitError
 
     print_progress(f"{GENESIS_FILE} now names the engine {requested.engine}: requesting a swap of the whole cluster")
-    try:
-        async with Operator.open(directory) as operator:
-            report = await operator.swap(SwapRequest(engine=requested.engine, options=requested.options))
-        print_progress(f"{report.engine} is live after height {report.sealed_at}")
-    except BftkitError as error:
-        print_progress(f"the engine was not swapped: {error}")
+    for group in groups or (None,):
+        where = "" if group is None else f"group {group}: "
+        try:
+            async with Operator.open(directory, group=group) as operator:
+                report = await operator.swap(SwapRequest(engine=requested.engine, options=requested.options))
+            print_progress(f"{where}{report.engine} is live after height {report.sealed_at}")
+        except BftkitError as error:
+            print_progress(f"{where}the engine was not swapped: {error}")
 
 
 def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool) -> bool:
@@ -185,7 +191,7 @@ def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool)
     all_joined = bool(nodes) and not outcome.not_joined
     document = {
         "replicas": [{"id": node.name, "pid": node.pid} for node in nodes],
-        "answering": outcome.answering,
+        "answering": len(outcome.answering),
         "not_joined": outcome.not_joined,
         "retired": retired,
     }

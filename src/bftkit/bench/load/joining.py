@@ -1,18 +1,22 @@
 """Wait until node processes have joined their cluster, and find out why some do not."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import anyio
 import msgspec
 
 from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.each_group import by_groups, groups_in, hosted_groups, in_each_group
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders
 from bftkit.bench.load.cluster import NodeProcess
-from bftkit.errors import ActivityCode, NotReady
+from bftkit.config.loader import load_node_config
+from bftkit.errors import ActivityCode, BftkitError, ConfigurationError, NotReady
 from bftkit.observability.causes import Survey, not_joined
 from bftkit.observability.node_status import NodeStatus
+from bftkit.plugins import load_engines
 
 START_TIMEOUT_S = 20.0
 """How long the nodes have in all; it begins again whenever one of them makes progress with its log or a snapshot."""
@@ -26,8 +30,8 @@ POLL_S = 0.1
 class Joining(msgspec.Struct, kw_only=True):
     """What has become of some node processes, by the names of their folders."""
 
-    answering: int = 0
-    """How many reply to a client."""
+    answering: set[str] = set()
+    """Those that reply to a client."""
     not_joined: dict[str, str] = {}
     """Why nodes take no part; without those in `removed`."""
     learners: list[str] = []
@@ -44,9 +48,35 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
     """Wait until all nodes that still run are ready, or the time is over; `cluster` has a client's files.
 
     The members may have changed by a command elsewhere. The folder then gets the new epochs, and the folders of removed
-    members are retired.
+    members are retired. A machine of a sharded cluster has joined when it has in all its groups.
     """
-    outcome = Joining(not_joined={node.name: "it does not answer" for node in nodes})
+    groups = groups_in(cluster)
+    if not groups:
+        return await _wait_in(None, cluster, nodes, [node.name for node in nodes])
+    expected: dict[int, list[str]] = {group: [] for group in groups}
+    for node in nodes:
+        with suppress(ConfigurationError):  # the node ends with this error, which is then reported
+            for group in hosted_groups(load_node_config(node.folder, load_engines())):
+                expected.setdefault(group, []).append(node.name)
+    results = await in_each_group(groups, lambda group: _wait_in(group, cluster, nodes, expected[group]))
+    outcomes = {}
+    for group, result in results.items():
+        if isinstance(result, BftkitError):
+            raise result
+        outcomes[group] = result
+    whole = Joining(problems=[problem for each in outcomes.values() for problem in each.problems])
+    whole.answering = {name for each in outcomes.values() for name in each.answering}
+    for name in (node.name for node in nodes):
+        if reasons := [(group, each.not_joined[name]) for group, each in outcomes.items() if name in each.not_joined]:
+            whole.not_joined[name] = "; ".join(by_groups(reasons))
+    return whole
+
+
+async def _wait_in(
+    group: int | None, cluster: Path, nodes: Sequence[NodeProcess], expected: Collection[str]
+) -> Joining:
+    """Wait in one group; `expected` are the nodes that count as its members until it answers."""
+    outcome = Joining(not_joined=dict.fromkeys(expected, "it does not answer"))
     newest: Operator | None = None
     heard_since: dict[str, float] = {}
     with anyio.move_on_after(START_TIMEOUT_S) as scope:
@@ -54,7 +84,7 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
             answering: set[str] = set()
             progress = outcome.progress
             try:
-                async with Operator.open(cluster, timeout=2.0) as operator:
+                async with Operator.open(cluster, timeout=2.0, group=group) as operator:
                     await operator.refresh()
                     newest, (outcome, answering, heard) = operator, await _ask(cluster, operator, nodes)
                 now = anyio.current_time()
@@ -76,7 +106,7 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
     for node in nodes:
         if not node.is_running and node.name not in outcome.removed:
             outcome.not_joined[node.name] = node.how_it_ended().removeprefix(f"{node.name} ").partition("\n")[0]
-    if newest is not None and newest.links:
+    if newest is not None and newest.links and group is None:
         folder = ClusterFolder(cluster)
         folder.update_if_possible(newest)
         outcome.problems = folder.problems
@@ -86,7 +116,10 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
 async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) -> tuple[Joining, set[str], set[str]]:
     """Return what the members report about the nodes, those that answer, and those that only members hear."""
     statuses, names = await operator.status(), [node.name for node in nodes]
-    removed = [folder.name for folder in removed_folders(cluster, operator.configs) if folder.name in names]
+    if operator.first.groups:  # a machine that is not in this group may be in others
+        names, removed = [each.name for each in operator.genesis.config.membership().replicas if each.name in names], []
+    else:
+        removed = [folder.name for folder in removed_folders(cluster, operator.configs) if folder.name in names]
     answering = {status.id for status in statuses if isinstance(status, NodeStatus)}.intersection(names)
     reasons, members = not_joined(statuses), {status.id for status in statuses}
     config, running = operator.genesis.config, [status for status in statuses if isinstance(status, NodeStatus)]
@@ -109,5 +142,5 @@ async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) 
     progress = {name: (one.code, one.done) for name, one in activities.items() if one.done is not None}
     apart = {name: reasons[name] for name in names if name in reasons and name not in removed}
     learners = [learner.name for learner in config.learners if learner.name in names and learner.name not in apart]
-    outcome = Joining(answering=len(answering), not_joined=apart, learners=learners, progress=progress, removed=removed)
+    outcome = Joining(answering=answering, not_joined=apart, learners=learners, progress=progress, removed=removed)
     return outcome, answering, heard

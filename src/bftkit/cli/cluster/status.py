@@ -1,16 +1,21 @@
 """`bftkit cluster status` and `explain`: the state of every replica, and why no command commits."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import anyio
 import msgspec
 import rich_click as click
 
+from bftkit.admin.each_group import by_groups, groups_in, in_each_group
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import emit, json_option, table, timeout_option, wrapped
+from bftkit.client.config import client_parts
+from bftkit.errors import BftkitError, NotReady
 from bftkit.observability.causes import Diagnosis, diagnose, grouped, refused_connections
+from bftkit.observability.group_overview import GroupRow, group_row, machine_rows, overall
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.wire.sanitize import printable
 
@@ -20,6 +25,9 @@ COLUMNS = (*SHOWN, "waiting_for", "change", "versions", "address", "client_addre
 """The JSON keys of every replica; `change` is the phase of a pending reconfiguration."""
 ROOT_DIGITS = 12
 """Digits of a state root in the table."""
+
+_Answers = tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]
+"""The statuses of a group's replicas, and their explanations by name."""
 
 
 @click.command("status")
@@ -32,9 +40,14 @@ ROOT_DIGITS = 12
 def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool) -> int:
     """Show engine, view, leader, height, state and versions of every replica.
 
-    If the cluster cannot decide, the first line says why, and the exit code is 3.
+    If the cluster cannot decide, the first line says why, and the exit code is 3. A sharded cluster gets a line for
+    each group and each machine, and that exit code if any group cannot decide; --group shows the replicas of one.
     """
-    replicas = anyio.run(_status, cluster, timeout)
+    if cluster.group is None and groups_in(cluster.folder):
+        if stages:
+            raise click.UsageError("in a sharded cluster, --stages needs --group")
+        return _report_groups(cluster, timeout, explains=False, as_json=as_json)
+    replicas, _ = anyio.run(_status, cluster, timeout)
     whole, diagnosis = whole_replicas(replicas), diagnose(replicas)
     lines = [*_table(whole), *wrapped(_version_lines(replicas)), *refused_connections(replicas)]
     if diagnosis.causes or not diagnosis.can_decide:
@@ -55,7 +68,7 @@ def _report(diagnosis: Diagnosis, replicas: Sequence[dict[str, Any]], lines: Seq
 def _version_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
     """Return a line for each set of versions, with the replicas that have it."""
     names = grouped((replica.id, replica.versions) for replica in replicas if isinstance(replica, NodeStatus))
-    return [f"{', '.join(same)}: {versions}" for versions, same in names.items()]
+    return [f"{', '.join(dict.fromkeys(same))}: {versions}" for versions, same in names.items()]
 
 
 def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:
@@ -104,25 +117,80 @@ def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
 def explain(cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
     """Say in words why no command is committed: for the cluster as a whole, and for every replica.
 
-    If the cluster cannot decide, the exit code is 3.
+    If the cluster cannot decide, the exit code is 3. In a sharded cluster, that holds for any group, and the replicas
+    of healthy groups in which nothing waits are left out.
     """
+    if cluster.group is None and groups_in(cluster.folder):
+        return _report_groups(cluster, timeout, explains=True, as_json=as_json)
     statuses, explanations = anyio.run(_explain, cluster, timeout)
     diagnosis = diagnose(statuses)
-    whole = [{**replica, "explanation": explanations.get(replica["id"], [])} for replica in whole_replicas(statuses)]
+    whole = _explained((statuses, explanations))
     lines = [f"{name}: {' '.join(lines)}" for name, lines in explanations.items()]
     return _report(diagnosis, whole, [diagnosis.summary, *lines, *refused_connections(statuses)], as_json=as_json)
 
 
-async def _status(cluster: ClusterLocation, timeout: float) -> list[NodeStatus | SilentNode]:
+def _explained(answers: _Answers) -> list[dict[str, Any]]:
+    return [{**replica, "explanation": answers[1].get(replica["id"], [])} for replica in whole_replicas(answers[0])]
 
+
+def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, as_json: bool) -> int:
+    """Print the outcome of either verb for all groups, and return its exit code."""
+    rows, answers = anyio.run(_ask_groups, cluster, _explain if explains else _status, timeout)
+    can_decide, machines = all(row.can_decide for row in rows), machine_rows(rows)
+    notes, groups = [], []
+    for row, (statuses, explanations) in zip(rows, answers, strict=True):
+        replicas = _explained((statuses, explanations)) if explains else whole_replicas(statuses)
+        groups.append({**msgspec.to_builtins(row), "replicas": replicas})
+        is_notable = row.health != "healthy" or any(replica["change"] for replica in replicas)
+        texts = [row.summary] if is_notable or explains else []
+        if is_notable or any(replica["waiting_for"] for replica in replicas):
+            texts += [f"{name}: {' '.join(lines)}" for name, lines in explanations.items()]
+        notes += [(row.group, printable(text)) for text in (*texts, *refused_connections(statuses))]
+    lines = [overall(rows), *wrapped(by_groups(notes))]
+    if not explains:
+        lines += ["", _rows_table(rows, "group", "health", "engine", "epoch", "leader", "height", "members")]
+        counts = [[each.id, *(str(len(part)) for part in (each.groups, each.answers, each.leads))] for each in machines]
+        lines += ["", table(("machine", "groups", "answers in", "leads"), counts)]
+        lines += wrapped(map(printable, _version_lines([each for statuses, _ in answers for each in statuses])))
+    document = {"summary": overall(rows), "can_decide": can_decide, "groups": groups, "machines": machines}
+    emit(msgspec.to_builtins(document), "\n".join(lines), as_json=as_json)
+    return FINE if can_decide else UNREACHABLE
+
+
+def _rows_table(rows: Sequence[GroupRow], *columns: str) -> str:
+    cells = [
+        msgspec.structs.asdict(row)
+        | {"health": row.health.replace("_", " "), "members": " ".join(row.members)}
+        | ({"leader": "rotates"} if row.leaders_rotate and row.can_decide else {})
+        for row in rows
+    ]
+    return table(columns, [["-" if row[key] is None else printable(str(row[key])) for key in columns] for row in cells])
+
+
+async def _ask_groups(
+    cluster: ClusterLocation, ask: Callable[[ClusterLocation, float], Awaitable[_Answers]], timeout: float
+) -> tuple[list[GroupRow], list[_Answers]]:
+    """Ask all groups at once. One that is not reached has the members that the client's files name, all silent."""
+    results = await in_each_group(groups_in(cluster.folder), lambda group: ask(replace(cluster, group=group), timeout))
+    answers: list[_Answers] = []
+    for group, result in results.items():
+        if isinstance(result, NotReady):
+            settings = client_parts(cluster.folder, group=group)["settings"]
+            members = (settings.links[-1] if settings.links else settings.genesis).config.members
+            answers.append(([SilentNode(member.name, str(result)) for member in members], {}))
+        elif isinstance(result, BftkitError):
+            raise result
+        else:
+            answers.append(result)
+    return [group_row(group, statuses) for group, (statuses, _) in enumerate(answers)], answers
+
+
+async def _status(cluster: ClusterLocation, timeout: float) -> _Answers:
     async with cluster.client(as_operator=True, sessions=0, open_timeout_s=timeout) as client:
-        return await client.admin.status(timeout=timeout)
+        return await client.admin.status(timeout=timeout), {}
 
 
-async def _explain(
-    cluster: ClusterLocation, timeout: float
-) -> tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]:
-
+async def _explain(cluster: ClusterLocation, timeout: float) -> _Answers:
     async with cluster.client(as_operator=True, sessions=0, open_timeout_s=timeout) as client:
         statuses = await client.admin.status(timeout=timeout)
         answering = [status.id for status in statuses if isinstance(status, NodeStatus)]

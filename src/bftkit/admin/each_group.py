@@ -1,0 +1,65 @@
+"""Apply a tool for one group to all groups of a sharded cluster, or of one of its machines."""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+import anyio
+
+from bftkit.client.config import cluster_of
+from bftkit.config.loader import NodeConfig, group_config
+from bftkit.errors import BftkitError
+
+GROUPS_AT_ONCE = 64
+"""Each takes a connection to each of its members, and a process may often open only 1,024 files."""
+
+T = TypeVar("T")
+
+
+def groups_in(where: Path) -> range:
+    """Return the numbers of the groups, given the folder of a cluster or a client; none unless it is sharded."""
+    return range(len(cluster_of(where).groups))
+
+
+def hosted_groups(machine: NodeConfig) -> dict[int, NodeConfig]:
+    """Return a machine's settings in each group that its files make it a member of; none unless it is sharded."""
+    configs = {group: group_config(machine, group) for group in range(len(machine.genesis.groups))}
+    return {
+        group: config
+        for group, config in configs.items()
+        if config.node.chain or machine.node.name in machine.genesis.groups[group].members
+    }
+
+
+async def in_each_group(groups: Sequence[int], work: Callable[[int], Awaitable[T]]) -> dict[int, T | BftkitError]:
+    """Do some work for the groups concurrently; return the result or the error of each, in their order."""
+    results: dict[int, T | BftkitError] = {}
+    places = anyio.Semaphore(GROUPS_AT_ONCE)
+
+    async def run(group: int) -> None:
+        async with places:
+            try:
+                results[group] = await work(group)
+            except BftkitError as error:
+                results[group] = error
+
+    async with anyio.create_task_group() as tasks:
+        for group in groups:
+            tasks.start_soon(run, group)
+    return {group: results[group] for group in groups}
+
+
+def by_groups(texts: Iterable[tuple[int, str]]) -> list[str]:
+    """Return each text once, behind the groups that it is about: a machine that is down is so in many of them."""
+    groups: dict[str, list[int]] = {}
+    for group, text in dict.fromkeys(texts):
+        groups.setdefault(text, []).append(group)
+    return [f"{named_groups(numbers)}: {text}" for text, numbers in groups.items()]
+
+
+def named_groups(groups: Sequence[int]) -> str:
+    """Return ascending numbers for a sentence: "group 2", or "groups 0-3, 7"."""
+    firsts = [group for group in groups if group - 1 not in groups]
+    lasts = [group for group in groups if group + 1 not in groups]
+    runs = (str(first) if first == last else f"{first}-{last}" for first, last in zip(firsts, lasts, strict=True))
+    return f"{'group' if len(groups) == 1 else 'groups'} {', '.join(runs)}"
