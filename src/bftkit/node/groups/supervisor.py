@@ -12,7 +12,7 @@ from typing import Self
 
 import anyio
 import msgspec
-from anyio.abc import Process, TaskStatus
+from anyio.abc import TaskStatus
 
 from bftkit.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.embedding.background import BackgroundTask
@@ -84,42 +84,38 @@ class _WorkerProcess:
     async def _run_once(self) -> int:
         own, other = socket.socketpair()
         with own, other:
-            arguments = map(str, (os.getpid(), other.fileno(), self._config.path, *self._groups))
-            process = await anyio.open_process(
-                [sys.executable, "-m", "bftkit.node.groups.worker", *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=None,
-                stderr=None,
-                pass_fds=[other.fileno()],
-                # The worker imports the application from where this program would.
-                env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
-            )
-            other.close()
-            text, about = (
-                f"process {process.pid} runs the groups {self._groups}",
-                {"pid": process.pid, "groups": self._groups},
-            )
-            log_event(_LOGGER, logging.INFO, self._config.node.name, "worker_started", text, None, **about)
-            self.pid, self._socket, received = process.pid, own, bytearray()
+            process, received = self._spawn(other), bytearray()
+            self.pid, self._socket = process.pid, own
             try:
                 await self._read(own, received)
-                return await process.wait()
             finally:
+                with anyio.move_on_after(STOP_S, shield=True):
+                    process.terminate()
+                    await self._read(own, received)
                 self.pid, self._socket = 0, None
                 self._reports.clear()
                 while self._asked:
                     self._asked.popitem()[1].set()
-                await self._stop(process, own, received)
+                process.kill()
+                with anyio.CancelScope(shield=True):
+                    code = await anyio.to_thread.run_sync(process.wait)
+        return code
 
-    async def _stop(self, process: Process, own: socket.socket, received: bytearray) -> None:
-        with anyio.CancelScope(shield=True):
-            async with process:
-                with anyio.move_on_after(STOP_S), suppress(ProcessLookupError):
-                    process.terminate()
-                    await self._read(own, received)
-                    await process.wait()
-                with suppress(ProcessLookupError):
-                    process.kill()
+    def _spawn(self, other: socket.socket) -> "subprocess.Popen[bytes]":
+        """Start the process from this thread: the kernel kills it when the thread ends, and trio's would soon."""
+        arguments = map(str, (os.getpid(), other.fileno(), self._config.path, *self._groups))
+        process = subprocess.Popen(
+            [sys.executable, "-m", "bftkit.node.groups.worker", *arguments],
+            stdin=subprocess.DEVNULL,
+            pass_fds=[other.fileno()],
+            # The worker imports the application from where this program would.
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+            process_group=0,  # Ctrl-C in a terminal must reach it only through its supervisor
+        )
+        other.close()
+        name, text = self._config.node.name, f"process {process.pid} runs the groups {self._groups}"
+        log_event(_LOGGER, logging.INFO, name, "worker_started", text, pid=process.pid, groups=self._groups)
+        return process
 
     async def _read(self, own: socket.socket, received: bytearray) -> None:
         """Handle the messages of the process until it ends."""

@@ -76,6 +76,7 @@ class _Supervisor(logging.Handler):
     def close(self) -> None:
         self._waiting.put(b"")
         self._thread.join()
+        self.socket.detach()  # it closes with the process, which is how the supervisor learns of the end
         super().close()
 
     def _write(self) -> None:
@@ -172,7 +173,6 @@ class _Worker:
 def main(parent: str, descriptor: str, path: str, *groups: str) -> int:
     """Run groups of the machine that a file describes; return the exit code."""
     die_with_parent(int(parent))
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C in a terminal reaches the supervisor too
     supervisor = _Supervisor(int(descriptor))
     logging.getLogger().addHandler(supervisor)
     try:
