@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from bftkit.clock import Clock, SystemClock
     from bftkit.core.engine import ConsensusEngine, EngineSpec
     from bftkit.core.membership import Member
+    from bftkit.core.shard_router import ShardRouter
     from bftkit.errors import (
         Activity,
         ActivityCode,
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from bftkit.execution.events import BlockEvent
     from bftkit.execution.governing import Evidence, change_engine, change_members, members
     from bftkit.execution.requests import CommandFailure
+    from bftkit.execution.shard import Shard, shard
     from bftkit.execution.state_machine import StateMachine
     from bftkit.network.transport import LinkStatistics, PeerHandler, Transport
     from bftkit.node.components import CustomizeComponents, NodeComponents
@@ -138,6 +140,8 @@ __all__ = [
     "RowProof",
     "Scan",
     "SessionPolicy",
+    "Shard",
+    "ShardRouter",
     "ShardedNode",
     "SigningKey",
     "StateDamaged",
@@ -172,5 +176,6 @@ __all__ = [
     "sample_command",
     "sample_query",
     "schedule",
+    "shard",
     "unschedule",
 ]

@@ -1,6 +1,6 @@
 """A whole cluster in one process, for users' own tests and for experiments."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from types import TracebackType
@@ -11,9 +11,10 @@ import msgspec
 
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
-from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
 from bftkit.client.reconfigure import date_of
 from bftkit.clock import Clock
+from bftkit.config.groups import MOST_GROUPS
 from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineContext
@@ -37,6 +38,7 @@ from bftkit.storage.interface import Storage
 from bftkit.storage.memory import MemoryStorage
 from bftkit.typed.calls import RowProofs, TypedCalls
 from bftkit.typed.machine import Application, state_machine_of
+from bftkit.typed.routing import GroupAccess, in_all
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
@@ -63,9 +65,10 @@ class _AdvancedClock:
 class _SignedCalls(TypedCalls):
     """Submits with the key of one client."""
 
-    def __init__(self, key: SigningKey, node: Callable[[], Node]) -> None:
+    def __init__(self, key: SigningKey, cluster: "Cluster") -> None:
         self._key = key
-        self._node = node
+        self._node = cluster._first_node
+        self._groups = [type(self)(key, group) for group in cluster._groups]
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command, as `Node.submit`."""
@@ -76,12 +79,13 @@ class _SignedCalls(TypedCalls):
         return await self._node().query(request, timeout=timeout)
 
 
-class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
+class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     """Nodes connected through memory; everything else is as in separate processes.
 
     ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
 
     `call`, `submit`, `query` and `prove` are those of the first running node. Subscriptions use all nodes.
+    With several groups it routes as a `Client` does; `group(number)` has the nodes, the network, `start` and `stop`.
     """
 
     def __init__(
@@ -90,9 +94,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         options: Any,
         keys: dict[str, SigningKey],
         factory: Callable[[], Application],
-        first: StateMachine,
+        first: Sequence[StateMachine],
     ) -> None:
-        """`factory` makes the state machines; the first one exists already."""
+        """`factory` makes the state machines; those in `first` exist already."""
         self.adapt: CustomizeComponents | None = None
         """Replaces a node's components each time that it is started; see `in_memory`."""
         self.genesis = genesis
@@ -102,7 +106,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         self._options = options
         self._keys = keys
         self._factory = factory
-        self._first: list[Application] = [first]
+        self._first: list[Application] = [*first]
         self._storages: dict[str, Storage] = {name: MemoryStorage() for name in keys}
         self._home: Home | None = None
         self._ahead = timedelta()
@@ -116,6 +120,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         members: int,
         factory: Callable[[], Application],
         *,
+        groups: int = 1,
         engine: str = "pbft",
         options: dict[str, Any] | None = None,
         limits: Limits | None = None,
@@ -125,6 +130,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
     ) -> Self:
         """Return a cluster of so many nodes, each with a state machine from the factory; enter it to start it.
 
+        With several `groups`, each has so many nodes.
         `genesis_arguments` are those of the application's `@genesis`; entering raises ConfigurationError if that fails.
         `application_governs` allows `change_members` and `change_engine`, as in a genesis file.
         `adapt` may replace or wrap a node's storage, transport or clock each time that the node is started:
@@ -172,10 +178,24 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         if too_large is not None:
             raise ConfigurationError(too_large)
         genesis = Genesis(config, EMPTY_CHECKPOINT, arguments=encode_arguments(genesis_arguments))
-        cluster = cls(genesis, chosen, keys, factory, machine)
-        cluster.operator = operator
-        cluster.adapt = adapt
-        return cluster
+        cluster = cls(genesis, chosen, keys, factory, [machine])
+        cluster.operator, cluster.adapt = operator, adapt
+        return cluster if groups == 1 else cluster._divided(groups)
+
+    def _divided(self, count: int) -> Self:
+        """Make this cluster, which has not run, stand for so many groups with the same machines."""
+        if not 1 <= count <= MOST_GROUPS:
+            raise ConfigurationError(f"a cluster has from 1 to {MOST_GROUPS} groups, not {count}")
+        replace, first = msgspec.structs.replace, self.genesis
+        alone = [replace(first, config=replace(first.config, group=number)) for number in range(count)]
+        digests = tuple(each.cluster_digest() for each in alone)
+        self._groups = [
+            type(self)(replace(each, groups=digests), self._options, self._keys, self._factory, ()) for each in alone
+        ]
+        for number, group in enumerate(self._groups):
+            group._number, group._count = number, count
+        self.genesis, self._count = self._groups[0].genesis, count
+        return self
 
     async def __aenter__(self) -> Self:
         """Start all nodes, from their storages if they ran before, and wait up to 10 s until they are ready.
@@ -187,7 +207,11 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
             raise NotReady("this cluster is running already; close it first, or create another one")
         self._home = Home("this cluster")
         try:
-            for name in sorted(self._keys):
+            for group in self._groups:
+                group.operator, group.adapt = self.operator, group.adapt or self.adapt
+                group.tuning = group.tuning or self.tuning
+            await in_all(self._groups, Cluster.__aenter__)
+            for name in () if self._groups else sorted(self._keys):
                 await self.start(name)
             with anyio.move_on_after(_READY_S):
                 for node in self.nodes:
@@ -214,6 +238,8 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         self._home.require()
         self._home = None
         nodes = AsyncExitStack()
+        for group in self._groups:
+            nodes.push_async_exit(group)
         while self.nodes:
             nodes.push_async_exit(self.nodes.pop(0))
         await nodes.__aexit__(kind, error, traceback)
@@ -222,6 +248,8 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         return f"<{type(self).__name__} of {', '.join(self._keys)}>"
 
     def _require_running(self) -> None:
+        if self._groups:
+            raise ConfigurationError(self._needs_group())
         if self._home is None:
             raise NotReady("the cluster is not running", is_final=True)
         self._home.require()
@@ -271,6 +299,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         Raises ConfigurationError if `by` is no timedelta or negative, or if `clock_ms` is 0, and NotReady if the group
         has not followed within `timeout` seconds; the clocks stay moved then.
         """
+        if self._groups:
+            await in_all(self._groups, lambda group: group.advance(by, timeout=timeout))
+            return
         settings = self._first_node().runtime.replica.settings
         if not isinstance(cast("object", by), timedelta) or by < timedelta():
             raise ConfigurationError(f"time advances by a timedelta that is not negative, not by {by!r}")
@@ -297,7 +328,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         `caller()` in its commands and checks is `key.public_key`, which a genesis argument may name. Each call goes
         to the first running node.
         """
-        return _SignedCalls(key, self._first_node)
+        return _SignedCalls(key, self)
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command to the first running node, as `Node.submit`."""
@@ -305,7 +336,8 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
 
     async def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
         """Continue to wait for a command of the first running node that timed out, as `Node.resubmit`."""
-        return await self._first_node().resubmit(command_id, timeout=timeout)
+        group = self.group(command_id.group) if isinstance(command_id, CommandIdInGroup) else self
+        return await group._first_node().resubmit(command_id, timeout=timeout)
 
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
         """Query the first running node, as `Node.query`."""

@@ -5,7 +5,7 @@ from itertools import islice
 
 import msgspec
 
-from bftkit import Rejected, Replicated, Table, command, now, query, schedule, unschedule
+from bftkit import Rejected, Replicated, Table, TypedCalls, command, now, query, schedule, unschedule
 from bftkit.batteries.ttl import end_of
 
 LONGEST_SCAN = 10_000
@@ -26,12 +26,12 @@ class Dict(Replicated):
 
     entries: Table[str, str | Expiring]
 
-    @command
+    @command(shard_by="key")
     def put(self, key: str, value: str) -> None:
         """Set the value of a key, without a time to live."""
         self.entries[key] = value
 
-    @command
+    @command(shard_by="key")
     def put_for(self, key: str, value: str, ttl: float) -> datetime:
         """Set the value of a key for `ttl` seconds; return when it ends."""
         until = end_of(ttl)
@@ -39,7 +39,7 @@ class Dict(Replicated):
         self.entries[key] = Expiring(value, until, schedule(until, Dict.expire_key, key))
         return until
 
-    @command
+    @command(shard_by="key")
     def delete(self, key: str) -> str | None:
         """Remove a key; return its value, or None if there is none."""
         row = self.entries.pop(key, None)
@@ -47,7 +47,7 @@ class Dict(Replicated):
             unschedule(row.timer)
         return _value_in(row)
 
-    @command
+    @command(shard_by="key")
     def swap(self, key: str, expected: str | None, value: str) -> str | None:
         """Compare and set: `put` a value if the key has the expected one, None for a missing key.
 
@@ -58,13 +58,13 @@ class Dict(Replicated):
             self.entries[key] = value
         return present
 
-    @command(internal=True)
+    @command(internal=True, shard_by="key")
     def expire_key(self, key: str) -> None:
         """Remove a key whose time has ended. It may have got another value since this was scheduled."""
         if _value_in(self.entries.get(key)) is None:
             self.entries.pop(key, None)
 
-    @query
+    @query(shard_by="key")
     def get(self, key: str) -> str | None:
         """Return the value of a key, or None."""
         return _value_in(self.entries.get(key))
@@ -81,6 +81,12 @@ class Dict(Replicated):
     def size(self) -> int:
         """Return the number of keys. If many expire at once, it counts some of them for a few more blocks."""
         return len(self.entries)
+
+
+async def scan(client: TypedCalls, prefix: str = "", limit: int = 100, after: str | None = None) -> dict[str, str]:
+    """Return what `Dict.scan` does, from all groups of a cluster; raises as `query_all`."""
+    parts = await client.query_all(Dict.scan, prefix, limit, after)
+    return dict(sorted(item for part in parts for item in part.items())[:limit])
 
 
 def _value_in(row: str | Expiring | None) -> str | None:

@@ -13,7 +13,7 @@ class Lease(msgspec.Struct, frozen=True):
 
     holder: str
     token: int
-    """The fencing token: higher than that of every earlier lease. A renewal keeps it."""
+    """The fencing token: higher than that of every earlier lease of its lock. A renewal keeps it."""
     until: datetime
     """Its end, in the agreed time. Judge a lease by this: `now()` may have been old when the lease was granted."""
 
@@ -26,7 +26,7 @@ class Locks(Replicated):
     """The scheduled command that removes each lease."""
     last_token: int = 0
 
-    @command
+    @command(shard_by="name")
     def acquire(self, name: str, holder: str, ttl: float) -> Lease | None:
         """Take a lock for `ttl` seconds; return None if another holder has it. The same holder renews its lease."""
         until, lease = end_of(ttl), self.lease(name)
@@ -35,7 +35,7 @@ class Locks(Replicated):
         self.last_token += 1
         return self._grant(name, Lease(holder, self.last_token, until))
 
-    @command
+    @command(shard_by="name")
     def renew(self, name: str, token: int, ttl: float) -> Lease | None:
         """Make the lease with a token last at least `ttl` seconds from now; return None if it has ended."""
         until, lease = end_of(ttl), self.lease(name)
@@ -44,7 +44,7 @@ class Locks(Replicated):
         # The holder relies on each end that it was told.
         return self._grant(name, Lease(lease.holder, token, max(lease.until, until)))
 
-    @command
+    @command(shard_by="name")
     def release(self, name: str, token: int) -> bool:
         """End the lease with a token; return False if it has ended already."""
         lease = self.lease(name)
@@ -53,14 +53,14 @@ class Locks(Replicated):
         self.expire_lease(name)
         return True
 
-    @command(internal=True)
+    @command(internal=True, shard_by="name")
     def expire_lease(self, name: str) -> None:
         """Remove the lease of a lock. In an idle cluster, this is also what moves the time that queries see."""
         if name in self.leases:
             del self.leases[name]
             unschedule(self.timers.pop(name))
 
-    @query
+    @query(shard_by="name")
     def lease(self, name: str) -> Lease | None:
         """Return the lease of a lock, or None if it is free."""
         lease = self.leases.get(name)

@@ -8,7 +8,19 @@ from typing import TYPE_CHECKING
 import anyio
 import msgspec
 
-from bftkit import NotReady, OutcomeUnknown, Overloaded, Replicated, Table, command, now, query, schedule, unschedule
+from bftkit import (
+    NotReady,
+    OutcomeUnknown,
+    Overloaded,
+    Replicated,
+    Table,
+    command,
+    now,
+    query,
+    schedule,
+    shard,
+    unschedule,
+)
 from bftkit.batteries.ttl import end_of
 
 if TYPE_CHECKING:
@@ -40,13 +52,16 @@ class Queue(Replicated):
     """The scheduled command at the end of each worker's time, by the number of its job."""
     last_number: int = 0
 
-    @command
+    @command(shard_by="queue")
     def push(self, queue: str, payload: str) -> int:
         """Add a job to a queue; return its number."""
         self.last_number += 1
+        # Only numbers of this group: `ack` finds the job by its number, and no other group gives the same one.
+        while not shard().owns(self.last_number):
+            self.last_number += 1
         return self._store(Job(self.last_number, queue, payload, now())).number
 
-    @command
+    @command(shard_by="queue")
     def take(self, queue: str, ttl: float) -> Job | None:
         """Return the next job, or None if none is due. Without an `ack`, it is due again after `ttl` seconds."""
         until, job = end_of(ttl), self.peek(queue)
@@ -56,7 +71,7 @@ class Queue(Replicated):
         self.timers[job.number] = schedule(until, Queue.expire_job, job.number)
         return self._store(Job(job.number, queue, job.payload, until, job.deliveries + 1))
 
-    @command
+    @command(shard_by="number")
     def ack(self, number: int) -> bool:
         """Remove a job that is done, also after its worker's time has ended; return False if it is gone already."""
         job = self.jobs.pop(number, None)
@@ -64,18 +79,18 @@ class Queue(Replicated):
             self._unlist(job)
         return job is not None
 
-    @command(internal=True)
+    @command(internal=True, shard_by="number")
     def expire_job(self, number: int) -> None:
         """End the time of a job's worker. In an idle cluster, this is what moves the time that `due_job` sees."""
         del self.timers[number]
 
-    @query
+    @query(shard_by="queue")
     def due_job(self, queue: str) -> Job | None:
         """Return the job that `take` would deliver now."""
         job = self.peek(queue)
         return job if job is not None and job.due <= now() else None
 
-    @query
+    @query(shard_by="queue")
     def peek(self, queue: str) -> Job | None:
         """Return the job that a queue delivers next, which may not be due yet; None if all are acknowledged."""
         number = next(self.order.values(prefix=(queue,), limit=1), None)

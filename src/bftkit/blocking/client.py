@@ -1,6 +1,7 @@
 """The client for programs without an event loop."""
 
 from collections.abc import Sequence
+from copy import copy
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
@@ -9,6 +10,7 @@ from bftkit.blocking.loop_thread import LoopThread
 from bftkit.client.client import Client
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, Receipt
+from bftkit.core.shard_router import ShardKey
 
 
 class BlockingClient(LoopThread[Client]):
@@ -30,6 +32,21 @@ class BlockingClient(LoopThread[Client]):
     def public_key(self) -> bytes:
         """Return the key that `caller()` returns in the commands of this client."""
         return self._opened.public_key
+
+    @property
+    def groups(self) -> Sequence[Self]:
+        """What `group` returns for each number."""
+        return [self.group(each._number) for each in self._opened.groups]
+
+    def group(self, number: int) -> Self:
+        """Return one group, as `bftkit.Client.group`. It shares this client's thread: closing either closes both."""
+        one = copy(self)
+        one._opened = self._opened.group(number)
+        return one
+
+    def group_of(self, key: ShardKey) -> int:
+        """Return the number of a key's group."""
+        return self._opened.group_of(key)
 
     def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command, and return its result once enough replicas have sent it.

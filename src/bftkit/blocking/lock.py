@@ -103,7 +103,7 @@ class BlockingLock:
                 try:
                     await left.wait()
                 finally:
-                    if not left.is_set() or self._client._is_closed:
+                    if not left.is_set() or self._client._closing.is_set():
                         self.lost.set()
                     # The thread goes on for a while, and a release would let the next holder begin at once.
                     with anyio.CancelScope(shield=True):

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from bftkit.client.client import Client
     from bftkit.client.following.subscriptions import Block
     from bftkit.node.node import Node
+    from bftkit.typed.calls import TypedCalls
 
 P = ParamSpec("P")
 T = TypeVar("T", bound="Client | Node")
@@ -39,7 +40,7 @@ class LoopThread(Generic[T]):
         """Start the event loop, and open there what `make` returns; `name` names the object in messages."""
         self._home = Home(name)
         self._closed = f"{name} is closed"
-        self._is_closed = False
+        self._closing = threading.Event()
         self._lock = threading.Lock()
         self._set_at_close: set[anyio.Event] = set()
         """What lasting tasks wait for; the event loop ends only after its tasks. Only that loop uses this."""
@@ -85,6 +86,10 @@ class LoopThread(Generic[T]):
         """
         return self._call(lambda: self._opened.call(method, *args, **kwargs))
 
+    def query_all(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
+        """Ask all groups, and return their answers by number; see `bftkit.Client.query_all`, also for the errors."""
+        return self._call(lambda: self._opened.query_all(method, *args, **kwargs))
+
     def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
         """Return a proof of the row of a key, or of its absence; see `bftkit.Client.prove`, also for the errors."""
         return self._call(lambda: self._opened.prove(table, key, timeout=timeout))
@@ -127,7 +132,8 @@ class LoopThread(Generic[T]):
     def _begin_closing(self) -> bool:
         """Refuse further calls; return whether the caller is the first one."""
         with self._lock:
-            is_first, self._is_closed = not self._is_closed, True
+            is_first = not self._closing.is_set()
+            self._closing.set()
         _open.discard(self)
         return is_first
 
@@ -139,7 +145,7 @@ class LoopThread(Generic[T]):
         """Start an async function in the event loop; raise NotReady after `close`, and in a forked child."""
         self._home.require_process()
         with self._lock:  # The event loop would never begin a call that comes while it ends.
-            if self._is_closed:
+            if self._closing.is_set():
                 raise NotReady(self._closed, is_final=True)
             return self._portal.start_task_soon(function)
 
@@ -164,6 +170,11 @@ class CallsWithin:
         """Call a method as `LoopThread.call` does."""
         result: R = self._target._call(lambda: self._target._opened.within(self._seconds).call(method, *args, **kwargs))
         return result
+
+    def query_all(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
+        """Ask all groups as `LoopThread.query_all` does."""
+        calls: TypedCalls = self._target._opened.within(self._seconds)
+        return self._target._call(lambda: calls.query_all(method, *args, **kwargs))
 
 
 _open: set[LoopThread[Any]] = set()

@@ -10,6 +10,7 @@ envelope, a signature and a write. An answer counts once enough replicas agree o
 """
 
 from collections.abc import Sequence
+from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -18,14 +19,14 @@ import anyio
 import msgspec
 
 from bftkit.client.admin import ClientAdmin
-from bftkit.client.config import ClientSettings, client_parts, parts_for_observer, parts_with_key
+from bftkit.client.config import ClientSettings, client_parts, cluster_of, parts_for_observer, parts_with_key
 from bftkit.client.connector import Connector
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.ordered_reads import QueryResult
-from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
 from bftkit.client.repeated import RepeatedCommand
-from bftkit.client.runtime import ClientRuntime
+from bftkit.client.runtime import ClientRuntime, reach_any
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.embedding.background import BackgroundTask
@@ -33,6 +34,7 @@ from bftkit.embedding.lifetime import Openable
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.observability.tracing import find_spans
 from bftkit.typed.calls import RowProofs, TypedCalls
+from bftkit.typed.routing import GroupAccess, in_all
 from bftkit.typed.row_proof import RowEvidence
 from bftkit.wire.auth import SigningKey
 
@@ -40,11 +42,14 @@ if TYPE_CHECKING:
     from bftkit.observability.spans import Spans
 
 
-class Client(Openable, TypedCalls, RowProofs, Subscriptions):
+class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     """A client of a cluster.
 
     Any task may enter and leave its context. All calls belong into the event loop that has entered it: elsewhere, and
     before and after that, they raise `NotReady`, which says what to use instead.
+
+    In a sharded cluster `call`, `watch`, `prove` and `resubmit` find their group. What has no key, such as `submit`
+    and `blocks`, raises ConfigurationError: call it on `group(number)`.
     """
 
     def __init__(
@@ -67,6 +72,22 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         self._runtime = ClientRuntime(key, domain, quorum, connector, settings or ClientSettings())
         self._task: BackgroundTask | None = None
         self._spans: Spans | None = None
+        if settings is not None and settings.group is not None:
+            self._number = settings.group
+            self._count = len(settings.genesis.groups or ()) if settings.genesis else 1
+
+    @classmethod
+    def _of_groups(cls, groups: Sequence[Self]) -> Self:
+        """Return the client for all groups, which has no runtime of its own."""
+        client, first = cls.__new__(cls), groups[0]
+        client.public_key, client.folder, client.is_operator = first.public_key, first.folder, first.is_operator
+        client._groups, client._count, client._spans = tuple(groups), len(groups), None
+        return client
+
+    @cached_property
+    def _runtime(self) -> ClientRuntime:
+        """Refuse what needs one group. A client of one group has an attribute that hides this."""
+        raise ConfigurationError(self._needs_group())
 
     @classmethod
     def open(
@@ -88,8 +109,11 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         With `group`, the client knows only that group of a sharded cluster.
         `options` override fields of `ClientSettings`. Raises `ConfigurationError` if the files cannot be used. Enter
         the client (``async with``) to connect, or await it; this raises `NotReady` if the cluster is not reached in
-        time.
+        time. A sharded cluster is reached once one group is; calls to the others wait within their own timeouts.
         """
+        if group is None and not observer and (count := len(cluster_of(Path(where)).groups)):
+            one = partial(cls.open, where, address=address, as_operator=as_operator, **options)
+            return cls._of_groups([one(group=number) for number in range(count)])
         parts = client_parts(Path(where), address, as_operator=as_operator, group=group)
         if observer:
             parts = parts_for_observer(parts, observer)
@@ -108,6 +132,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         It begins with the members and addresses that this one knows. `options` are those of `open`. Raises
         ConfigurationError unless this client comes from `open`.
         """
+        if self._groups:
+            return self._of_groups([each.with_key(key, **options) for each in self._groups])
         if self._parts is None or self.folder is None:
             raise ConfigurationError("only a client from `Client.open` can make a further one")
         parts = parts_with_key(self._parts, key, self._runtime.links)
@@ -119,12 +145,25 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         return self._runtime.limits
 
     async def __aenter__(self) -> Self:
-        if self._task is not None:
+        if self.groups[0]._task is not None:
             raise NotReady("this client was opened before; create a new one")
         self._spans = find_spans()
-        self._task = BackgroundTask(self._runtime.run)
-        await self._task.start()
+        await (self._open_groups() if self._groups else self._start())
         return self
+
+    async def _start(self, *, in_background: bool = False) -> None:
+        self._task = BackgroundTask(partial(self._runtime.run, in_background=in_background))
+        await self._task.start()
+
+    async def _open_groups(self) -> None:
+        try:
+            for each in self._groups:
+                each._spans = self._spans
+                await each._start(in_background=True)
+            await reach_any([each._runtime for each in self._groups])
+        except BaseException:
+            await self.close()
+            raise
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -133,6 +172,10 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
 
         Calls that wait raise `OutcomeUnknown` or `NotReady`. Raises the error if the client has failed.
         """
+        if self._groups:
+            with anyio.CancelScope(shield=True):
+                await in_all(self._groups, Client.close)
+            return
         if self._task is not None and not self._task.ended.is_set():
             self._runtime.require_home()
             self._runtime.close()
@@ -155,6 +198,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
             OutcomeUnknown: there was no result within `timeout` seconds; `resubmit` continues to wait for it.
         """
         self._runtime.require_open()
+        if self._runtime.opening is not None:
+            timeout = await self._runtime.await_group(timeout)
         if self._spans is None:
             return await self._runtime.commands.submit(command, timeout)
         with self._spans.call("bftkit.submit") as trace:
@@ -167,6 +212,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         `failures` has the errors of all.
         """
         self._runtime.require_open()
+        if self._runtime.opening is not None:
+            timeout = await self._runtime.await_group(timeout)
         if self._spans is None:
             return await self._runtime.commands.submit_many(commands, timeout)
         with self._spans.call("bftkit.submit_many") as trace:
@@ -177,11 +224,16 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
 
         Raises as `submit` does; an `OutcomeUnknown` with `is_final` if the result can no longer be obtained.
         """
+        if (group := self._for_id(command_id)) is not self:
+            return await group.resubmit(command_id, timeout=timeout)
         self._runtime.require_open()
         if self._spans is None:
             return await self._runtime.commands.resubmit(command_id, timeout)
         with self._spans.call("bftkit.resubmit"):
             return await self._runtime.commands.resubmit(command_id, timeout)
+
+    def _for_id(self, command_id: CommandId) -> Self:
+        return self.group(command_id.group) if isinstance(command_id, CommandIdInGroup) else self
 
     def repeating(self, command_id: CommandId) -> RepeatedCommand:
         """Return what repeats a command of the cluster that this one was restored from; it takes effect at most once.
@@ -189,10 +241,13 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
         ``await client.repeating(error.command_id).call(Bank.deposit, "eve", 5)``, or `submit`. This client must have
         the key that signed the command. Repeat several commands of one session in the order of their ids.
         """
+        if (group := self._for_id(command_id)) is not self:
+            return group.repeating(command_id)
         (height, index), sequence = command_id  # JSON has made lists of the tuples, perhaps
 
         async def repeat(command: bytes, timeout: float) -> Receipt:
             self._runtime.require_open()
+            timeout = await self._runtime.await_group(timeout)
             self._runtime.listen_to_all()
             if self._spans is None:
                 return await self._runtime.commands.repeat(((height, index), sequence), command, timeout)
@@ -219,6 +274,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
     async def read(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> QueryResult:
         """Query the state machine as `query` does; return the answer with the height of the state."""
         self._runtime.require_open()
+        if self._runtime.opening is not None:
+            timeout = await self._runtime.await_group(timeout)
         if self._spans is None:
             return await self._runtime.read(request, timeout, stale_ok)
         with self._spans.call("bftkit.query"):
@@ -237,7 +294,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         self._runtime.require_open()
-        return await self._runtime.prove_row(row, timeout)
+        return await self._runtime.prove_row(row, await self._runtime.await_group(timeout))
 
     @property
     def admin(self) -> ClientAdmin:

@@ -8,7 +8,7 @@ import anyio
 
 from bftkit.client.config import ClientSettings, check_command, check_commands
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
-from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
 from bftkit.client.repeated import require_session_in_backup
 from bftkit.client.replies import value_of
 from bftkit.client.reply_quorum import DISPUTED, is_disputed
@@ -154,7 +154,7 @@ class ClientCommands:
             case NotAccepted():
                 raise refusal_error(outcome.reason, outcome.retry_after_ms)
             case NoAnswer():
-                raise OutcomeUnknown(run.command_id(offset), outcome.reason, is_final=True)
+                raise OutcomeUnknown(self._with_group(run.command_id(offset)), outcome.reason, is_final=True)
         # A run without data was never signed, so no replica can have it.
         if self._closed and not run.data:
             raise NotReady(f"{self._closed}, and the command was not sent")
@@ -162,7 +162,14 @@ class ClientCommands:
         reason = f"no answer in time: {refusal.text}" if refusal else self._closed or "no answer in time"
         if is_disputed(run.replies, run.session.quorum):
             reason = DISPUTED
-        raise OutcomeUnknown(self._memory.keep(run, offset), reason)
+        raise OutcomeUnknown(self._with_group(self._memory.keep(run, offset)), reason)
+
+    def _with_group(self, command_id: CommandId) -> CommandId:
+        if self._settings.group is None:
+            return command_id
+        marked = CommandIdInGroup(command_id)
+        marked.group = self._settings.group
+        return marked
 
     # -- what the client's runtime calls -----------------------------------------------------------
 

@@ -82,6 +82,8 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Genesis of the first epoch; without it, the client does not follow later epochs and their members."""
     links: tuple[EpochTransition, ...] = ()
     """The epoch transitions that are known when the client opens; it fetches later ones itself."""
+    group: int | None = None
+    """Its group in a sharded cluster."""
     open_timeout_s: float = 15.0
     """How long opening may take, seconds."""
 
@@ -244,6 +246,7 @@ def client_parts(
             limits=first.config.limits,
             genesis=first,
             links=links,
+            group=first.config.group if first.groups else None,
         ),
     }
 

@@ -183,9 +183,10 @@ class RemoteConnector:
         self._tasks: TaskGroup | None = None
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Keep all connections until cancelled."""
-        if self._introduce is not None:
-            await self._introduce(sink)
+        """Keep all connections until cancelled. After a failed introduction, a second call goes on without one."""
+        introduce, self._introduce = self._introduce, None
+        if introduce is not None:
+            await introduce(sink)
         async with anyio.create_task_group() as tasks:
             self._tasks, self._sink, self._informed = tasks, sink, anyio.Event()
             for learner in self._guides:

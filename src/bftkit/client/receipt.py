@@ -16,6 +16,21 @@ CommandId = tuple[SessionId, int]
 """The session of a command, and its sequence there."""
 
 
+class CommandIdInGroup(tuple[SessionId, int]):
+    """The id in an `OutcomeUnknown` of a sharded cluster. Groups number their sessions alike, so it has its group."""
+
+    group: int
+
+    def __eq__(self, other: object) -> bool:
+        return super().__eq__(other) is True and getattr(other, "group", self.group) == self.group
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
+
+
 class Receipt(msgspec.Struct, frozen=True, gc=False):
     """The result of an executed command."""
 

@@ -111,20 +111,29 @@ class ClientRuntime:
         self._refusal = "the client is not open yet"
         """Why calls are refused; empty while the client is open."""
         self._is_closed = False
+        self.opening: anyio.Event | None = None
+        """Exists while the client takes calls, but has not reached its group; they wait in `await_group`."""
+        self.not_introduced: str = ""
+        """Why the member that the user has named did not answer for this group."""
 
     # -- tasks ------------------------------------------------------------------------------------
 
-    async def run(self, *, task_status: TaskStatus[None]) -> None:
+    async def run(self, *, in_background: bool = False, task_status: TaskStatus[None]) -> None:
         """Connect and serve callers until cancelled; `task_status.started()` says that the client is open.
 
         Raises NotReady if the cluster is not reached in time. Ends by itself if the client's certificate is revoked.
+        With `in_background` it is open at once, and tries to reach its group without a limit.
         """
         self._home = Home("this client")
         problem, was_open = "", False
         try:
             async with anyio.create_task_group() as tasks:
                 self._scope = tasks.cancel_scope
-                problem = await self._open(tasks)
+                if in_background:
+                    self.opening = anyio.Event()
+                    tasks.start_soon(self._open_in_background, tasks)
+                else:
+                    problem = await self._open(tasks)
                 if problem or self._is_closed:
                     tasks.cancel_scope.cancel()
                 else:
@@ -146,16 +155,46 @@ class ClientRuntime:
                 await tasks.start(self._connector.run, self)
             except NotReady as error:
                 return f": {error}"
-            tasks.start_soon(self._flush.run)
-            tasks.start_soon(self._tick.run)
-            self._tick.schedule()
-            tasks.start_soon(self._epochs.poll, self._send_query)
-            await self._opened.wait()
-            if not self._sessions:
-                await self._epochs.wait_until_known(by_all=False)
+            await self._reach_group(tasks)
+        return self.opening_problem(self._settings.open_timeout_s)
+
+    async def _open_in_background(self, tasks: TaskGroup) -> None:
+        try:
+            await tasks.start(self._connector.run, self)
+        except NotReady as error:  # a machine need not be in every group
+            self.not_introduced = f": {error}"
+            await tasks.start(self._connector.run, self)
+        await self._reach_group(tasks)
+        self._end_opening()
+
+    async def _reach_group(self, tasks: TaskGroup) -> None:
+        tasks.start_soon(self._flush.run)
+        tasks.start_soon(self._tick.run)
+        self._tick.schedule()
+        tasks.start_soon(self._epochs.poll, self._send_query)
+        await self._opened.wait()
+        if not self._sessions:
+            await self._epochs.wait_until_known(by_all=False)
+
+    def _end_opening(self) -> None:
+        opening, self.opening = self.opening, None
+        if opening is not None:
+            opening.set()
+
+    async def await_group(self, timeout: float) -> float:
+        """Wait for `opening`, and return the seconds that are left; raise NotReady after `timeout` seconds."""
+        with anyio.move_on_after(timeout) as scope:
+            if self.opening is not None:
+                await self.opening.wait()
+            self.require_open()
+            return scope.deadline - anyio.current_time()
+        raise NotReady(f"group {self._settings.group} was not reached{self.opening_problem(timeout)}")
+
+    def opening_problem(self, waited_s: float) -> str:
+        """Return why the group is not reached, as the end of a sentence; or nothing."""
         if self._opened.is_set() if self._sessions else self._replicas.connected:
             return ""
-        within = "" if self._opened.is_set() else f" within {self._settings.open_timeout_s:g} s"
+        within = "" if self._opened.is_set() else f" within {waited_s:g} s"
         reasons = [*dict.fromkeys(self._sessions.refusals()), *self._replicas.problems()]
         for replica in sorted(self._replicas.connected):
             if (trouble := self._troubles.get(replica)) is not None:
@@ -195,6 +234,7 @@ class ClientRuntime:
         """Refuse further calls, and end those that wait; only the first call has an effect."""
         if not self._is_closed:
             self._is_closed, self._refusal = True, reason
+            self._end_opening()
             self.commands.close(reason)
             self._queries.close()
             self._reads.close()
@@ -343,7 +383,7 @@ class ClientRuntime:
             self.commands.finish(finished)
         if self._sessions_ended is not None:
             self._check_ended()
-        elif self._refusal:
+        elif self._refusal or self.opening is not None:
             self._check_opened()
         if self._outgoing:
             self._send_outgoing()
@@ -464,3 +504,25 @@ class ClientRuntime:
         self._enqueue(sends)
         self._send_outgoing()
         self._tick.schedule()
+
+
+async def reach_any(groups: Sequence[ClientRuntime]) -> None:
+    """Wait until one of the clients that open in the background has reached its group; or raise NotReady."""
+    timeout = groups[0]._settings.open_timeout_s
+
+    def problem_of(group: ClientRuntime) -> str:
+        # If the named address answers for no group, the user may mean another cluster.
+        return group.not_introduced or group.opening_problem(timeout)
+
+    async def wait(group: ClientRuntime) -> None:
+        if group.opening is not None:
+            await group.opening.wait()
+        if not problem_of(group):
+            scope.cancel()
+
+    with anyio.move_on_after(timeout) as scope:
+        async with anyio.create_task_group() as tasks:
+            for group in groups:
+                tasks.start_soon(wait, group)
+    if all(map(problem_of, groups)):
+        raise NotReady(f"none of the {len(groups)} groups was reached; group 0{problem_of(groups[0])}")

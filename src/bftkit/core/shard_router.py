@@ -1,12 +1,17 @@
-"""Choose the worker process that verifies a message: all messages of one proposal take the same lane.
+"""Map keys to the groups of a sharded cluster, and proposals to the lanes that verify their messages.
 
-The FNV-1a hash is not keyed, so a Byzantine member can choose proposal ids that all fall into one lane. That costs only
-speed: lanes are bounded.
+Neither hash is keyed, so a client can choose keys that all fall into one group, and a Byzantine member proposal ids
+that all fall into one lane. That costs only speed: both have bounded queues.
 """
 
 from functools import lru_cache
+from hashlib import sha256
+from typing import Any
+from uuid import UUID
 
 from bftkit.errors import ConfigurationError
+
+ShardKey = str | bytes | int | UUID | tuple[Any, ...]
 
 FNV_OFFSET_BASIS = 0x811C9DC5
 FNV_PRIME = 0x01000193
@@ -32,22 +37,45 @@ def lane_of(proposal_id: bytes, lanes: int) -> int:
     return (state ^ state >> 16) % lanes
 
 
+def group_of(key: object, groups: int) -> int:
+    """Return the group of a key, as `ShardRouter.group_of`. Stored rows depend on it, so it must never change."""
+    while isinstance(key, tuple):
+        key = key[0] if key else b""
+    if isinstance(key, str):
+        key = key.encode("utf-8", "surrogatepass")
+    elif isinstance(key, int) and not isinstance(key, bool):
+        key = b"%d" % key
+    elif isinstance(key, UUID):
+        key = key.bytes
+    if not isinstance(key, bytes):
+        raise TypeError(f"a key is str, bytes, int, UUID, or a tuple that begins with one, not {type(key).__name__}")
+    return int.from_bytes(sha256(key).digest()[:8]) % groups
+
+
 class ShardRouter:
-    """Distributes proposals over lanes by the hash of their ids.
+    """Distributes keys over `count` groups: ``ShardRouter(4).group_of("eve")``. A member uses one for its lanes.
 
     Raises:
-        ConfigurationError: the number of lanes is not from 1 to 65,536.
+        ConfigurationError: `count` is not from 1 to 65,536.
     """
 
-    __slots__ = ("_lane", "lanes")
+    __slots__ = ("_lane", "count")
 
-    def __init__(self, lanes: int) -> None:
-        if not 1 <= lanes <= 1 << 16:
-            raise ConfigurationError(f"the number of lanes must be from 1 to 65536, not {lanes}")
-        self.lanes: int = lanes
-        """Number of lanes."""
+    def __init__(self, count: int) -> None:
+        if not 1 <= count <= 1 << 16:
+            raise ConfigurationError(f"the number of groups or lanes must be from 1 to 65536, not {count}")
+        self.count: int = count
+        """Number of groups or lanes."""
         self._lane = lru_cache(maxsize=CACHED_LANES)(lane_of)
 
+    def group_of(self, key: ShardKey) -> int:
+        """Return the group of a key, from 0, equal in every process and version; TypeError for other types.
+
+        It is the first 8 bytes of the key's SHA-256, big-endian, modulo `count`. A text counts in UTF-8, an integer in
+        decimal digits, a UUID by its 16 bytes. A tuple counts by its first item, so related rows share a group.
+        """
+        return group_of(key, self.count)
+
     def lane(self, proposal_id: bytes) -> int:
-        """Return the lane of a proposal, from 0 to `lanes` - 1."""
-        return self._lane(proposal_id, self.lanes)
+        """Return the lane of a proposal, from 0 to `count` - 1."""
+        return self._lane(proposal_id, self.count)

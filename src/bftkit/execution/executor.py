@@ -43,6 +43,7 @@ from bftkit.execution.requests import (
     request_claims,
 )
 from bftkit.execution.sessions import MAX_HOLDER_BYTES, NONCE_BYTES, TAG_BYTES, Session, SessionTable
+from bftkit.execution.shard import Shard
 from bftkit.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_image
 from bftkit.execution.state_machine import (
     DurableStateMachine,
@@ -129,7 +130,9 @@ class Executor:
         self._first_names = (first or genesis).config.names()
         self._limits = genesis.config.limits
         """Those of the batch that was executed last, which `sessions` has too."""
-        self.runner: CommandRunner = CommandRunner(application, skip, report, self._governed_config)
+        self.runner: CommandRunner = CommandRunner(
+            application, skip, report, self._governed_config, Shard.of(first or genesis)
+        )
         """Executes the commands."""
         self._reads = OrderedQueries(self.runner)
         self._observer = observer

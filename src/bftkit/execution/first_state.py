@@ -6,6 +6,7 @@ from bftkit.core.genesis_arguments import EncodedArguments, decode_arguments
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.context import CommandContext
 from bftkit.execution.governing import in_group
+from bftkit.execution.shard import Shard, in_shard
 from bftkit.execution.state_machine import StateMachine, application_name
 from bftkit.execution.user_code import call_in, shown
 
@@ -18,7 +19,8 @@ def begin(machine: StateMachine, genesis: Genesis) -> None:
     if genesis.start == EMPTY_CHECKPOINT:
         config = genesis.config
         governed = config if config.is_governed else None
-        run_genesis(machine, genesis.arguments, config.application_version, config.limits, governed)
+        with in_shard(Shard.of(genesis)):
+            run_genesis(machine, genesis.arguments, config.application_version, config.limits, governed)
 
 
 def run_genesis(

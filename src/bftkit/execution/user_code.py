@@ -25,6 +25,7 @@ from bftkit.execution.governing import GroupCalls, GroupView, in_group
 from bftkit.execution.hooks import BlockHooks, BytesHooks, Hook, group_hooks
 from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.sessions import RESULT_OVERHEAD_BYTES
+from bftkit.execution.shard import Shard, in_shard
 from bftkit.state.rows import StateFailure
 
 P = ParamSpec("P")
@@ -98,6 +99,7 @@ class CommandRunner:
         skip: frozenset[tuple[int, int]] = frozenset(),
         report: ReportFailure = lambda failed: None,
         config: Callable[[], EpochConfig | None] = lambda: None,
+        shard: Shard | None = None,
     ) -> None:
         """`skip` holds height and index of commands that are not executed, and fail instead.
 
@@ -113,6 +115,7 @@ class CommandRunner:
         """Height and results so far of the batch that is being executed."""
         self._hooks: BlockHooks = getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
         self._config = config
+        self._shard = shard
         self.takes_evidence: bool = bool(self._hooks.on_evidence)
         self.group_calls: GroupCalls | None = None
         """The requests that the last block has made; None if it had no `GroupView`."""
@@ -174,7 +177,7 @@ class CommandRunner:
         events_token = current_events.set(self.emitted)
         self.group_calls = None if group is None else GroupCalls(group, header.height)
         try:
-            with _NO_GROUP if group is None else in_group(group.config, self):
+            with _NO_GROUP if group is None else in_group(group.config, self), in_shard(self._shard):
                 at_fixed_depth(partial(self._run, header, version, limits, runs), results)
         except StateFailure as failure:
             raise failure.error from None
@@ -307,7 +310,7 @@ class CommandRunner:
         `check` is called in place of the state machine's `query`.
         """
         config = self._config()
-        with _NO_GROUP if config is None else in_group(config):
+        with _NO_GROUP if config is None else in_group(config), in_shard(self._shard):
             return at_fixed_depth(partial(self._query, height, check), request)
 
     def _query(self, height: int, check: Callable[[bytes], bytes] | None, request: bytes) -> Result:

@@ -8,6 +8,7 @@ import msgspec
 
 from bftkit.errors import ApplicationError
 from bftkit.typed.procedures import Procedure, procedure_of
+from bftkit.typed.routing import Routed, in_all
 from bftkit.typed.row_proof import RowEvidence, RowProof, table_field
 from bftkit.typed.table import Table
 
@@ -25,8 +26,8 @@ class HasResult(Protocol):
         ...
 
 
-class TypedCalls(ABC):
-    """The methods `call` and `within`, for nodes and clients."""
+class TypedCalls(Routed, ABC):
+    """The methods `call`, `query_all` and `within`, for nodes and clients."""
 
     @abstractmethod
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> HasResult:
@@ -43,7 +44,10 @@ class TypedCalls(ABC):
     async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a command or query of a `Replicated` class, and return its result.
 
+        In a sharded cluster it goes to the group of the argument that `shard_by` names.
+
         Raises:
+            ConfigurationError: the cluster is sharded, and the method has no `shard_by`; nothing was sent.
             TypeError: the arguments do not fit the method; nothing was sent.
             Rejected: the method has refused the call, with its reason.
             CommandFailed: the method has raised another exception.
@@ -51,11 +55,25 @@ class TypedCalls(ABC):
         """
         procedure = procedure_of(method)
         data = procedure.encode(args, kwargs)
-        result = await self.query(data) if procedure.is_query else (await self.submit(data)).result
+        group = self._for_call(procedure, data)
+        result = await group.query(data) if procedure.is_query else (await group.submit(data)).result
         return cast(R, value_in(procedure, result))
 
+    async def query_all(
+        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> list[R]:
+        """Ask all groups at once, and return their answers by number: ``sum(await client.query_all(Dict.size))``.
 
-class RowProofs(ABC):
+        Each answer is linearizable, but they are not of one moment. If a group fails, this raises as `call` does, and
+        returns no part. TypeError if `method` is a command, or has `shard_by`.
+        """
+        procedure = procedure_of(method)
+        if not procedure.is_query or procedure.shard_by:
+            raise TypeError(f"only a query without shard_by goes to all groups: use `call` for {procedure.name}")
+        return await in_all(self._groups or (self,), lambda group: group.call(method, *args, **kwargs))
+
+
+class RowProofs(Routed, ABC):
     """The method `prove`, for nodes and clients."""
 
     @abstractmethod
@@ -67,6 +85,7 @@ class RowProofs(ABC):
 
         It reflects every command that was acknowledged before the call. Members sign their state at checkpoints only,
         so this may wait for the next one; an idle cluster makes one on request, at most once a second for each member.
+        In a sharded cluster the group of the key answers.
 
         Raises:
             TypeError: `table` is no table of a class, or the key has another type; nothing was sent.
@@ -75,7 +94,8 @@ class RowProofs(ABC):
             NotReady: there was no proof within `timeout` seconds.
         """
         field = table_field(table)
-        return RowProof(await self._prove_row(field.row_of(key), timeout), field)
+        row = field.row_of(key)
+        return RowProof(await self._for_key(key)._prove_row(row, timeout), field)
 
 
 class _Within(TypedCalls):
@@ -84,6 +104,7 @@ class _Within(TypedCalls):
     def __init__(self, target: TypedCalls, seconds: float) -> None:
         self._target = target
         self._seconds = seconds
+        self._groups = [type(self)(group, seconds) for group in target._groups]
 
     async def submit(self, command: bytes, *, timeout: float | None = None) -> HasResult:
         """Submit one command within the seconds of this object."""

@@ -21,7 +21,8 @@ def genesis(method: F) -> F:
     Its arguments come by name from `[genesis_arguments]` in the genesis file, with `bytes` in hexadecimal digits. It
     must be deterministic, and has no `caller()`, `now()` or `schedule()`. If an argument does not fit, or if it
     raises, no node starts: ConfigurationError. Several such methods run in the order of their names, each with the
-    arguments that it names; those of a part run before those of the application.
+    arguments that it names; those of a part run before those of the application. In a sharded cluster every group
+    runs it with the same arguments: keep only the keys for which `shard().owns` is true.
     """
     setattr(method, _GENESIS, True)
     return method

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.shard_router import group_of
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.execution.context import command_context, current_context
 from bftkit.execution.hooks import Hook
@@ -334,6 +335,13 @@ def typed_machine_in(machine: StateMachine) -> TypedMachine | None:
     """Return a state machine if it is typed, or the typed one that it wraps as `__wrapped__`; else None."""
     inner = getattr(machine, "__wrapped__", machine)
     return inner if isinstance(inner, TypedMachine) else None
+
+
+def group_of_call(machine: StateMachine, call: bytes, groups: int) -> int | None:
+    """Return the group of an encoded command or query; None unless it calls a typed method with `shard_by`."""
+    typed = typed_machine_in(machine)
+    procedure = None if typed is None else typed.interface.procedure_in(call)
+    return group_of(procedure.key_in(call), groups) if procedure is not None and procedure.shard_by else None
 
 
 def state_machine_of(application: Application) -> StateMachine:

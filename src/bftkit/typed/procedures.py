@@ -13,10 +13,12 @@ from threading import get_ident
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 import msgspec
+from msgspec import inspect as types
 
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import excess
 from bftkit.errors import ConfigurationError, Rejected
+from bftkit.execution.shard import current_shard
 from bftkit.state.rows import StateFailure
 from bftkit.typed.transaction import STATE, ObjectState
 from bftkit.typed.values import ValueCodec, may_hide_parts, require_encodable, type_hints
@@ -40,6 +42,7 @@ class _Mark(msgspec.Struct, frozen=True):
     kind: Literal["command", "query"]
     since: int
     is_internal: bool = False
+    shard_by: str = ""
 
 
 class CommandMethod(Protocol[P, R_co]):
@@ -73,22 +76,35 @@ class CommandMethod(Protocol[P, R_co]):
 def command(method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]: ...
 @overload
 def command(
-    *, since: int = 1, internal: bool = False
+    *, since: int = 1, internal: bool = False, shard_by: str = ""
 ) -> Callable[[Callable[Concatenate[Any, P], R]], CommandMethod[P, R]]: ...
-def command(method: Callable[..., Any] | None = None, /, *, since: int = 1, internal: bool = False) -> Any:
+def command(
+    method: Callable[..., Any] | None = None, /, *, since: int = 1, internal: bool = False, shard_by: str = ""
+) -> Any:
     """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
 
     It must be deterministic: no clock, no randomness, no I/O. If it raises, it has changed nothing, and its caller
     gets `Rejected` or `CommandFailed`. With `since=2` it exists from version 2 of the application on, see `bftkit
     cluster upgrade`. With `internal=True` no client can call it: it is for `schedule`.
+
+    `shard_by` names the parameter whose value decides the group in a sharded cluster. Clients send the call there, and
+    every other group rejects it. Without `shard_by`, the caller names a group.
     """
-    mark = _Mark("command", since, internal)
+    mark = _Mark("command", since, internal, shard_by)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
-def query(method: F) -> F:
-    """Make a method of a `Replicated` class a query: a linearizable read, which cannot change the state."""
-    return _marked(_Mark("query", 1), method)
+@overload
+def query(method: F, /) -> F: ...
+@overload
+def query(*, shard_by: str = "") -> Callable[[F], F]: ...
+def query(method: Callable[..., Any] | None = None, /, *, shard_by: str = "") -> Any:
+    """Make a method of a `Replicated` class a query: a linearizable read, which cannot change the state.
+
+    `shard_by` is as in `command`. Without it, the caller in a sharded cluster names a group, or uses `query_all`.
+    """
+    mark = _Mark("query", 1, shard_by=shard_by)
+    return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
 def _marked(mark: _Mark, method: F) -> F:
@@ -99,6 +115,8 @@ def _marked(mark: _Mark, method: F) -> F:
     def call(application: Any, /, *arguments: Any, **options: Any) -> Any:
         state: ObjectState = application.__dict__[STATE]
         if state.thread == get_ident():
+            if mark.shard_by and (own := current_shard.get()) is not None:
+                own.require(procedure_of(call).key_among(arguments, options))
             return method(application, *arguments, **options)
         if is_command and state.initial is not None:
             raise RuntimeError(f"a node runs this object: write `await node.call({method.__qualname__}, ...)`")
@@ -160,6 +178,10 @@ class Procedure:
         self.signature: inspect.Signature = inspect.signature(method)
         parameters = list(self.signature.parameters.values())[1:]
         hints = type_hints(method, self._title)
+        self.shard_by: str = mark.shard_by
+        """The parameter that decides the group; empty if there is none."""
+        if self.shard_by and self.shard_by not in [parameter.name for parameter in parameters]:
+            raise ConfigurationError(f"{self._title} has no parameter {self.shard_by!r}, which shard_by names")
         self._by_name = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
         fields: list[Any] = []
         for parameter in parameters:
@@ -170,6 +192,10 @@ class Procedure:
         self.result: Any = hints.get("return", Any)
         for name, annotation, *_ in fields:
             require_encodable(annotation, f"{self._title}: {name}")
+        if self.shard_by and not _is_key(types.type_info(hints.get(self.shard_by, Any))):
+            raise ConfigurationError(
+                f"{self._title}: shard_by needs {self.shard_by} to be str, bytes, int, UUID, or a tuple of them"
+            )
         self.results: ValueCodec = ValueCodec(self.result, f"{self._title}: its result", is_stored=False)
         # Required fields come first, as only a keyword-only parameter may follow an optional one.
         fields.sort(key=len)
@@ -184,8 +210,23 @@ class Procedure:
         """Whether arguments may have parts that their types ignore, or of any type."""
         self.decode: Callable[[bytes], msgspec.Struct] = msgspec.msgpack.Decoder(self.arguments).decode
 
+    def key_in(self, call: bytes) -> Any:
+        """Return the argument that `shard_by` names, as members decode it from a valid call."""
+        return getattr(self.decode(call), self.shard_by)
+
+    def key_among(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """Return the argument that `shard_by` names in a direct call; TypeError if the arguments do not fit."""
+        given = self.signature.bind(None, *arguments, **options).arguments
+        return given.get(self.shard_by, self.signature.parameters[self.shard_by].default)
+
+    def require_own(self, arguments: msgspec.Struct) -> None:
+        """Raise Rejected if a call belongs to another group than the one that runs."""
+        if self.shard_by and (own := current_shard.get()) is not None:
+            own.require(getattr(arguments, self.shard_by))
+
     def execute(self, machine: Any, arguments: msgspec.Struct, limits: Limits) -> bytes:
         """Call the method with decoded arguments; return its encoded result. Rejected if a command's is too large."""
+        self.require_own(arguments)
         if self._by_name:
             value = self.method(machine, **msgspec.structs.asdict(arguments))
         else:
@@ -216,6 +257,17 @@ class Procedure:
             problem = re.sub(r"`\$\[(\d+)\]", lambda place: f"`{names[int(place[1]) - 1]}", str(error))
             raise TypeError(f"{self._title}: {problem}") from None
         return data
+
+
+def _is_key(kind: types.Type) -> bool:
+    match kind:
+        case types.Metadata():
+            return _is_key(kind.type)
+        case types.TupleType():
+            return all(map(_is_key, kind.item_types))
+        case types.VarTupleType():
+            return _is_key(kind.item_type)
+    return isinstance(kind, types.StrType | types.BytesType | types.IntType | types.UUIDType)
 
 
 def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> bytes:

@@ -17,6 +17,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError, StateDamaged
 from bftkit.execution.command_proof import NotProved
+from bftkit.execution.shard import Shard
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
 from bftkit.state.proof import proved_value
@@ -29,6 +30,7 @@ from bftkit.wire.auth import verify
 V = TypeVar("V")
 
 ROW_PROOF_FORMAT: Final = "bftkit row proof 1"
+_MALFORMED = ValueError, IndexError, TypeError, RecursionError, OverflowError
 
 
 class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -81,24 +83,37 @@ class RowProof(Generic[V]):
         """The key that it is about. Who did not request the proof must compare this with the expected one."""
         self.height: int = evidence.checkpoint.checkpoint.height
         """Height of the state that it is about. Later commands may have changed the row."""
+        self.group: int = evidence.genesis.config.group if evidence.genesis.groups else 0
+        """The group whose state that is; 0 without sharding."""
 
-    def verify(self, genesis: str | Path | Genesis) -> V | None:
+    def verify(self, genesis: str | Path | Genesis | Shard, *, group: int | None = None) -> V | None:
         """Return the row, or None if the key has none. It needs neither the cluster nor its engines.
 
-        `genesis` is the cluster's `genesis.toml`, a folder with that file, or the `genesis` of a `Cluster`.
+        `genesis` is the cluster's `genesis.toml`, a folder with that file, or the `genesis` of a `Cluster`. In a
+        sharded cluster, a command passes `shard()` to verify a row of another group.
+
+        The proof must come from the group of its key. For a table whose rows lie elsewhere, name their `group`.
 
         Raises:
-            NotProved: the proof is of another cluster, or any part of it is not valid.
+            NotProved: the proof is of another cluster or group, or any part of it is not valid.
             ConfigurationError: the genesis file cannot be read.
         """
         evidence = self._evidence
-        if isinstance(genesis, Genesis):
+        if isinstance(genesis, Genesis) and genesis.groups:
+            genesis = Shard.of(genesis)
+        if isinstance(genesis, Shard):
+            problem = None if genesis.has_group(evidence.genesis) else "the proof is of another cluster"
+        elif isinstance(genesis, Genesis):
             problem = None if genesis.digest() == evidence.genesis.digest() else "the proof is of another cluster"
         else:
             path = Path(genesis)
             problem = first_genesis_problem(evidence.genesis, path / GENESIS_FILE if path.is_dir() else path)
         if problem is not None:
             raise NotProved(problem)
+        # Every other group can prove that it lacks the row.
+        expected = Shard.of(evidence.genesis).group_of(self.key) if group is None else group
+        if self.group != expected:
+            raise NotProved(f"the proof is of group {self.group}, and the row belongs to group {expected}")
         data = evidence.value()
         try:
             # A key of another type has no row, but may look like one that has.
@@ -109,10 +124,23 @@ class RowProof(Generic[V]):
         except (msgspec.DecodeError, TypeError) as error:
             raise NotProved(f"the key or the row has another type: {error}") from error
 
+    def encode(self) -> bytes:
+        """Return the proof as JSON, for `decode`: so it can be the argument of a command."""
+        return msgspec.json.encode(self._evidence)
+
+    @classmethod
+    def decode(cls, data: bytes, table: Table[Any, V]) -> "RowProof[V]":
+        """Return the proof in what `encode` has returned, not verified yet; NotProved unless it is about this table."""
+        try:
+            evidence = _decode_evidence(data)
+        except _MALFORMED as error:  # its text depends on the versions of libraries, and replicas must agree
+            raise NotProved("this is no proof of a row") from error
+        return cls._about(evidence, table)
+
     def save(self, path: str | Path) -> None:
         """Write the proof to a file, for `load` and `bftkit verify-proof`; ConfigurationError if that fails."""
         try:
-            Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(self._evidence), indent=1) + b"\n")
+            Path(path).write_bytes(msgspec.json.format(self.encode(), indent=1) + b"\n")
         except OSError as error:
             raise ConfigurationError(f"{path} cannot be written: {error.strerror}") from error
 
@@ -123,8 +151,12 @@ class RowProof(Generic[V]):
         Without a table, `verify` returns lists and dictionaries, which lack the attributes that have their default.
         Raises ConfigurationError if the file has no proof of a row, and NotProved if it is about another table.
         """
+        return cls._about(read_row_evidence(Path(path)), table)
+
+    @classmethod
+    def _about(cls, evidence: RowEvidence, table: Table[Any, V] | None) -> "RowProof[V]":
         field = None if table is None else table_field(table)
-        proof = cls(read_row_evidence(Path(path)), field)
+        proof = cls(evidence, field)
         if field is not None and proof.table != field.name:
             raise NotProved(f"the proof is about the table {proof.table}, not {field.name}")
         return proof
@@ -136,13 +168,17 @@ class RowProof(Generic[V]):
 def read_row_evidence(path: Path) -> RowEvidence:
     """Read the file of a proof; raises ConfigurationError if it has none."""
     try:
-        evidence = msgspec.json.decode(read_json_file(path, ROW_PROOF_FORMAT), type=RowEvidence)
-        canonical(evidence)  # the signed encoding has bounded numbers, and JSON does not
-        # Other bytes for the same key have no row, so they would prove the absence of any.
-        if encode_key(*decode_key(evidence.row)) != evidence.row:
-            raise ValueError("its key is malformed")
+        return _decode_evidence(read_json_file(path, ROW_PROOF_FORMAT))
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-    except (ValueError, IndexError, TypeError, RecursionError, OverflowError) as error:
+    except _MALFORMED as error:
         raise ConfigurationError(f"{path} holds no proof of a row: {error}") from error
+
+
+def _decode_evidence(data: bytes) -> RowEvidence:
+    evidence = msgspec.json.decode(data, type=RowEvidence)
+    canonical(evidence)  # the signed encoding has bounded numbers, and JSON does not
+    # Other bytes for the same key have no row, so they would prove the absence of any.
+    if encode_key(*decode_key(evidence.row)) != evidence.row:
+        raise ValueError("its key is malformed")
     return evidence

@@ -79,9 +79,10 @@ class Timers:
 
     def add(self, due_ms: int, procedure: Procedure, call: bytes) -> int:
         """Store a timer in the running transaction, and return its number; raises as `schedule`."""
-        context, known = command_context(), self._find(call)[0]
+        context, (known, arguments) = command_context(), self._find(call)
         if procedure.is_query or known is None or known.since > context.application_version:
             raise TypeError(f"{procedure.name} is no command of the application in the version that is in force")
+        known.require_own(arguments)
         require_time(context.limits)
         number: int = self._state.load(field_key(_COUNT), _NUMBER, _ZERO) + 1
         self._looked_at = None
@@ -109,7 +110,7 @@ def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *arg
 
     Raises:
         TypeError: `when` has no time zone, `method` is no command of the application, or the arguments do not fit.
-        Rejected: the limit `clock_ms` is 0.
+        Rejected: the limit `clock_ms` is 0, or the call belongs to another group of a sharded cluster.
         RuntimeError: no command or hook of a typed class is being executed.
     """
     procedure = procedure_of(method)

@@ -19,6 +19,7 @@ from bftkit.execution.requests import CommandFailure
 from bftkit.typed.calls import value_in
 from bftkit.typed.events import events_of, require_event_class
 from bftkit.typed.procedures import procedure_of
+from bftkit.typed.routing import Routed
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -62,11 +63,12 @@ class Block(msgspec.Struct, frozen=True):
         return cls(header.height, header.time, summary.hash, header.parent, header.origin, *contents)
 
 
-class Subscriptions(ABC):
+class Subscriptions(Routed, ABC):
     """The methods `blocks`, `emitted` and `watch`, for nodes and clients.
 
     Each waits without a limit, also while the cluster is unreachable; leave the loop or cancel it to end it. Each
-    raises NotReady once its client or node is closed.
+    raises NotReady once its client or node is closed. In a sharded cluster `watch` finds its group as `call` does; the
+    others raise ConfigurationError, and are called on `group(number)`.
     """
 
     @abstractmethod
@@ -136,7 +138,8 @@ class Subscriptions(ABC):
         procedure = procedure_of(method)
         if not procedure.is_query:
             raise TypeError(f"{procedure.name} is a command: only a query can be watched")
-        async with aclosing(self.watch_query(procedure.encode(args, kwargs))) as answers:
+        request = procedure.encode(args, kwargs)
+        async with aclosing(self._for_call(procedure, request).watch_query(request)) as answers:
             async for answer in answers:
                 yield value_in(procedure, answer)
 
