@@ -51,6 +51,7 @@ CODE_LINES = {
     "bftkit.network": 2_450,
     "bftkit.node": 7_600,
     "bftkit.observability": 750,
+    "bftkit.observer": 1_000,
     "bftkit.reconfig": 700,
     "bftkit.replica": 5_800,
     "bftkit.state": 800,

@@ -28,6 +28,9 @@ from bftkit.member.checks import Checks
 from bftkit.member.context import Counters, Environment, MemberContext
 from bftkit.member.disk import FULL_DISK_RETRY_MS, MOST_CHUNKS, Disk
 from bftkit.member.egress import Egress
+from bftkit.member.gossip.effects import GossipChunkRead
+from bftkit.member.gossip.member_log import MemberLog
+from bftkit.member.gossip.server import MEMBER_PLACES, GossipServer
 from bftkit.member.handover import Handover
 from bftkit.member.health import Health
 from bftkit.member.ingress import Ingress
@@ -102,6 +105,8 @@ class MemberMachine:
             context, replica, self.egress, self.handover, self.leadership, self.requests, self.disk
         )
         self.pauses: Pauses = Pauses(context, replica, self.leadership)
+        served = MemberLog(context, replica, self.egress)
+        self.observers: GossipServer = GossipServer(context, served, MEMBER_PLACES, self.requests.on_passed)
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
 
@@ -128,6 +133,7 @@ class MemberMachine:
             effects.Synced: self._on_synced,
             effects.Applied: self._on_applied,
             effects.ChunkRead: self._on_chunk_read,
+            GossipChunkRead: self.observers.on_chunk_read,
             effects.ChunkStored: self._on_chunk_stored,
             effects.Verified: self._on_verified,
             effects.Queried: self.reads.on_queried,
@@ -159,7 +165,7 @@ class MemberMachine:
         """Take a read that is not ordered in the log."""
         self._done.append(partial(self.reads.add, read))
 
-    def done(self, *results: effects.Result | ReplicaInput) -> None:
+    def done(self, *results: effects.Result | GossipChunkRead | ReplicaInput) -> None:
         """Take results of effects, and other inputs of the replica."""
         self._done.extend(results)
 
@@ -224,6 +230,8 @@ class MemberMachine:
         if self.pauses.is_measuring or self.replica.epoch_end.position is not None:
             self.pauses.end_turn()
         self.disk.end_turn()
+        if self.observers.visitors:
+            self.observers.end_turn(is_busy=self.ingress.is_ready or self.requests.is_ready)
 
     def _take(self, event: Received) -> None:
         """Pass a message of another member to the replica, unless the disk lags."""

@@ -47,6 +47,7 @@ from bftkit.member.checks import Checks
 from bftkit.member.context import MemberContext, TurnContext, Verifier
 from bftkit.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
 from bftkit.member.effects import BatchAnswers, Connection, Disconnect, PauseClient, Respond
+from bftkit.member.gossip.messages import PassOn
 from bftkit.member.lanes import Item, Lanes, Ticket
 from bftkit.replica.inputs import Submission, Submitted
 from bftkit.replica.outputs import Refuse
@@ -79,6 +80,10 @@ PER_CLIENT = 8
 
 PER_TURN = 128
 """Requests of all clients after which a turn ends: each costs a signature, and the messages of members wait."""
+
+MAX_PASSED = 512
+MAX_PASSED_BYTES = 2 << 20
+"""Waiting requests of one observer, and their bytes, from which on further ones are dropped."""
 
 LITTLE_BYTES = 16_384
 """Longest request whose signature is left to a lane: hashing a longer one costs more than verifying it."""
@@ -121,7 +126,7 @@ class ConnectedClient:
     def __init__(self, connection: Connection, *, is_observer: bool) -> None:
         self.is_observer = is_observer
         """Whether it passes on what other keys have signed. It gets no reply: an observer executes the commands."""
-        self.connection: Connection | None = connection
+        self.connection: Connection | None = None if is_observer else connection
         """None once it has ended: it must not stay in memory, with all its buffers, until its tokens expire."""
         self.public_key = b"" if is_observer else connection.public_key
         self.holder = connection.holder
@@ -181,9 +186,9 @@ class ClientRequests(ABC):
 
     # -- connections ------------------------------------------------------------------------------
 
-    def connect(self, connection: Connection, *, is_observer: bool = False) -> None:
+    def connect(self, connection: Connection) -> None:
         """Add a connection. It gets all replies to its key, until it says which ones it waits for."""
-        self._clients[connection] = client = ConnectedClient(connection, is_observer=is_observer)
+        self._clients[connection] = client = ConnectedClient(connection, is_observer=False)
         self._add_listener(client)
 
     def listen(self, connection: Connection, tag: bytes | None, *, one_suffices: bool) -> None:
@@ -217,7 +222,7 @@ class ClientRequests(ABC):
     @property
     def clients(self) -> int:
         """Return the number of keys with which clients are connected."""
-        return len(self._listeners) - (b"" in self._listeners)
+        return len(self._listeners)
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -395,7 +400,7 @@ class ClientRequests(ABC):
         replies, self.replies = self.replies, {}
         for client, frames in replies.items():
             client.reply_bytes = 0
-            if client.connection is not None and not client.is_observer:
+            if client.connection is not None:
                 self._context.effects.append(Respond(client.connection, frames))
 
 
@@ -418,9 +423,19 @@ class Requests(ClientRequests):
         self._replica = replica
         self._disk = disk
         self._lanes = lanes
+        self._observers: dict[bytes, ConnectedClient] = {}
+        """The observers whose requests wait, by name. Each counts as one client."""
         self._held: list[tuple[ConnectedClient, bytes]] = []
         self.held_bytes: int = 0
         """Size of the replies that wait while the replica's state is in doubt."""
+
+    def on_passed(self, connection: Connection, message: PassOn) -> None:
+        """Queue the requests that an observer passes on; drop them if too many wait, for their clients repeat them."""
+        self._observers = {name: each for name, each in self._observers.items() if each.requests or each.is_held}
+        client = self._observers.setdefault(connection.holder, ConnectedClient(connection, is_observer=True))
+        if message.requests and len(client.requests) < MAX_PASSED and sum(map(len, client.requests)) < MAX_PASSED_BYTES:
+            client.requests.extend(message.requests)
+            self.waiting[client] = None
 
     def drop_revoked(self, config: EpochConfig) -> None:
         """Drop the waiting requests of the names that a later epoch revokes; valid clients repeat theirs.

@@ -4,22 +4,28 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from bftkit.clock import Clock
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
+from bftkit.core.epoch import Genesis
+from bftkit.core.statement import VerifySignature
 from bftkit.errors import ConfigurationError, CorruptLog
 from bftkit.execution.executor import Executor
 from bftkit.execution.first_state import begin
 from bftkit.execution.state_machine import application_name, supported_version
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.backup.start_state import install_start
+from bftkit.node.disk import ReplicaDisk
 from bftkit.node.state.in_database import StateInDatabase
 from bftkit.node.state.in_files import StateInFiles
-from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, Restored, StateKeeper
 from bftkit.node.state.program_file import ProgramCheck
+from bftkit.observer.chain import ObservedChain
+from bftkit.observer.evidence import KnownEpochs
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.recovery import LoggedRecord, recover
 from bftkit.replica.recovery_check import lost_height, start_problem
 from bftkit.replica.replica import Replica
-from bftkit.replica.settings import InstalledApplication, ReplicaSettings
+from bftkit.replica.settings import InstalledApplication, ReplicaSettings, ReplicaTuning
 from bftkit.replica.sync.state_transfer import PartialDownload
 from bftkit.storage.interface import Storage
 from bftkit.storage.snapshots.file import CHUNK_BYTES
@@ -63,11 +69,8 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     and CorruptLog if a needed batch is lost for good. `has_begun` says that the application's genesis has run.
     """
     application = executor.application
-    installed = InstalledApplication(
-        application_name(application), supported_version(application), is_typed=executor.rows is not None
-    )
     try:
-        settings = settings.running(installed)
+        settings = settings.running(_installed(executor))
     except ValueError as error:
         raise ConfigurationError(str(error)) from error
     restored = state.restore_newest()
@@ -94,10 +97,52 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     problem = start_problem(settings.genesis, replica.context, replica.commits, snapshot, decided, executor)
     if problem is not None:
         raise ConfigurationError(f"the data of this node does not fit together: {problem}")
-    state.resume(replica)
+    stable, version = replica.checkpoints.stable.checkpoint, replica.settings.genesis.config.application_version
+    state.resume(replica.commits, stable, version, has_peers=bool(replica.settings.others))
     replica.alarm.recovered(executor.time_ms, executor.next_due_ms)
     replica.governing.agenda = executor.agenda
     lost = lost_height(replica.settings, replica.commits, replica.bodies, executor.height)
     if lost is not None:
         raise CorruptLog(f"the batch at height {lost} is damaged, and no other member has it: restore a backup")
     return replica
+
+
+def recover_observer(
+    first: Genesis,
+    executor: Executor,
+    disk: ReplicaDisk,
+    verify: VerifySignature,
+    find_engine: Callable[[str], EngineSpec],
+    tuning: ReplicaTuning | None = None,
+    *,
+    has_begun: bool = False,
+) -> ObservedChain:
+    """Recover the executor and the chain of an observer from the newest snapshot and the log.
+
+    `first` is the genesis of the first epoch. Raises ConfigurationError if the log is a member's, or if it leads to an
+    epoch whose engine or application is not installed.
+    """
+
+    def settings_in(genesis: Genesis) -> ReplicaSettings:
+        spec = find_engine(genesis.config.engine)
+        return ReplicaSettings.of(genesis.config.members[0].name, genesis, spec, tuning, _installed(executor))
+
+    restored = disk.state.restore_newest()
+    if restored is None and disk.state.is_empty and not has_begun:
+        begin(executor.application, first)
+    certificate, head, links = restored or Restored(CheckpointCertificate(first.start, None), None, ())
+    chain = ObservedChain(KnownEpochs(first, verify), settings_in)
+    for link in links:
+        chain.epochs.add(link)
+    records = (LoggedRecord(item.index, item.kind, item.epoch, item.payload) for item in disk.log.records())
+    chain.recover(certificate, head, executor.changes.state, records, disk.log.next_index)
+    for digest, body in chain.bodies.items():
+        disk.bodies.recovered(digest, body.record)
+    version = chain.settings.genesis.config.application_version
+    disk.state.resume(chain.commits, chain.stable.checkpoint, version, has_peers=True)
+    return chain
+
+
+def _installed(executor: Executor) -> InstalledApplication:
+    application, is_typed = executor.application, executor.rows is not None
+    return InstalledApplication(application_name(application), supported_version(application), is_typed)

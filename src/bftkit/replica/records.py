@@ -25,6 +25,8 @@ class RecordKind(IntEnum):
     records belong to the next epoch."""
     INCARNATIONS = 6
     """Runs of this replica and marks of its peers: `IncarnationsRecord`. Only the newest one counts."""
+    RUN = 7
+    """Decided positions in the log of an observer: `bftkit.member.gossip.messages.CommitRun`."""
 
 
 class IncarnationsRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

@@ -22,7 +22,7 @@ from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Ro
 from bftkit.node.state.program_file import ProgramCheck
 from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 from bftkit.replica.records import SnapshotManifest
-from bftkit.replica.replica import Replica
+from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.state import tree
 from bftkit.state.database import Database
 from bftkit.state.nodes import NodeStore
@@ -166,15 +166,15 @@ class StateInDatabase:
         except StateDamaged:
             return None
 
-    def resume(self, replica: Replica) -> None:
+    def resume(self, commits: CommitLog, stable: Checkpoint, in_force: int, *, has_peers: bool) -> None:
         """Continue from the last commit, or from an earlier version if the log must be executed again from there."""
-        executor, commits, stable = self._executor, replica.commits, replica.checkpoints.stable.checkpoint
+        executor = self._executor
         self._stable = stable.position
         # Before anything is removed or undone: this database may be the only copy.
-        if commits.lacks_state and not replica.settings.others:
+        if commits.lacks_state and not has_peers:
             reason = self.damage.rpartition(":")[0] if self._saved else "the snapshot that the log continues is missing"
             raise StorageError(f"{reason}, and no other member has it: restore a backup")
-        is_changed = self._program.compare(replica.settings.genesis.config.application_version, self._had_row)
+        is_changed = self._program.compare(in_force, self._had_row)
         if self._versions is None and not self._saved:
             executor.flush()
             self._load(self._name, self._rows.stream(), None, {})

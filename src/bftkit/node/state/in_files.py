@@ -15,7 +15,7 @@ from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
 from bftkit.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
 from bftkit.replica.records import SnapshotManifest
-from bftkit.replica.replica import Replica
+from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.storage.snapshots.incoming import IncomingSnapshot
 from bftkit.storage.snapshots.store import ServedChunk, SnapshotStore
 
@@ -86,10 +86,10 @@ class StateInFiles:
             executor.durable.restored(start)
         return self.head(start.height)
 
-    def resume(self, replica: Replica) -> None:
+    def resume(self, commits: CommitLog, stable: Checkpoint, in_force: int, *, has_peers: bool) -> None:
         """Continue from the last commit of the application's own database, if it has one."""
-        if self._executor.durable is not None and not replica.commits.lacks_state:
-            self._executor.durable.resume(replica.commits.height)
+        if self._executor.durable is not None and not commits.lacks_state:
+            self._executor.durable.resume(commits.height)
 
     # -- while batches are executed ---------------------------------------------------------------
 

@@ -5,13 +5,13 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import StorageError
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 from bftkit.replica.records import SnapshotManifest
-from bftkit.replica.replica import Replica
+from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.storage.snapshots.file import SnapshotInfo
 from bftkit.storage.snapshots.incoming import IncomingSnapshot
 from bftkit.storage.snapshots.store import ServedChunk, SnapshotStore
@@ -74,8 +74,11 @@ class StateKeeper(Protocol):
     ) -> MerkleRoot | None:
         """Make the state of a backup the first snapshot, in the executor's epoch; None if it has other roots."""
 
-    def resume(self, replica: Replica) -> None:
-        """Let the executor continue from the last commit, if that is ahead; the replica has read its log."""
+    def resume(self, commits: CommitLog, stable: Checkpoint, in_force: int, *, has_peers: bool) -> None:
+        """Let the executor continue from the last commit, if that is ahead.
+
+        `commits` and `stable` are from the log, and `in_force` is the version of the application at its end.
+        """
 
     @property
     def must_replay_first(self) -> bool:

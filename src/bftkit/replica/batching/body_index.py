@@ -70,6 +70,10 @@ class BodyIndex:
         # The digest alone does not suffice: a Byzantine leader can name a batch correctly and claim a false size.
         return self._held.get(ref.digest) == ref
 
+    def ref_of(self, digest: bytes) -> BatchRef | None:
+        """Return the batch with a digest, if its body is here."""
+        return self._held.get(digest)
+
     @property
     def held(self) -> Iterable[BatchRef]:
         """Return the batches whose bodies are here."""

@@ -68,7 +68,7 @@ class SyncServer:
         if epoch < len(links):
             end = links[epoch].start.position
             entries = tuple(entry for entry in entries if entry.position <= end)
-        self._context.emit(Send(sender, Commits(_fit_one_message(entries), self._commits.position, epoch)))
+        self._context.emit(Send(sender, Commits(fit_one_message(entries), self._commits.position, epoch)))
 
     def send_last_commits(self) -> None:
         """Send the last commits of the ended epoch to replicas that may miss them: its engine sends nothing any more.
@@ -80,7 +80,7 @@ class SyncServer:
         known_from = max(settings.start, self._commits.base)
         entries = self._commits.after(max(known_from, position - _SENT_AT_END), _SENT_AT_END)
         if entries and settings.has_vote:
-            message = Commits(_fit_one_message(entries), position, settings.epoch)
+            message = Commits(fit_one_message(entries), position, settings.epoch)
             trusts = settings.spec.fault_model is FaultModel.CRASH
             receivers = (peer for peer in settings.others if trusts or peer not in settings.other_members)
             self._context.emit(*(Send(peer, message) for peer in receivers))
@@ -136,7 +136,7 @@ class SyncServer:
             arm(self._context, CHUNKS_TIMER, self._requests.pause_ms(bytes_per_s))
 
 
-def _fit_one_message(entries: tuple[CommitEntry, ...]) -> tuple[CommitEntry, ...]:
+def fit_one_message(entries: tuple[CommitEntry, ...]) -> tuple[CommitEntry, ...]:
     """Return the first entries, so few that one reply may hold them, and at least one."""
     # The first entry is always sent, however large, or the requester would never get past it.
     while len(entries) > 1 and len(canonical(entries)) > MAX_COMMITS_BYTES:

@@ -21,6 +21,7 @@ from bftkit.member import effects
 from bftkit.member.codec import Opened, PeerCodec
 from bftkit.member.context import Environment
 from bftkit.member.egress import with_signature
+from bftkit.member.gossip.effects import CloseGossip, GossipChunkRead, ReadGossipChunk, SendGossip
 from bftkit.member.handover import STOPPING
 from bftkit.member.health import CHECK_MS
 from bftkit.member.lanes import PATIENCE_MS, valid_signatures
@@ -108,7 +109,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.links = links
         self._signatures = signatures
         self.find_engine = find_engine
-        self._workload = workload
+        self.workload = workload
         self.first = settings
         """The member's settings in the first epoch."""
         self.steps: int = 0
@@ -181,8 +182,8 @@ class SimulatedNode(SimulatedMemberContext):
         self.log: Log = open_log(self.disk, LOG_DIRECTORY, identity, None, segment_bytes=context.profile.segment_bytes)
         if self.log.durable_index < self._promised:
             self.members.lost_records(self, f"n{self.index} lost records up to {self._promised}, which were durable")
-        genesis, has_queries = settings.genesis, self._workload.make_query is not None
-        self.machine: TaggedMachine = TaggedMachine(self._workload.new_machine(), must_answer=has_queries)
+        genesis, has_queries = settings.genesis, self.workload.make_query is not None
+        self.machine: TaggedMachine = TaggedMachine(self.workload.new_machine(), must_answer=has_queries)
         observer = MemberObserver(context, self.index) if self.honest else None
         self.executor = Executor(
             self.machine, genesis, self.processor.verify, first=genesis, observer=observer, history=self.history
@@ -400,7 +401,7 @@ class SimulatedNode(SimulatedMemberContext):
         if self.honest and (has_acted or member.counters.steps > steps):
             self.context.checkers.stepped(self)
 
-    def _done(self, result: effects.Result) -> None:
+    def _done(self, result: effects.Result | GossipChunkRead) -> None:
         self.member.done(result)
         self._has_results = True
 
@@ -419,6 +420,10 @@ class SimulatedNode(SimulatedMemberContext):
             StoreChunk: lambda job: self._done(
                 effects.ChunkStored(keep_chunk(state.snapshots, job, self.clock.now_ms()))
             ),
+            ReadGossipChunk: lambda job: self._done(
+                GossipChunkRead(job, served_chunk(state, job.snapshot, job.request))
+            ),
+            **dict.fromkeys((SendGossip, CloseGossip), lambda job: job.connection.perform(job, self._disk.bodies.get)),
             Append: self._append,
             DeleteBodies: lambda output: self._disk.bodies.forget(output.digests),
             Execute: self._execute,

@@ -1,0 +1,138 @@
+"""Messages between an observer and a *source*: a member or another observer, which it has dialled.
+
+Blocks flow from the source to the observer, and requests of clients the other way.
+"""
+
+from enum import IntEnum
+from typing import Annotated, Any
+
+import msgspec
+
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.ids import LARGEST_NUMBER, digest_of
+from bftkit.core.log import CommitEntry
+from bftkit.core.merkle import MerkleRoot
+from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.replica.messages import MAX_LINKS, MAX_LISTED, FetchSnapshot, SnapshotChunk
+from bftkit.wire.codec import Codec
+
+MAX_GOSSIP_BYTES = 4 << 20
+"""Longest encoded message."""
+
+MAX_RECORDS = 32
+"""Most address records in one message."""
+
+MAX_HOPS = 16
+"""Most observers that a request passes on its way to a member."""
+
+_Number = Annotated[int, msgspec.Meta(ge=0, lt=LARGEST_NUMBER)]
+_Hops = Annotated[int, msgspec.Meta(ge=0, le=MAX_HOPS)]
+_Record = Annotated[bytes, msgspec.Meta(max_length=1_024)]
+_Listed = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=MAX_LISTED)]
+
+
+class GossipMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Base class of the messages and their parts."""
+
+
+class Reached(GossipMessage, frozen=True):
+    """How far a member or an observer is."""
+
+    epoch: _Number = 0
+    """The newest epoch that it knows."""
+    position: _Number = 0
+    stable: _Number = 0
+    """Position of its newest checkpoint certificate."""
+
+    def exceeds(self, other: "Reached") -> bool:
+        """Return whether this one has something that the other one can use."""
+        has_certificate = self.epoch == other.epoch and self.stable > other.stable
+        return self.epoch > other.epoch or self.position > other.position or has_certificate
+
+
+class CommitRun(GossipMessage, frozen=True):
+    """Successive positions of one epoch. If that is crash-tolerant they have no proofs, so a member signs the run."""
+
+    epoch: _Number
+    entries: Annotated[tuple[CommitEntry, ...], msgspec.Meta(min_length=1, max_length=MAX_LISTED)]
+    signed_in: _Number = 0
+    """The epoch in which the member has signed: this one or a later one."""
+    signer: _Number = 0
+    signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+
+    def statement(self, domain: bytes) -> bytes:
+        """Return the bytes that the member signs; `domain` is that of the epoch `signed_in`."""
+        return b"bftkit/run\x00" + domain + digest_of("run", (self.epoch, self.entries))
+
+
+# -- to the source --------------------------------------------------------------------------------
+
+
+class Visit(GossipMessage, frozen=True, tag="visit"):
+    """The first message of an observer. `Referral` and `Have` follow."""
+
+    record: _Record
+    """Its encoded address record; empty if other observers cannot dial it."""
+
+
+class ClaimPlace(GossipMessage, frozen=True, tag="claim"):
+    """Take a free place at the source, or wait in line for one."""
+
+
+class FetchBlocks(GossipMessage, frozen=True, tag="fetch-blocks"):
+    """Request what follows, or else the batch bodies with these digests. One `Supply` follows."""
+
+    after: Reached
+    digests: _Listed = ()
+    needs_state: bool = False
+    """Whether only a snapshot helps."""
+
+
+class PassOn(GossipMessage, frozen=True, tag="pass-on"):
+    """Encoded requests of clients, on their way to a member. Nothing is sent back: the blocks have the results."""
+
+    requests: _Listed
+    hops: _Hops = 0
+    """Observers that have passed them on before the sender."""
+
+
+# -- to the observer ------------------------------------------------------------------------------
+
+
+class Referral(GossipMessage, frozen=True, tag="referral"):
+    """Encoded address records of members and other observers."""
+
+    records: Annotated[tuple[_Record, ...], msgspec.Meta(max_length=MAX_RECORDS)]
+
+
+class PlaceState(IntEnum):
+    """Whether a source serves an observer."""
+
+    TAKEN = 0
+    FREE = 1
+    YOURS = 2
+
+
+class Have(GossipMessage, frozen=True, tag="have"):
+    """Announces what the source can supply. It is repeated as a sign of life."""
+
+    reached: Reached
+    place: PlaceState
+    hops: _Hops
+    """The source's distance from the members; 0 for a member."""
+
+
+class Supply(GossipMessage, frozen=True, tag="supply"):
+    """The answer to `FetchBlocks`, and to a `FetchSnapshot` whose snapshot is gone."""
+
+    links: Annotated[tuple[EpochTransition, ...], msgspec.Meta(max_length=MAX_LINKS)] = ()
+    runs: tuple[CommitRun, ...] = ()
+    bodies: Annotated[tuple[tuple[bytes, bytes], ...], msgspec.Meta(max_length=MAX_LISTED)] = ()
+    """Header and blob of batches."""
+    stable: CheckpointCertificate | None = None
+    snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
+    """The source's newest snapshot, if its log may not suffice."""
+
+
+TO_SOURCE: Codec[Any] = Codec(Visit | ClaimPlace | FetchBlocks | FetchSnapshot | PassOn)
+TO_OBSERVER: Codec[Any] = Codec(Referral | Have | Supply | SnapshotChunk)

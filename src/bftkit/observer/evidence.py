@@ -1,0 +1,84 @@
+"""What proves that something is part of the group's history. An observer takes nothing on the word of its source."""
+
+from collections.abc import Iterable
+
+from bftkit.core.batch import BatchRef, matches_digest
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.epoch import Genesis
+from bftkit.core.log import extend_log_root
+from bftkit.core.membership import Membership
+from bftkit.core.statement import MemberSignature, VerifySignature, statement_bytes
+from bftkit.member.gossip.messages import CommitRun
+from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, epoch_at, verify_epoch_chain
+from bftkit.replica.messages import Commits, checkpoint_problem, message_claims, message_problem
+from bftkit.replica.settings import ReplicaSettings
+
+FORGED = "a signature is not valid"
+
+
+class KnownEpochs:
+    """The verified chain of epochs. Each method that returns a text says why something is false, or None."""
+
+    def __init__(self, first: Genesis, verify: VerifySignature) -> None:
+        self._verify = verify
+        self.links: tuple[EpochTransition, ...] = ()
+        self.geneses: list[Genesis] = [first]
+        self._signers: list[tuple[Membership, bytes]] = [(first.config.membership(), first.domain())]
+        """Members and domain of each epoch."""
+
+    def add(self, link: EpochTransition) -> None:
+        """Append a verified transition."""
+        genesis = link.genesis()
+        self.links += (link,)
+        self.geneses.append(genesis)
+        self._signers.append((genesis.config.membership(), genesis.domain()))
+
+    def link_problem(self, link: EpochTransition) -> str | None:
+        """Judge the transition out of the newest epoch."""
+        try:
+            verify_epoch_chain(self.geneses[-1], (link,), self._verify)
+        except BrokenChain as error:
+            return str(error)
+        return None
+
+    def certificate_problem(self, certificate: CheckpointCertificate) -> str | None:
+        """Judge a checkpoint of any known epoch, or the start of one."""
+        if certificate.certificate is None:
+            is_start = any(genesis.start == certificate.checkpoint for genesis in self.geneses)
+            return None if is_start else "a checkpoint without its certificate"
+        epoch = epoch_at(self.links, certificate.position)
+        problem = checkpoint_problem(self._signers[epoch][0], certificate)
+        return problem or self._claims_problem(epoch, certificate.certificate.claims())
+
+    def proofs_problem(self, settings: ReplicaSettings, run: CommitRun) -> str | None:
+        """Judge the form of a run, and the engine's proofs in it, as a member that catches up does."""
+        message = Commits(run.entries, 0, run.epoch)
+        problem = message_problem(settings.context, settings.spec, message)
+        return problem or self._claims_problem(run.epoch, message_claims(settings.spec, 0, message))
+
+    def signature_problem(self, run: CommitRun) -> str | None:
+        """Judge the signature of a member under a run of a crash-tolerant epoch."""
+        if not run.epoch <= run.signed_in < len(self._signers):
+            return "a run is signed in an impossible epoch"
+        members, domain = self._signers[run.signed_in]
+        if run.signer >= len(members):
+            return "a run is not signed by a member"
+        return None if self._verify(members.public_key(run.signer), run.statement(domain), run.signature) else FORGED
+
+    def _claims_problem(self, epoch: int, claims: Iterable[MemberSignature]) -> str | None:
+        members, domain = self._signers[epoch]
+        for signer, statement, signature in claims:
+            if not 0 <= signer < len(members):
+                return "a signer is not a member"
+            if not self._verify(members.public_key(signer), statement_bytes(domain, statement), signature):
+                return FORGED
+        return None
+
+
+def leads_to(end: Checkpoint, height: int, root: bytes, refs: Iterable[BatchRef]) -> bool:
+    """Return whether a log, continued by the first of these batches, is the one that a checkpoint certifies."""
+    for number, ref in zip(range(height + 1, end.height + 1), refs, strict=False):
+        if not matches_digest(ref):
+            return False
+        root = extend_log_root(root, number, ref.digest)
+    return root == end.log_root

@@ -1,0 +1,1 @@
+"""Observers in a simulated run: their machines, their connections, and faulty ones."""

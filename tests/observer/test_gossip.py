@@ -1,0 +1,157 @@
+"""Observers around real simulated members."""
+
+import sys
+from collections import Counter
+from itertools import cycle
+from random import Random
+
+import pytest
+
+from bftkit.member.gossip.messages import TO_OBSERVER, Supply
+from bftkit.testing.observers.faulty import OBSERVER_FAULTS, make_faulty
+from bftkit.testing.observers.links import LinkEnd
+from bftkit.testing.observers.overlay import Overlay
+from bftkit.testing.sim.world import World
+from bftkit.testing.simulation import finish
+from tests.observer.parts import ENGINES, expect_every_block, run, started, swap
+
+MEMBERS = [f"n{index:02}" for index in range(4)]
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def crowd(engine: str, seed: int, count: int, faulty: int, think_ms: int) -> tuple[float, int]:
+    """Return the most bodies for each block that reach a correct observer, and what the members send to observers."""
+    overlay, random, bodies = started(engine, seed, think_ms=think_ms), Random(seed), Counter()
+    faults = random.sample([fault for fault in OBSERVER_FAULTS if fault != "drops requests"], 5) + ["leaves"] * 2
+    fault_of, correct, arrive = dict(zip(random.sample(range(count), faulty), faults, strict=False)), [], LinkEnd.arrive
+
+    def counting(end, payload):
+        if payload and end.host in correct and end.part is end.host.machine.sources:
+            message = TO_OBSERVER.decode(payload)
+            bodies[end.host.name] += len(message.bodies) if isinstance(message, Supply) else 0
+        arrive(end, payload)
+
+    for number in range(count):
+        observer = overlay.add(random.choice(MEMBERS + [each.name for each in correct]))
+        if number not in fault_of:
+            correct.append(observer)
+        elif fault_of[number] == "leaves":
+            overlay.world.events.after(random.randrange(2_000_000, 10_000_000), observer.crash)
+        else:
+            make_faulty(observer, fault_of[number])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LinkEnd, "arrive", counting)
+        run(overlay, 15_000)
+        sent = sum(overlay.sent[name].total() for name in MEMBERS)
+        expect_every_block(overlay, correct)
+    assert bool(faulty) == any(each.machine.sources.faults for each in correct)
+    return max(bodies[each.name] / len(each.blocks) for each in correct), sent
+
+
+@pytest.mark.parametrize(("engine", "seed"), [slow(engine, seed) for engine in ENGINES for seed in (1, 2)])
+def test_four_members_and_twenty_observers_a_third_of_them_faulty(engine, seed):
+    _, to_four = crowd(engine, seed, 4, 0, 40)
+    copies, to_twenty = crowd(engine, seed, 20, 7, 40)
+    sys.stdout.write(f"{engine}: {copies:.2f} copies of a body, members send {to_twenty / to_four:.2f} times as much\n")
+    assert 1 <= copies <= 1.5
+    assert to_twenty <= 2 * to_four
+
+
+def test_a_chain_has_every_block_through_swaps_and_changes_of_the_members():
+    overlay = started("raft", clients=2, reads=0.3)
+    chain = [overlay.add(seed, discovers=False) for seed in ("n00", "o00", "o01")]
+    members = overlay.world.settings.genesis.config.members
+    for engine, count in (("raft", 3), ("raft", 4), ("pbft", 4), ("hotstuff", 4), ("raft", 4)):
+        run(overlay, 700)
+        swap(overlay, engine, members=members[:count])
+    run(overlay, 2_000)
+    expect_every_block(overlay, chain)
+    assert [each.machine.sources.names for each in chain] == [["n00"], ["o00"], ["o01"]]
+    assert {(each.machine.chain.settings.epoch, each.machine.problem) for each in chain} == {(5, "")}
+    assert not any(each.machine.sources.faults for each in chain)
+
+
+@pytest.mark.parametrize("engine", ["raft", slow("pbft"), slow("hotstuff")])
+def test_behind_trimmed_logs_an_observer_starts_from_a_snapshot_and_serves_its_own(engine):
+    overlay = started(engine, think_ms=20, snapshot_positions=24)
+    run(overlay, 2_000)
+    for seed in ("n00", "o00"):
+        observer = overlay.add(seed, discovers=False)
+        run(overlay, 1_500)
+        overlay.settle([observer], 1_000)
+        assert observer.reports["caught up"] == 1
+        assert sorted(observer.blocks) == list(range(min(observer.blocks), observer.executor.height + 1))
+        assert observer.disk.trimmed_below > 1
+        assert len(observer.machine.chain.bodies) == len(observer.disk.bodies) < 100
+
+
+def test_a_restart_continues_from_the_disk():
+    overlay = started("raft", envelopes=40, think_ms=50, snapshot_positions=24)
+    observer = overlay.add("n00", discovers=False)
+    run(overlay, 1_300)
+    swap(overlay, "pbft")
+    run(overlay, 4_000)
+    supplied, stable = overlay.sent["n00"]["Supply"], observer.machine.chain.stable
+    observer.crash()
+    observer.start()
+    run(overlay, 1_000)
+    expect_every_block(overlay, [observer])
+    assert (overlay.sent["n00"]["Supply"], observer.machine.chain.stable) == (supplied, stable)
+
+
+@pytest.mark.parametrize("engine", ["raft", slow("pbft")])
+@pytest.mark.parametrize(
+    "fault", ["invents blocks", "forges states", "alters bodies", "boasts", "never answers", "withholds"]
+)
+def test_a_faulty_seed_is_replaced(engine, fault):
+    overlay = started(engine, think_ms=700)
+    make_faulty(overlay.add("n00"), fault)
+    run(overlay, 4_000)
+    observer, seen = overlay.add("o00"), []
+    for _ in range(120):
+        run(overlay, 100)
+        seen.append("o00" in observer.machine.sources.names)
+    expect_every_block(overlay, [observer], 1_000)
+    assert overlay.sent["o01"]["ClaimPlace"]
+    assert not all(seen)
+
+
+def test_faulty_observers_in_all_places_of_the_members_cut_off_no_other():
+    overlay = started("raft", think_ms=700)
+    for member in MEMBERS:
+        make_faulty(overlay.add(member, discovers=False), "withholds")
+    run(overlay, 1_000)
+    assert [node.member.observers.served for node in overlay.world.nodes] == [["o00"], ["o01"], ["o02"], ["o03"]]
+    island = [overlay.add(seed) for seed in ("o00", "o04", "o05", "o06")]
+    for _ in range(3):
+        run(overlay, 4_000)
+        expect_every_block(overlay, island)
+
+
+def troubled(engine: str, profile: str, seed: int) -> None:
+    """Run a schedule of the simulator with six observers: two are faulty, and the others crash and restart."""
+    overlay, random = Overlay(World(seed, profile, engine=engine)), Random(seed)
+    world = overlay.world
+    observers = [overlay.add(member) for member, _ in zip(cycle(MEMBERS[:3]), range(6))]
+    for observer in observers[:2]:
+        make_faulty(observer, random.choice(list(OBSERVER_FAULTS)))
+    for observer in observers[2:]:
+        for _ in range(2):
+            at_us = random.randrange(1_500 * world.context.drawn.duration_ms)
+            world.events.after(at_us, observer.crash)
+            world.events.after(at_us, observer.start)
+    assert finish(world).violations == ()
+    seeds = {name for name, node in zip(MEMBERS, world.nodes, strict=False) if node.alive}
+    if not world.may_halt:
+        overlay.settle([each for each in observers[2:] if each.world.seeds[0] in seeds], 60_000)
+
+
+@pytest.mark.parametrize("seeds", [range(1), slow(range(1, 12))], ids=["one", "more"])
+@pytest.mark.parametrize("profile", ["changes", slow("all")])
+@pytest.mark.parametrize("engine", ENGINES)
+def test_observers_follow_members_with_faults(engine, profile, seeds):
+    for seed in seeds:
+        troubled(engine, profile, seed)
