@@ -9,6 +9,7 @@ import anyio
 import msgspec
 from cryptography import x509
 
+from bftkit.admin.each_group import groups_in, through_machine
 from bftkit.admin.node_folder import read_node_file
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders
@@ -16,6 +17,7 @@ from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENT_NAME, CLIENTS_FOLDER, 
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_FOLDER, read_client_file
 from bftkit.clock import SystemClock
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.config.groups import group_folders
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis
 from bftkit.config.observer_file import is_observer, load_observer_file
 from bftkit.core.epoch import EpochConfig
@@ -88,7 +90,7 @@ def renew(
     folder = authority or cluster / AUTHORITY_FOLDER
     issuer = valid_authority(folder)
     owners = _without_revoked(
-        _chosen(_owners(cluster, epochs), names, role, cluster), names, newest_config(cluster, epochs)
+        _chosen(_owners(cluster, epochs), names, role, cluster), names, newest_configs(cluster, epochs)
     )
     issued = [
         (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, folder)))
@@ -127,9 +129,9 @@ def valid_authority(folder: Path) -> Authority:
     return issuer
 
 
-def _without_revoked(owners: list[_Owner], names: Sequence[str], config: EpochConfig | None) -> list[_Owner]:
+def _without_revoked(owners: list[_Owner], names: Sequence[str], configs: Sequence[EpochConfig]) -> list[_Owner]:
     """Leave out the owners whose present certificate is revoked, unless they are named: they would get in again."""
-    revoked = {each.certificate for each in config.revoked} if config else set()
+    revoked = {each.certificate for config in configs for each in config.revoked}
 
     def is_revoked(owner: _Owner) -> bool:
         files = owner.files
@@ -138,11 +140,13 @@ def _without_revoked(owners: list[_Owner], names: Sequence[str], config: EpochCo
     return owners if names or not revoked else [owner for owner in owners if not is_revoked(owner)]
 
 
-def newest_config(cluster: Path, epochs: Sequence[EpochConfig]) -> EpochConfig | None:
-    """Return the newest among these epochs and those of a folder's chain; None if only the genesis file is known."""
-    folder = _genesis_folder(cluster)
-    links = () if folder is None else read_proved_links(folder / CHAIN_FILE, folder / GENESIS_FILE)
-    return max([*epochs, *(link.config for link in links)], key=lambda each: each.epoch, default=None)
+def newest_configs(cluster: Path, epochs: Sequence[EpochConfig]) -> list[EpochConfig]:
+    """Return the newest among these epochs and those of a folder's chains, for each group that has any there."""
+    known = list(epochs)
+    if (folder := _genesis_folder(cluster)) is not None:
+        for place in (folder, *group_folders(folder).values()):
+            known += [link.config for link in read_proved_links(place / CHAIN_FILE, folder / GENESIS_FILE)]
+    return list({each.group: each for each in sorted(known, key=lambda each: each.epoch)}.values())
 
 
 def _genesis_folder(cluster: Path) -> Path | None:
@@ -150,18 +154,23 @@ def _genesis_folder(cluster: Path) -> Path | None:
 
 
 def running_epochs(cluster: Path, address: str = "") -> list[EpochConfig]:
-    """Return all epochs of a running cluster; none if it cannot be asked, as with expired certificates.
+    """Return all epochs of all groups; none of a group that cannot be asked, as with expired certificates.
 
     The folder's chain may be behind: a replacement takes effect after `cluster replace` has returned.
     """
 
-    async def ask() -> list[EpochConfig]:
-        async with Operator.open(cluster, address=address, timeout=ASK_S) as operator:
+    async def ask(group: int | None, address: str) -> list[EpochConfig]:
+        async with Operator.open(cluster, address=address, timeout=ASK_S, group=group) as operator:
             await operator.refresh()
             return operator.configs
 
+    if not (cluster / CLIENT_NAME / CLIENT_FILE).is_file():
+        return []
     try:
-        return anyio.run(ask) if (cluster / CLIENT_NAME / CLIENT_FILE).is_file() else []
+        if not (groups := groups_in(cluster)):
+            return anyio.run(ask, None, address)
+        results = anyio.run(through_machine, address, groups, ask).values()
+        return [config for result in results if isinstance(result, list) for config in result]
     except BftkitError:
         return []
 
@@ -221,9 +230,10 @@ def _members(cluster: Path, epochs: Sequence[EpochConfig]) -> list[str]:
     """Return the members and learners of the newest epoch among these and those that a cluster's folder knows."""
     if (folder := _genesis_folder(cluster)) is None:
         return []
-    if (config := newest_config(cluster, epochs)) is not None:
-        return [member.name for member in config.membership().replicas]
-    return [member.name for member in load_genesis(folder / GENESIS_FILE, load_engines()).members]
+    genesis = load_genesis(folder / GENESIS_FILE, load_engines())
+    names = {number: list(group.members) for number, group in enumerate(genesis.groups)}
+    names |= {each.group: [one.name for one in each.membership().replicas] for each in newest_configs(cluster, epochs)}
+    return sorted({name for each in names.values() for name in each}) or [member.name for member in genesis.members]
 
 
 def _files_in(folder: Path) -> tuple[Path, Path, Path]:

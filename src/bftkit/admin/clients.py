@@ -7,10 +7,11 @@ from pathlib import Path
 
 import msgspec
 
-from bftkit.admin.certificates import newest_config, running_epochs, valid_authority
+from bftkit.admin.certificates import newest_configs, running_epochs, valid_authority
 from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued, write_client
 from bftkit.client.config import OPERATOR_TLS_FOLDER, SIGNING_KEY_FILE, find_client_file, read_client_file
 from bftkit.config.chain_file import CHAIN_FILE
+from bftkit.config.groups import group_folders
 from bftkit.core.epoch import EpochConfig, Revocation
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.network.credentials import (
@@ -38,7 +39,9 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     is_reader: bool = False
     """Whether it grants a client the right to read blocks and proofs, which operators always have."""
     revoked_in: int | None = None
-    """The first epoch that refuses it."""
+    """The first epoch that refuses it; of several groups, the latest such epoch, once all refuse it."""
+    accepted_by: list[int] | msgspec.UnsetType = msgspec.UNSET
+    """The groups that still accept it, if others have revoked it."""
 
 
 class AddedClient(IssuedCertificate, frozen=True, kw_only=True):
@@ -71,7 +74,7 @@ def add_client(
     file = read_client_file(model)
     credentials = issue(valid_authority(authority), "client", name, valid_days=days, is_reader=is_reader)
     if _issued(authority, name):
-        known = list_clients(authority, newest_config(cluster, running_epochs(cluster, address)))
+        known = list_clients(authority, newest_configs(cluster, running_epochs(cluster, address)))
         if any(each.name == name and each.revoked_in is None for each in known):
             raise ConfigurationError(f"{name} has a certificate already: choose another name, or use `certs renew`")
     folder = out or cluster / CLIENTS_FOLDER / name
@@ -81,8 +84,10 @@ def add_client(
         genesis = (model.parent / file.genesis).read_text(encoding="utf-8")
         folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_client(folder, name, credentials, genesis, insecure=file.insecure, peers=file.peers, key=key)
-        if (model.parent / CHAIN_FILE).is_file():
-            shutil.copyfile(model.parent / CHAIN_FILE, folder / CHAIN_FILE)
+        for place in (Path(), *(Path(each.name) for each in group_folders(model.parent).values())):
+            if (model.parent / place / CHAIN_FILE).is_file():
+                (folder / place).mkdir(exist_ok=True)
+                shutil.copyfile(model.parent / place / CHAIN_FILE, folder / place / CHAIN_FILE)
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
         shutil.rmtree(folder, ignore_errors=True)  # a certificate that is not on record must not stay
@@ -94,13 +99,21 @@ def add_client(
     )
 
 
-def list_clients(authority: Path, config: EpochConfig | None) -> list[IssuedCertificate]:
-    """Return the certificates that an authority's folder has on record, and those that an epoch refuses."""
+def list_clients(authority: Path, configs: Sequence[EpochConfig]) -> list[IssuedCertificate]:
+    """Return the certificates that an authority's folder has on record, and those that the groups' epochs refuse."""
     known = {each.certificate: each for each in _issued(authority)}
-    for revoked in config.revoked if config else ():
-        digest = revoked.certificate.hex()
-        unknown = IssuedCertificate(name=revoked.name, role="client", certificate=digest, expires_at=None)
-        known[digest] = msgspec.structs.replace(known.get(digest, unknown), revoked_in=revoked.epoch)
+    epochs: dict[str, dict[int, int]] = {}
+    for config in configs:
+        for revoked in config.revoked:
+            digest = revoked.certificate.hex()
+            unknown = IssuedCertificate(name=revoked.name, role="client", certificate=digest, expires_at=None)
+            known.setdefault(digest, unknown)
+            epochs.setdefault(digest, {})[config.group] = revoked.epoch
+    for digest, by_group in epochs.items():
+        if others := [config.group for config in configs if config.group not in by_group]:
+            known[digest] = msgspec.structs.replace(known[digest], accepted_by=others)
+        else:
+            known[digest] = msgspec.structs.replace(known[digest], revoked_in=max(by_group.values()))
     return sorted(known.values(), key=lambda each: (each.name, str(each.expires_at)))
 
 

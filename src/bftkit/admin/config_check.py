@@ -5,19 +5,22 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from bftkit.admin.each_group import hosted_groups
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, read_client_file
-from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
+from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain, read_proved_links
 from bftkit.config.comparison import differing_settings, unusual_values
 from bftkit.config.engines import Engines
 from bftkit.config.errors import Problem
+from bftkit.config.groups import group_folders
 from bftkit.config.loader import GenesisConfig, NodeConfig, check_files, load_genesis
 from bftkit.config.toml_file import ConfigFile
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials
+from bftkit.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials, read_signing_key
 from bftkit.node.from_files import checked_credentials, checked_start
 
 _REFUSED = "members with different settings refuse each other"
@@ -48,6 +51,17 @@ def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem
 
     alone = [problem for file in clients for problem in _Comparison((), [file], engines).problems]
     return list(dict.fromkeys([*check_files(others, engines, compare), *alone]))
+
+
+def checked_machine(node: NodeConfig) -> GenesisConfig:
+    """Do as `checked_start`, on a machine of a sharded cluster for each of its groups."""
+    if not node.genesis.groups:
+        return checked_start(node)
+    read_signing_key(Path(node.keys.consensus))  # a new machine has no group yet
+    started = [(config, checked_start(config)) for config in hosted_groups(node).values()]
+    first = next((genesis for config, genesis in started if not config.node.chain), node.genesis)
+    cluster = msgspec.structs.replace(node.genesis.cluster, engine=first.cluster.engine)
+    return msgspec.structs.replace(node.genesis, cluster=cluster, engine_options=first.engine_options)
 
 
 def _client_files(path: Path) -> list[Path]:
@@ -88,7 +102,7 @@ class _Comparison:
         self._members[name] = node
         if not node.node.chain:  # the settings of a member that joined later are in its chain of epochs
             self._genesis[name] = node.node.genesis, node.genesis
-        in_force = checked_start(node)
+        in_force = checked_machine(node)
         if name in self._genesis:
             self._genesis[name] = node.node.genesis, in_force
         if not node.runtime.insecure:
@@ -107,13 +121,18 @@ class _Comparison:
         genesis_file = path.parent / client.genesis
         genesis = load_genesis(genesis_file, engines)
         read_proved_links(path.parent / CHAIN_FILE, genesis_file)
+        for group, folder in group_folders(path.parent).items():
+            file = folder / CHAIN_FILE
+            if file.is_file() and read_proved_chain(file, genesis_file).genesis.config.group != group:
+                raise ConfigurationError(f"{file} is the chain of another group")
         if self._genesis:
             # A client uses only these settings to recognise its cluster.
             both = differing_settings({**self._genesis, name: (str(genesis_file), genesis)})
             self.problems += [
                 problem
                 for problem in both
-                if problem.file == str(genesis_file) and problem.key.endswith((".id", ".group", ".public_key"))
+                if problem.file == str(genesis_file)
+                and problem.key.endswith((".id", ".group", "groups", ".public_key"))
             ]
         for odd, message in unusual_values("insecure", {**self._insecure, name: str(client.insecure).lower()}):
             if odd == name:

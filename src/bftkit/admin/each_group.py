@@ -1,14 +1,18 @@
 """Apply a tool for one group to all groups of a sharded cluster, or of one of its machines."""
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 import anyio
 
+from bftkit.admin.node_folder import data_folder
 from bftkit.client.config import cluster_of
-from bftkit.config.loader import NodeConfig, group_config
-from bftkit.errors import BftkitError
+from bftkit.config.groups import group_folders
+from bftkit.config.loader import NODE_FILE, NodeConfig, group_config
+from bftkit.errors import BftkitError, NotReady
+from bftkit.node.groups.arrival import is_placed
+from bftkit.node.safety.first_start import FirstStart
 
 GROUPS_AT_ONCE = 64
 """Each takes a connection to each of its members, and a process may often open only 1,024 files."""
@@ -24,11 +28,13 @@ def groups_in(where: Path) -> range:
 def hosted_groups(machine: NodeConfig) -> dict[int, NodeConfig]:
     """Return a machine's settings in each group that its files make it a member of; none unless it is sharded."""
     configs = {group: group_config(machine, group) for group in range(len(machine.genesis.groups))}
-    return {
-        group: config
-        for group, config in configs.items()
-        if config.node.chain or machine.node.name in machine.genesis.groups[group].members
-    }
+    return {group: config for group, config in configs.items() if is_placed(config)}
+
+
+def stored_groups(folder: Path) -> dict[int, Path]:
+    """Return the data folder of each group that has run on a machine, given the machine's folder or its data folder."""
+    found = group_folders(data_folder(folder) if (folder / NODE_FILE).is_file() else folder)
+    return {group: data for group, data in found.items() if not FirstStart(data).is_allowed()}
 
 
 async def in_each_group(groups: Sequence[int], work: Callable[[int], Awaitable[T]]) -> dict[int, T | BftkitError]:
@@ -47,6 +53,31 @@ async def in_each_group(groups: Sequence[int], work: Callable[[int], Awaitable[T
         for group in groups:
             tasks.start_soon(run, group)
     return {group: results[group] for group in groups}
+
+
+async def through_machine(
+    address: str, groups: Sequence[int], work: Callable[[int, str], Awaitable[T]]
+) -> dict[int, T | BftkitError]:
+    """Do as `in_each_group` with work that also takes the `address` of `Client.open`, which may be empty.
+
+    A machine need not be in every group. If it answers for some, the others are tried at the addresses in the files.
+    """
+    results = await in_each_group(groups, lambda group: work(group, address))
+    elsewhere = [group for group, result in results.items() if isinstance(result, NotReady)]
+    if address and len(elsewhere) < len(groups):
+        results |= await in_each_group(elsewhere, lambda group: work(group, ""))
+    return results
+
+
+def all_results(results: Mapping[int, T | BftkitError]) -> dict[int, T]:
+    """Return the results of `in_each_group`; raise the first error, with its group in a note."""
+    found = {}
+    for group, result in results.items():
+        if isinstance(result, BftkitError):
+            result.add_note(f"in group {group}")
+            raise result
+        found[group] = result
+    return found
 
 
 def by_groups(texts: Iterable[tuple[int, str]]) -> list[str]:

@@ -4,7 +4,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from bftkit.admin.certificates import newest_config, valid_authority
+from bftkit.admin.certificates import newest_configs, valid_authority
 from bftkit.admin.deploy import write_unit
 from bftkit.admin.node_folder import listen_for
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, ISSUED_FOLDER, choose_ports, record_issued
@@ -83,7 +83,7 @@ def _check_addresses(seeds: Sequence[str], address: str, metrics: str) -> None:
 def _check_name(name: str, cluster: Path, authority: Path) -> None:
     if problem := name_problem(name):
         raise ConfigurationError(f"an observer has the name of its folder, here {name!r}: {problem}")
-    newest = newest_config(cluster, ())
-    members = [member.name for member in cluster_of(cluster).members] + list(newest.names() if newest else ())
+    newest = [name for config in newest_configs(cluster, ()) for name in config.names()]
+    members = [member.name for member in cluster_of(cluster).members] + newest
     if name in members or (authority / ISSUED_FOLDER / name).exists():
         raise ConfigurationError(f"{name} has a certificate already: give the folder another name")

@@ -141,6 +141,8 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     time: Annotated[datetime, msgspec.Meta(tz=True)]
     """When it happened by the clock of the node, in UTC (RFC 3339)."""
     cluster: str
+    group: int | msgspec.UnsetType = msgspec.UNSET
+    """Only in a sharded cluster."""
     node: str
     """The node that has recorded it."""
     action: AuditAction

@@ -1,15 +1,18 @@
 """`bftkit audit`: show and verify the audit logs of nodes."""
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import anyio
 import rich_click as click
 
-from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
+from bftkit.cli.cluster.location import ClusterLocation, chosen_group, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
-from bftkit.cli.options import Decorator, emit, json_option, wrapped
+from bftkit.cli.options import Decorator, emit, group_option, json_option, wrapped
+from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.audit.entry import AuditEntry
@@ -57,19 +60,27 @@ def verify(
     """Verify the audit logs in PATHS, and compare them with each other.
 
     PATHS are folders of clusters, of nodes or of their data, or single files. For each log, the first invalid line is
-    reported.
+    reported. In a sharded cluster, the logs of each group are compared.
     """
     import msgspec
 
-    from bftkit.audit.reader import audit_logs, read_log
+    from bftkit.audit.reader import read_log
     from bftkit.audit.verify import History, verify_log
 
-    history, missing = History(), {digest.lower() for digest in noted}
-    for chain in _chains(chain_path, cluster):
-        history.add_chain(chain.genesis, chain.links)
-    # PATHS may overlap, such as a cluster's folder and one of its nodes.
-    logs = list(dict.fromkeys(log for path in paths for log in audit_logs(path)))
-    verdicts = [verify_log(str(log), read_log(log), history, missing) for log in logs]
+    missing = {digest.lower() for digest in noted}
+    logs = _logs(paths, chosen_group())
+    chains = _chains(chain_path, cluster)
+    # A forged log must not escape the comparison by naming a group in a cluster that has none.
+    is_sharded = None not in logs.values() and all(chain.genesis.groups for chain in chains)
+    histories: defaultdict[int | None, History] = defaultdict(History)
+    for chain in chains:
+        histories[chain.genesis.config.group if is_sharded else None].add_chain(chain.genesis, chain.links)
+    for log, group in logs.items():
+        if is_sharded and chains and group not in histories:
+            raise ConfigurationError(f"{log} is of group {group}, and no chain is: choose the logs with --group")
+    verdicts = [
+        verify_log(str(log), read_log(log), histories[logs[log] if is_sharded else None], missing) for log in logs
+    ]
     is_fine = all(verdict.ok for verdict in verdicts) and not missing
     document = {"ok": is_fine, "logs": msgspec.to_builtins(verdicts), "missing": sorted(missing)}
     lines = [*map(_verdict_text, verdicts), *(f"no line has the digest {digest}" for digest in sorted(missing))]
@@ -77,12 +88,36 @@ def verify(
     return FINE if is_fine else CHECK_FAILED
 
 
+def _logs(paths: Sequence[Path], group: int | None) -> dict[Path, int | None]:
+    """Return the logs, of one group or of all, each with its group. The paths may overlap."""
+    from bftkit.audit.reader import audit_logs
+
+    found = {log: _group_of(log) for path in paths for log in audit_logs(path)}
+    if group is not None and group not in found.values():
+        raise ConfigurationError(f"there is no audit log of group {group} in {', '.join(map(str, paths))}")
+    return {log: own for log, own in found.items() if group in (None, own)}
+
+
+def _group_of(log: Path) -> int | None:
+    """Return the group of a log: that of its folder, or, for a copy elsewhere, that of its first valid entry."""
+    from bftkit.audit.entry import BrokenLine, decode_line
+    from bftkit.audit.reader import read_log
+    from bftkit.config.groups import group_of_folder
+
+    if (of_folder := group_of_folder(log.absolute().parent)) is not None:
+        return of_folder
+    for line in (line for _, data in read_log(log) for line in data.split(b"\n")):
+        with suppress(BrokenLine):  # `verify_log` reports it
+            group = decode_line(line).entry.group
+            return group if isinstance(group, int) else None
+    return None
+
+
 def _chains(chain_path: Path | None, cluster: ClusterLocation | None) -> "list[ChainFile]":
     from bftkit.config.chain_file import read_chain, verify_chain_file
     from bftkit.config.loader import GENESIS_FILE
-    from bftkit.errors import ConfigurationError
 
-    chains = [] if cluster is None else [anyio.run(_chain_of, cluster)]
+    chains = [] if cluster is None else anyio.run(cluster.chains)
     if chain_path is not None:
         chain, beside = read_chain(chain_path), chain_path.parent / GENESIS_FILE
         verdict = verify_chain_file(chain, beside if beside.is_file() else None)
@@ -90,14 +125,6 @@ def _chains(chain_path: Path | None, cluster: ClusterLocation | None) -> "list[C
             raise ConfigurationError(f"{chain_path}: {verdict.problem}")
         chains.append(chain)
     return chains
-
-
-async def _chain_of(cluster: ClusterLocation) -> "ChainFile":
-    from bftkit.config.chain_file import ChainFile
-
-    async with cluster.operator() as operator:
-        await operator.refresh()
-        return ChainFile(operator.first, tuple(operator.links))
 
 
 def _verdict_text(verdict: "LogVerdict") -> str:
@@ -116,16 +143,17 @@ def _verdict_text(verdict: "LogVerdict") -> str:
 @audit.command("show")
 @paths_argument
 @click.option("--action", "actions", multiple=True, help="Show only this kind of entry, such as epoch.begun.")
+@group_option
 @json_option
-def show(paths: tuple[Path, ...], actions: tuple[str, ...], as_json: bool) -> int:
+def show(paths: tuple[Path, ...], actions: tuple[str, ...], group: int | None, as_json: bool) -> int:
     """Print the entries of the audit logs in PATHS, sorted by time. Invalid lines are skipped and counted."""
     import msgspec
 
     from bftkit.audit.entry import BrokenLine, decode_line
-    from bftkit.audit.reader import audit_logs, read_log
+    from bftkit.audit.reader import read_log
 
     entries, broken = [], 0
-    for log in dict.fromkeys(log for path in paths for log in audit_logs(path)):
+    for log in _logs(paths, group):
         for _, data in read_log(log):
             # The part after the last line break is empty, or a line that a crash cut short.
             for line in data.split(b"\n")[:-1]:
@@ -148,7 +176,8 @@ def _entry_text(entry: "AuditEntry") -> str:
     actors = ", ".join(f"{actor.kind} {actor.name or actor.key[:KEY_DIGITS]}" for actor in entry.actors)
     outcome = entry.outcome + (f": {entry.reason}" if entry.reason else "")
     by = f"  by {actors}" if actors else ""
-    text = f"{entry.time:%Y-%m-%d %H:%M:%S}Z  {entry.node}  {entry.action.value:<16} {entry.object}  {outcome}{by}"
+    node = f"{entry.node} group {entry.group}" if isinstance(entry.group, int) else entry.node
+    text = f"{entry.time:%Y-%m-%d %H:%M:%S}Z  {node}  {entry.action.value:<16} {entry.object}  {outcome}{by}"
     differences = entry.details.get("differences", []) if entry.action.value == "epoch.begun" else []
     return "\n".join(
         wrapped(map(printable, [text, *(f"    {line}" for line in _difference_lines(differences))]), indent=22)

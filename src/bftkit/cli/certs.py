@@ -50,6 +50,8 @@ def renew(  # the options
     from bftkit.admin import certificates
     from bftkit.network.credentials import CERTIFICATE_DAYS
 
+    if cluster.group is not None:
+        raise click.UsageError("a certificate is valid in all groups: leave out --group")
     days = days or CERTIFICATE_DAYS
     epochs = certificates.running_epochs(cluster.folder, cluster.address)
     renewed = certificates.renew(

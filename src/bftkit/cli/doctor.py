@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import rich_click as click
 
-from bftkit.cli.cluster.location import CLUSTER_VARIABLE, ClusterLocation, optional_cluster
+from bftkit.cli.cluster.location import CLUSTER_VARIABLE, ClusterLocation, chosen_group, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import DEFAULT_CLUSTER, PLAIN_WIDTH, Number, emit, json_option
 from bftkit.wire.sanitize import printable
@@ -50,10 +50,12 @@ def doctor(folder: Path | None, cluster: ClusterLocation | None, timeout: float,
     elif folder is None and cluster is None:
         folder = Path(DEFAULT_CLUSTER) if Path(DEFAULT_CLUSTER).is_dir() else Path()
     if cluster is None:
-        site = Site(folder, None, timeout)
+        site = Site(folder, None, timeout, group=chosen_group())
     else:
         # FOLDER may have the client's files for an address, or stand beside them.
-        site = Site(folder, cluster.folder if folder is None else cluster.found, timeout, cluster.address)
+        site = Site(
+            folder, cluster.folder if folder is None else cluster.found, timeout, cluster.address, cluster.group
+        )
     outcomes = []
     for check in CHECKS:
         outcomes.append(examine(site, check, PATIENCE_S + 4 * timeout))

@@ -197,6 +197,11 @@ def _fail(error: BftkitError, *, as_json: bool) -> int:
     text = "; ".join([str(error), *getattr(error, "__notes__", ())])
     click.echo(f"bftkit: {text}", err=True)
     _emit_error(text, error, as_json=as_json)
+    return exit_code_of(error)
+
+
+def exit_code_of(error: BftkitError) -> int:
+    """Return the exit code of a verb that has failed with an error."""
     return next((code for kind, code in _CODES if isinstance(error, kind)), CHECK_FAILED)
 
 

@@ -33,8 +33,13 @@ def run(folder: Path, log_format: str, profile: bool) -> int:
 
 
 def _run_profiled(folder: Path) -> int:
+    from bftkit.config.loader import load_node_config
+    from bftkit.config.observer_file import is_observer
     from bftkit.observability.sampler import ENDING_S, Sampler
+    from bftkit.plugins import load_engines
 
+    if not is_observer(folder) and load_node_config(folder, load_engines()).genesis.groups:
+        raise ConfigurationError("--profile does not see the workers of a sharded cluster: use py-spy --subprocesses")
     name = (folder if folder.is_dir() else folder.parent).resolve().name
     with Sampler(name, 1) as trial:
         # If the system forbids profiling, or the file cannot be written, report that now and not when the node ends.

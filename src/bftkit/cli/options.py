@@ -144,6 +144,12 @@ def json_option(function: F) -> F:
     return click.option("--json", "as_json", is_flag=True, help="Print one JSON document and nothing else.")(function)
 
 
+def group_option(function: F) -> F:
+    """Add `--group` to a verb that reads folders; `--cluster` brings its own."""
+    text = "Only this group of a sharded cluster."
+    return click.option("--group", type=click.IntRange(0), metavar="N", help=text)(function)
+
+
 def html_option(function: F) -> F:
     """Add `--html`, the file of a report. Its folder must exist before anything is measured."""
     return click.option(

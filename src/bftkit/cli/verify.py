@@ -24,9 +24,12 @@ genesis_option: Decorator = click.option(
 
 
 def _genesis_beside(file: Path) -> Path | None:
+    from bftkit.config.groups import group_of_folder
     from bftkit.config.loader import GENESIS_FILE
 
     beside = file.parent / GENESIS_FILE
+    if not beside.is_file() and group_of_folder(file.parent) is not None:
+        beside = file.parent.with_name(GENESIS_FILE)
     return beside if beside.is_file() else None
 
 
@@ -37,21 +40,31 @@ def _genesis_beside(file: Path) -> Path | None:
 def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     """Verify the epochs in CHAIN, which `engine history --export` wrote: a file, or a folder with a chain.json.
 
-    Neither the cluster nor its engines are needed.
+    Neither the cluster nor its engines are needed. In a client's folder of a sharded cluster, each chain is verified.
     """
     import msgspec
 
     from bftkit.config.chain_file import CHAIN_FILE, read_chain, verify_chain_file
+    from bftkit.config.groups import group_folders, group_of_folder
 
     path = chain / CHAIN_FILE if chain.is_dir() else chain
-    verdict = verify_chain_file(read_chain(path), genesis_file or _genesis_beside(path))
-    text = (
-        f"epoch {verdict.epoch}, {verdict.engine}, after height {verdict.height}: "
-        f"{verdict.links} epoch transitions are valid"
-    )
-    problem = [f"invalid: {verdict.problem}"] if verdict.problem is not None else []
-    emit(msgspec.to_builtins(verdict), "\n".join([text, *problem, *_limits(verdict)]), as_json=as_json)
-    return FINE if verdict.ok else CHECK_FAILED
+    folders = {} if path.exists() else group_folders(chain)
+    paths = [folder / CHAIN_FILE for folder in folders.values() if (folder / CHAIN_FILE).is_file()] or [path]
+    documents, lines = [], []
+    for each in paths:
+        content = read_chain(each)
+        verdict, group = verify_chain_file(content, genesis_file or _genesis_beside(each)), content.genesis.config.group
+        if verdict.ok and group_of_folder(each.parent) not in (None, group):
+            verdict = msgspec.structs.replace(verdict, ok=False, problem=f"{each} is the chain of group {group}")
+        documents.append(msgspec.to_builtins(verdict) | ({"group": group} if content.genesis.groups else {}))
+        text = (f"group {group}: " if content.genesis.groups else "") + (
+            f"epoch {verdict.epoch}, {verdict.engine}, after height {verdict.height}: "
+            f"{verdict.links} epoch transitions are valid"
+        )
+        lines += [text, *([f"invalid: {verdict.problem}"] if verdict.problem is not None else []), *_limits(verdict)]
+    is_fine = all(document["ok"] for document in documents)
+    emit({"ok": is_fine, "groups": documents} if folders else documents[0], "\n".join(lines), as_json=as_json)
+    return FINE if is_fine else CHECK_FAILED
 
 
 @click.command("verify-proof")

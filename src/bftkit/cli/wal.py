@@ -1,12 +1,13 @@
 """`bftkit wal`: inspect the write-ahead log of a node."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
-from bftkit.cli.options import emit, json_option, wrapped
+from bftkit.cli.options import emit, group_option, json_option, wrapped
+from bftkit.errors import BftkitError, ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.admin.wal_inspect import LogReport
@@ -22,21 +23,42 @@ def wal() -> None:
 
 @wal.command("inspect")
 @click.argument("folder", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@group_option
 @json_option
-def inspect(folder: Path, as_json: bool) -> int:
+def inspect(folder: Path, group: int | None, as_json: bool) -> int:
     """Report the contents and any damage of the log in FOLDER, which is that of a node, of its data, or of the log.
 
     This changes nothing. The node may be running; its latest records may be missing then. The exit code is 1 if a
-    record is damaged that was durable.
+    record is damaged that was durable. A machine of a sharded cluster has a log for each of its groups.
     """
+    from bftkit.admin.each_group import stored_groups
+
+    groups = stored_groups(folder)
+    if group is not None and group not in groups:
+        raise ConfigurationError(f"there is no log of group {group} in {folder}: name the folder of one of its members")
+    if group is not None or not groups:
+        document, text = _inspected(folder if group is None else groups[group])
+    else:
+        found = {}
+        for number, data in groups.items():
+            try:
+                found[number] = _inspected(data)
+            except BftkitError as error:
+                found[number] = {"ok": False, "starts": False, "error": str(error)}, str(error)
+        reports = [{"group": number, **report} for number, (report, _) in found.items()]
+        document = {"groups": reports, **{key: all(each[key] for each in reports) for key in ("ok", "starts")}}
+        text = "\n\n".join(f"group {number}\n{part}" for number, (_, part) in found.items())
+    emit(document, text, as_json=as_json)
+    return FINE if document["ok"] else CHECK_FAILED
+
+
+def _inspected(folder: Path) -> tuple[dict[str, Any], str]:
     import msgspec
 
     from bftkit.admin.wal_inspect import inspect_folder
 
     report = inspect_folder(folder)
-    document = {**msgspec.to_builtins(report), "ok": report.ok, "starts": report.starts}
-    emit(document, _text(report), as_json=as_json)
-    return FINE if report.ok else CHECK_FAILED
+    return {**msgspec.to_builtins(report), "ok": report.ok, "starts": report.starts}, _text(report)
 
 
 def _text(report: "LogReport") -> str:

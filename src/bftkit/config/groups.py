@@ -3,6 +3,7 @@
 Below this module a group is a cluster like any other: it has its own members, ports, data folder and chain of epochs.
 """
 
+import re
 from pathlib import Path
 
 from msgspec.structs import asdict, replace
@@ -59,6 +60,18 @@ def group_address(address: str, group: int) -> str:
     """Return where a machine serves a group, given its "host:port" for group 0; an empty address stays empty."""
     host, _, port = address.rpartition(":")
     return f"{host}:{int(port) + PORTS_OF_A_GROUP * group}" if address else ""
+
+
+def group_of_folder(folder: Path) -> int | None:
+    """Return the group that `group_folder` has given this name, or None."""
+    found = re.fullmatch("group-([0-9]+)", folder.name)
+    return int(found[1]) if found else None
+
+
+def group_folders(folder: Path) -> dict[int, Path]:
+    """Return the folders of groups that exist in a data folder or a client's folder, by ascending number."""
+    found = ((group_of_folder(path), path) for path in folder.glob("group-*/"))
+    return dict(sorted((group, path) for group, path in found if group is not None))
 
 
 def group_folder(folder: Path, genesis: GenesisConfig) -> Path:

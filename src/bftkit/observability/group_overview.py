@@ -81,4 +81,5 @@ def overall(rows: Sequence[GroupRow]) -> str:
     """Return one sentence about all groups."""
     words = {"no_quorum": "without a quorum", "degraded": "degraded", "healthy": "healthy"}
     counts = {word: sum(row.health == health for row in rows) for health, word in words.items()}
-    return f"{len(rows)} groups: {', '.join(f'{count} {word}' for word, count in counts.items() if count)}."
+    subject = f"Group {rows[0].group} alone" if len(rows) == 1 else f"{len(rows)} groups"
+    return f"{subject}: {', '.join(f'{count} {word}' for word, count in counts.items() if count)}."

@@ -48,6 +48,11 @@ class GroupAccess(Routed):
         """What `group` returns for each number; only this object if it stands for one group."""
         return self._groups or (self,)
 
+    @property
+    def group_number(self) -> int | None:
+        """The number of the one group of a sharded cluster that this object stands for; otherwise None."""
+        return self._number if self._count > 1 and not self._groups else None
+
     def group(self, number: int) -> Self:
         """Return one group: for calls without `shard_by`, commands of bytes, blocks and events.
 

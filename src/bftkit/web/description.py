@@ -45,6 +45,7 @@ _IDEMPOTENCY_KEY = {
     "schema": _TEXT | {"pattern": KEY_PATTERN},
 }
 _RESUME = {"description": "A height, or the id of a message.", "schema": _TEXT | {"pattern": PLACE_PATTERN}}
+_SHOWN = {"name": "group", "in": "query", "schema": _INTEGER | {"minimum": 0}}
 _AFTER, _LAST_ID = _RESUME | {"name": "after", "in": "query"}, _RESUME | {"name": "Last-Event-ID", "in": "header"}
 _KIND = {"name": "kind", "in": "query", "description": "Only these.", "schema": {"type": "array", "items": _TEXT}}
 _STREAM = "text/event-stream", _TEXT | {"description": "JSON objects, which a WebSocket at this address gets too."}
@@ -63,7 +64,9 @@ def describe(interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_
     height = {"name": "height", "in": "path", "required": True, "schema": _INTEGER | {"minimum": 1, "maximum": 1 << 62}}
     paths = {
         f"{API}/blocks/{{height}}": {"get": _operation("block", "One block.", _json(next(schemas)), [height])},
-        f"{API}/cluster": {"get": _operation("cluster", "All members, and the recent past.", _json(next(schemas)), [])},
+        f"{API}/cluster": {
+            "get": _operation("cluster", "All members, and the recent past.", _json(next(schemas)), [_SHOWN])
+        },
         f"{API}/blocks": {"get": _operation("blocks", "Each further block.", _STREAM, [_AFTER, _LAST_ID])},
         f"{API}/events": {"get": _operation("events", "Each further event.", _STREAM, [_AFTER, _LAST_ID, _KIND])},
     }

@@ -84,11 +84,11 @@ class Gateway:
 
     async def start(self) -> None:
         """Begin the timeline of the live page. Without this call, it begins with the first viewer."""
-        await self._page.sampler.start()
+        await self._page.start()
 
     async def close(self) -> None:
         """End the streams, and close the clients of the tokens. A program that mounts the gateway calls this."""
-        await self._page.sampler.close()
+        await self._page.close()
         await self._streams.close()
         await self._calls.clients.close()
 
@@ -99,7 +99,7 @@ class Gateway:
     async def _readiness(self, _: Request) -> Response:
         """It needs no token, so it names no member, and causes no request to one."""
         with suppress(NotReady):
-            if (await self._page.sampler.newest()).can_decide:
+            if any(each.can_decide for each in (await self._page.newest()).values()):
                 return PlainTextResponse("ok\n")
         raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway reaches no group that can decide", retry_after=1)
 

@@ -78,6 +78,7 @@ def answer_with(monkeypatch, statuses):
         yield SimpleNamespace(admin=SimpleNamespace(status=status, explain=explain))
 
     monkeypatch.setattr(Client, "open", connected)
+    monkeypatch.setattr("bftkit.cli.cluster.status.groups_in", lambda folder: range(0))
 
 
 def test_a_cluster_without_replicas_is_unreachable(tmp_path, capsys, monkeypatch):

@@ -10,7 +10,8 @@ import msgspec
 from bftkit.admin.backup.writing import SavedBackup, UnusableSnapshot, scratch_folder, trusts_one_member, writing_backup
 from bftkit.clock import SystemClock
 from bftkit.config.chain_file import read_proved_chain
-from bftkit.config.loader import NODE_FILE, NodeConfig, first_genesis, load_genesis, load_node_config
+from bftkit.config.groups import group_folder, group_folders, group_genesis
+from bftkit.config.loader import NODE_FILE, NodeConfig, first_genesis, group_config, load_genesis, load_node_config
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ZERO_DIGEST
@@ -65,14 +66,16 @@ class _Survivor(NamedTuple):
     """Transitions to the epoch that it joined."""
 
 
-def save_from_folder(folder: Path, path: Path, application: str = "") -> tuple[SavedBackup, Genesis]:
+def save_from_folder(
+    folder: Path, path: Path, application: str = "", group: int | None = None
+) -> tuple[SavedBackup, Genesis]:
     """Write the newest intact snapshot of a node as a backup; return it with the first genesis of its cluster.
 
     `folder` is the node's, or its data folder. `application` ("package.module:Class") checks the state, by default the
     one that the genesis file names. Raises ConfigurationError if the folder is no node's or the file cannot be written,
-    and Rejected if there is no usable snapshot.
+    and Rejected if there is no usable snapshot. A machine of a sharded cluster has a node for each `group`.
     """
-    node, problems = _survivor(folder, _config_in(folder)), []
+    node, problems = _survivor(folder, _config_in(folder, group), group), []
     names = node.storage.list(SNAPSHOT_DIRECTORY) if node.storage.exists(SNAPSHOT_DIRECTORY) else []
     for name in reversed(names):
         if name.endswith(SUFFIX) and name.removesuffix(SUFFIX).isdecimal():
@@ -127,16 +130,18 @@ def _version_in_database(data: Path, snapshot: SnapshotManifest) -> Iterator[tup
         raise UnusableSnapshot(str(error)) from error
 
 
-def replay_folder(folder: Path, path: Path, application: str = "") -> tuple[SavedBackup, Genesis]:
+def replay_folder(
+    folder: Path, path: Path, application: str = "", group: int | None = None
+) -> tuple[SavedBackup, Genesis]:
     """Execute the log of a stopped node behind its snapshot, and write that state, which no quorum has certified.
 
     This works on a copy beside `path`, and takes the memory of a node. Arguments and result are those of
     `save_from_folder`. Raises as that does, and as a node does that cannot start from this folder.
     """
-    config = _config_in(folder)
+    config = _config_in(folder, group)
     if config is None:
         raise ConfigurationError(f"--replay needs the whole folder of a node, and {folder} has no {NODE_FILE}")
-    node = _survivor(folder, config)
+    node = _survivor(folder, config, group)
     genesis = node.links[-1].genesis() if node.links else node.first
     try:
         settings = ReplicaSettings.of(config.node.name, genesis, load_engine(genesis.config.engine))
@@ -151,7 +156,7 @@ def replay_folder(folder: Path, path: Path, application: str = "") -> tuple[Save
         log = Log.open(copy, LOG_DIRECTORY, identity, indexed_kinds=bodies, replaceable_kinds=bodies, create=False)
         with closing(log):
             records = (LoggedRecord(each.index, each.kind, each.epoch, each.payload) for each in log.records())
-            start_file = Path(config.node.genesis).with_name(START_FILE)
+            start_file = group_folder(Path(config.node.genesis).parent, config.genesis) / START_FILE
             replica = recover_replica(
                 settings, executor, state, records, log.next_index, load_engine, node.links, start_file
             )
@@ -200,12 +205,19 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
     return replica.commits.executing
 
 
-def _config_in(folder: Path) -> NodeConfig | None:
-    return load_node_config(folder, load_engines()) if (folder / NODE_FILE).is_file() else None
+def first_genesis_in(folder: Path, group: int | None) -> Genesis:
+    """Return the first genesis of a node from a folder as that of `save_from_folder`; raises ConfigurationError."""
+    return _survivor(folder, _config_in(folder, group), group).first
 
 
-def _survivor(folder: Path, config: NodeConfig | None) -> _Survivor:
+def _config_in(folder: Path, group: int | None) -> NodeConfig | None:
+    return group_config(load_node_config(folder, load_engines()), group) if (folder / NODE_FILE).is_file() else None
+
+
+def _survivor(folder: Path, config: NodeConfig | None, group: int | None) -> _Survivor:
     data = folder if config is None else Path(config.node.data)
+    if config is None and group is not None:
+        data = group_folders(folder).get(group, folder)
     storage = open_existing(data)
     if storage is None:
         raise ConfigurationError(f"{folder} is neither the folder nor the data folder of a node that has run")
@@ -216,6 +228,9 @@ def _survivor(folder: Path, config: NodeConfig | None) -> _Survivor:
     # Operators may have written the next engine into the genesis file, so the copy from the first start comes first.
     if (data / FIRST_GENESIS_FILE).is_file():
         genesis = load_genesis(data / FIRST_GENESIS_FILE, load_engines())
+        if genesis.groups and data == folder:
+            raise ConfigurationError(f"{folder} is of one group: name the folder of its machine, and pass --group")
+        genesis = group_genesis(genesis, group)
     elif config is not None:
         genesis = config.genesis
     else:

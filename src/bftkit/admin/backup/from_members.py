@@ -64,6 +64,8 @@ class BackupOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Checks bytes that too few members confirm, as "package.module:Class"; empty: that of the genesis file."""
     address: str = ""
     """The member that leads to the others, as in `Client.open`."""
+    group: int | None = None
+    """The group of a sharded cluster."""
     timeout_s: float = 10.0
     """How long the members may take to decide a request, or to answer one."""
     wait_s: float = 600.0
@@ -110,7 +112,7 @@ async def save_from_member(where: Path, path: Path, member: str, options: Backup
 
 @asynccontextmanager
 async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIterator["_Members"]:
-    parts, keys = client_parts(where, options.address, as_operator=True), read_operator_keys(where)
+    parts, keys = client_parts(where, options.address, as_operator=True, group=options.group), read_operator_keys(where)
     if not keys:
         raise ConfigurationError(f"{NO_KEY}: only operators may fetch the whole state")
     options = msgspec.structs.replace(options, application=options.application or cluster_of(where).cluster.application)
@@ -124,7 +126,7 @@ async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIt
 
 
 async def _open_session(where: Path, options: BackupOptions) -> None:
-    async with Client.open(where, address=options.address, open_timeout_s=options.timeout_s):
+    async with Client.open(where, address=options.address, group=options.group, open_timeout_s=options.timeout_s):
         pass
 
 

@@ -1,15 +1,18 @@
 """Put a backup into the folder of a new cluster: its genesis names the state, and each member gets the file."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from shutil import copyfileobj
 
 import msgspec
 
+from bftkit.admin.backup.backup_set import BackupSet
 from bftkit.admin.backup.writing import scratch_folder
 from bftkit.admin.testnet import CLIENTS_FOLDER
 from bftkit.config.genesis_schema import GenesisConfig, StartSection
+from bftkit.config.groups import group_folder, group_folders, group_genesis
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, load_genesis, load_node_config
-from bftkit.config.render import render_start
+from bftkit.config.render import render_genesis, render_start
 from bftkit.errors import ConfigurationError
 from bftkit.execution.state_machine import supported_version
 from bftkit.node.backup.file import BackupFile
@@ -48,27 +51,63 @@ def restore_backup(path: Path, directory: Path, *, allow_uncertified: bool = Fal
     intact backup, the cluster has run, has a key of the old one, another application or lower limits, or the disk has
     no room.
     """
+    genesis, backup = _new_cluster(directory), BackupFile(path)
+    if backup.manifest.first.groups:
+        raise ConfigurationError(f"{path} holds only one group of a sharded cluster: name the folder with all of them")
+    if genesis.groups:
+        raise ConfigurationError(f"{path} is of a cluster with one group, and the new one has {len(genesis.groups)}")
+    return _restore([backup], genesis, directory, allow_uncertified)[0]
+
+
+def restore_groups(
+    folder: Path, directory: Path, *, allow_uncertified: bool = False, allow_mixed: bool = False
+) -> list[RestoredBackup]:
+    """Do as `restore_backup` for all groups of a sharded cluster; raises also as `BackupSet.verified`."""
+    genesis = _new_cluster(directory)
+    backups = BackupSet(folder).verified(len(genesis.groups) or 1, allow_mixed=allow_mixed)
+    return _restore(backups, genesis, directory, allow_uncertified)
+
+
+def _new_cluster(directory: Path) -> GenesisConfig:
     if not (directory / GENESIS_FILE).is_file():
         raise ConfigurationError(f"{directory} holds no cluster: write one with `bftkit cluster new` or `testnet new`")
-    genesis = load_genesis(directory / GENESIS_FILE, load_engines())
-    genesis_files = [_genesis_of_unused(directory / member.name) for member in genesis.members]
-    backup = BackupFile(path)
-    if not backup.manifest.is_certified and not allow_uncertified:
-        raise ConfigurationError(
-            f"{path} was made with --replay, so no quorum has certified it: pass --allow-uncertified if you trust it"
-        )
-    start = _start_of(backup)
-    _require_new_keys(backup, genesis, directory)
-    _require_application(backup, genesis, directory)
-    _require_limits(backup, genesis, directory)
+    return load_genesis(directory / GENESIS_FILE, load_engines())
+
+
+def _restore(
+    backups: Sequence[BackupFile], genesis: GenesisConfig, directory: Path, allow_uncertified: bool
+) -> list[RestoredBackup]:
+    """Check the backups of all groups, and only then write."""
+    genesis_files = {member.name: _genesis_of_unused(directory / member.name) for member in genesis.members}
+    for backup in backups:
+        if not backup.manifest.is_certified and not allow_uncertified:
+            raise ConfigurationError(
+                f"{backup.path} was made with --replay, so no quorum has certified it: pass --allow-uncertified if you "
+                "trust it"
+            )
+        _require_new_keys(backup, genesis, directory)
+        _require_application(backup, genesis, directory)
+        _require_limits(backup, genesis, directory)
+    starts = [_start_of(backup) for backup in backups]
+    groups = [group_genesis(genesis, group) for group in range(len(genesis.groups))] or [genesis]
     # Clients and operators have copies, too. The one of the whole cluster comes last.
     others = (*directory.glob(f"*/{GENESIS_FILE}"), *directory.glob(f"{CLIENTS_FOLDER}/*/{GENESIS_FILE}"))
-    copies = dict.fromkeys(file.resolve() for file in (*genesis_files, *others))
-    files = [*copies, (directory / GENESIS_FILE).resolve()]
-    lacking = [file for file in dict.fromkeys(files) if _lacks_start(file, start)]
-    _copy_to(backup, [file.with_name(START_FILE) for file in genesis_files])
-    for file in lacking:
-        replace_file(file, file.read_bytes() + render_start(start).encode())
+    files = [file.resolve() for file in (*genesis_files.values(), *others, directory / GENESIS_FILE)]
+    contents = {file: _with_starts(file, starts) for file in files}
+    _copy(
+        {
+            group_folder(genesis_files[member.name].parent, group) / START_FILE: backup.path
+            for backup, group in zip(backups, groups, strict=True)
+            for member in group.members
+        }
+    )
+    for file, content in contents.items():
+        if content is not None:
+            replace_file(file, content)
+    return [*map(_restored, backups, starts, groups)]
+
+
+def _restored(backup: BackupFile, start: StartSection, genesis: GenesisConfig) -> RestoredBackup:
     return RestoredBackup(
         height=start.height,
         state_root=start.state_root,
@@ -87,7 +126,7 @@ def _genesis_of_unused(folder: Path) -> Path:
     if not (folder / NODE_FILE).is_file():
         raise ConfigurationError(f"{folder} is missing: restore before you move the folders to their machines")
     config = load_node_config(folder, load_engines())
-    if open_existing(config.node.data) is not None:
+    if group_folders(Path(config.node.data)) or open_existing(config.node.data) is not None:
         raise ConfigurationError(
             f"{folder} has run before. A backup goes into a cluster that was never started: write a new one with "
             "`bftkit cluster new` or `testnet new`"
@@ -153,20 +192,32 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
         )
 
 
-def _lacks_start(file: Path, start: StartSection) -> bool:
-    """Return whether a genesis file names no state yet; raise ConfigurationError if it names another one."""
-    present = load_genesis(file, load_engines()).start
-    if present not in (start, StartSection()):
-        raise ConfigurationError(f"{file} starts from another backup, of height {present.height}: write a new cluster")
-    return present != start
+def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
+    """Return a genesis file with the start of each group, or None if it has them; ConfigurationError for other ones."""
+    genesis, replace = load_genesis(file, load_engines()), msgspec.structs.replace
+    present = [group.start for group in genesis.groups] or [genesis.start]
+    if present == starts:
+        return None
+    if len(present) != len(starts):
+        raise ConfigurationError(f"{file} has {len(present)} groups, and its cluster has {len(starts)}")
+    for other in present:
+        if other != StartSection():
+            raise ConfigurationError(
+                f"{file} starts from another backup, of height {other.height}: write a new cluster"
+            )
+    if not genesis.groups:
+        return file.read_bytes() + render_start(starts[0]).encode()
+    groups = tuple(replace(group, start=start) for group, start in zip(genesis.groups, starts, strict=True))
+    return render_genesis(replace(genesis, groups=groups)).encode()
 
 
-def _copy_to(backup: BackupFile, targets: list[Path]) -> None:
-    """Copy a backup to all targets, or to none that was not there before."""
-    new = [target for target in targets if not target.exists()]
+def _copy(sources: dict[Path, Path]) -> None:
+    """Copy a file to each target, or to none that was not there before."""
+    new = [target for target in sources if not target.exists()]
     try:
-        for target in targets:
-            with backup.path.open("rb") as source, writing_private_file(target) as file:
+        for target, path in sources.items():
+            target.parent.mkdir(exist_ok=True)
+            with path.open("rb") as source, writing_private_file(target) as file:
                 copyfileobj(source, file)
     except BaseException:
         for target in new:

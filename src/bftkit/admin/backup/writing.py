@@ -67,9 +67,9 @@ class UnusableSnapshot(Exception):
     """A snapshot cannot be fetched, or is not the certified state; another one may do."""
 
 
-def record_backup(where: Path, saved: SavedBackup) -> None:
-    """Note time and height of a backup in the folder of its cluster; raises ConfigurationError if that fails."""
-    write_json(where / LAST_BACKUP_FILE, {"at": saved.at, "height": saved.height, "file": saved.file})
+def record_backup(where: Path, at: datetime, height: int | None, file: str) -> None:
+    """Note a backup in the folder of its cluster; one of several groups has no height. Raises ConfigurationError."""
+    write_json(where / LAST_BACKUP_FILE, {"at": at, "height": height, "file": file})
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from importlib.resources import files
 from pathlib import Path
 from string import Template
 
+from bftkit.config.groups import PORTS_OF_A_GROUP
 from bftkit.config.loader import GenesisConfig, split_address
 from bftkit.storage.plain_file import replace_file
 
@@ -11,6 +12,11 @@ UNIT_FILE = "bftkit@.service"
 CONTAINER_FOLDER = "container"
 """A folder without keys, because a build sends all files of its folder to the container engine."""
 PAGE_FILE = "README.md"
+
+_GROUPS = """
+The cluster has {} groups, and each has its own two ports. Open all of them on every machine: groups move when machines
+are added or removed. One service runs all groups of its machine. `cluster status` first says how many are healthy.
+"""
 
 
 def write_unit(node_folder: Path) -> None:
@@ -23,11 +29,17 @@ def write_instructions(directory: Path, genesis: GenesisConfig) -> None:
     rows = []
     for member in genesis.members:
         (host, port), (_, client_port) = split_address(member.peer_address), split_address(member.client_address)
-        rows.append(f"| `{member.name}` | {host} | {port} | {client_port} |")
+        rows.append(f"| `{member.name}` | {host} | {_ports(port, genesis)} | {_ports(client_port, genesis)} |")
     values = {"cluster": genesis.cluster.id, "name": genesis.members[0].name, "rows": "\n".join(rows)}
+    values["groups"] = _GROUPS.format(len(genesis.groups)) if genesis.groups else ""
     replace_file(directory / PAGE_FILE, Template(_text("page.md")).substitute(values).encode())
     (directory / CONTAINER_FOLDER).mkdir()
     replace_file(directory / CONTAINER_FOLDER / "Containerfile", _text("Containerfile").encode())
+
+
+def _ports(first: int, genesis: GenesisConfig) -> str:
+    ports = [str(first + PORTS_OF_A_GROUP * group) for group in range(len(genesis.groups) or 1)]
+    return ", ".join(ports if len(ports) <= 4 else [*ports[:2], "…", ports[-1]])
 
 
 def _text(name: str) -> str:

@@ -35,24 +35,26 @@ _REMOTE = ("nfs", "cifs", "smb", "fuse", "9p", "afpfs", "virtiofs", "vboxsf")
 
 def data_folder(node: LocalNode) -> Iterator[Observation]:
     """This user can use the data folder, or create it."""
-    problem = folder_problem(node.disk) if node.disk.is_dir() else "it is a file"
-    if problem is not None:
-        way_out = "Give the folder to the user who runs the node, on a writable disk; run this check as that user."
-        yield Observation("FAIL", f"{node.disk}: {problem}", way_out)
-    else:
-        yield Observation("PASS", "it is writable" if node.data.exists() else "it can be created")
+    way_out = "Give the folder to the user who runs the node, on a writable disk; run this check as that user."
+    for disk in dict.fromkeys(each.disk for each in (node, *node.groups.values())):
+        if (problem := folder_problem(disk) if disk.is_dir() else "it is a file") is not None:
+            yield Observation("FAIL", f"{disk}: {problem}", way_out)
+    yield Observation("PASS", "it is writable" if node.data.exists() else "it can be created")
 
 
 def disk_space(node: LocalNode) -> Iterator[Observation]:
-    """The disk has room for the log at its limit and for three snapshots."""
+    """The disk has room for the log at its limit and for three snapshots, in each group of the machine."""
+    yield judge_space([*map(_disk_use, node.groups.values() or [node])], node.config.storage.log_limit())
+
+
+def _disk_use(node: LocalNode) -> DiskUse:
     storage = open_existing(node.data)
     log, snapshots = _sizes(storage, LOG_DIRECTORY), _sizes(storage, SNAPSHOT_DIRECTORY)
     database = sum(_sizes(storage, STATE_DIRECTORY).values())
     used = sum(log.values()) + sum(snapshots.values()) + database
     # A database holds the versions of its snapshots itself, so its size says little about that of one state.
     state = max([database // STATES_ON_DISK, *snapshots.values()])
-    disk = DiskUse(free_bytes=free_bytes_in(node.disk), used_bytes=used, state_bytes=state)
-    yield judge_space(disk, node.config.storage.log_limit())
+    return DiskUse(free_bytes=free_bytes_in(node.disk), used_bytes=used, state_bytes=state)
 
 
 def _sizes(storage: Storage | None, directory: str) -> dict[str, int]:

@@ -10,9 +10,13 @@ import msgspec
 from bftkit.admin.doctor import application, disk, files, machine, members
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict
 from bftkit.admin.doctor.site import LocalNode, Site
+from bftkit.admin.each_group import by_groups
 
 PATIENCE_S = 30.0
 """How long a check may take, beyond the time for which members may be waited for."""
+
+PASSED_LINES = 4
+"""Most lines about groups for a check that finds no problem."""
 
 _UNCHECKED = "This is unchecked: remove the cause, and run `doctor` again."
 _ORDER: tuple[Verdict, ...] = get_args(Verdict)
@@ -25,6 +29,8 @@ class DoctorCheck(NamedTuple):
     of_site: Callable[[Site], Iterable[Observation]] | None = None
     of_node: Callable[[LocalNode], Iterable[Observation]] | None = None
     if_it_hangs: Observation = Observation("WARN", "it has not finished in time", _UNCHECKED)
+    per_group: bool = False
+    """Whether it runs for each group of a sharded cluster."""
 
 
 class CheckOutcome(msgspec.Struct, frozen=True):
@@ -52,24 +58,24 @@ CHECKS = (
     DoctorCheck("authority", of_node=files.authority),
     DoctorCheck("address", of_node=machine.address),
     DoctorCheck("listen", of_node=machine.listen),
-    DoctorCheck("peers", of_node=machine.peers),
+    DoctorCheck("peers", of_node=machine.peers, per_group=True),
     DoctorCheck("data-folder", of_node=disk.data_folder),
     DoctorCheck("file-system", of_node=disk.file_system_kind),
     DoctorCheck("disk-space", of_node=disk.disk_space),
     DoctorCheck("disk-sync", of_node=disk.disk_sync, if_it_hangs=_HANGS),
-    DoctorCheck("log", of_node=disk.log),
-    DoctorCheck("snapshots", of_node=disk.snapshots),
+    DoctorCheck("log", of_node=disk.log, per_group=True),
+    DoctorCheck("snapshots", of_node=disk.snapshots, per_group=True),
     DoctorCheck("client", files.client),
-    DoctorCheck("members", members.members),
-    DoctorCheck("quorum", members.quorum),
-    DoctorCheck("links", members.links),
-    DoctorCheck("progress", members.progress),
-    DoctorCheck("lag", members.lag),
-    DoctorCheck("states", members.states),
+    DoctorCheck("members", members.members, per_group=True),
+    DoctorCheck("quorum", members.quorum, per_group=True),
+    DoctorCheck("links", members.links, per_group=True),
+    DoctorCheck("progress", members.progress, per_group=True),
+    DoctorCheck("lag", members.lag, per_group=True),
+    DoctorCheck("states", members.states, per_group=True),
     DoctorCheck("versions", members.versions),
     DoctorCheck("settings", members.settings),
-    DoctorCheck("clock-skew", members.clock_skew),
-    DoctorCheck("failure-domains", members.failure_domains),
+    DoctorCheck("clock-skew", members.clock_skew, per_group=True),
+    DoctorCheck("failure-domains", members.failure_domains, per_group=True),
     DoctorCheck("member-disks", members.member_disks),
     DoctorCheck("member-tls", members.member_tls),
     DoctorCheck("backup", files.backup),
@@ -80,18 +86,30 @@ def examine(site: Site, check: DoctorCheck, patience_s: float = PATIENCE_S) -> C
     """Run one check. It never raises: a check that lacks something is a SKIP, one that crashes a WARN."""
     findings: list[Observation] = []
     if check.of_site is not None:
-        findings = _attempt(partial(check.of_site, site), patience_s, check.if_it_hangs)
+        for part in site.groups() if check.per_group else [site]:
+            found = _attempt(partial(check.of_site, part), patience_s, check.if_it_hangs)
+            findings += [finding._replace(group=part.group if check.per_group else None) for finding in found]
     elif check.of_node is not None:
         for node in site.nodes:
-            found = _attempt(partial(check.of_node, node), patience_s, check.if_it_hangs)
-            findings += [finding._replace(subject=node.name) for finding in found]
+            parts: dict[int | None, LocalNode] = node.groups if check.per_group else {None: node}
+            chosen = [group for group in parts if group is None or site.group in (None, group)]
+            for group in chosen:
+                found = _attempt(partial(check.of_node, parts[group]), patience_s, check.if_it_hangs)
+                findings += [finding._replace(subject=node.name, group=group) for finding in found]
     findings = findings or [
-        Observation("SKIP", "there is no node's folder here" if check.of_node else "nothing to examine")
+        Observation(
+            "SKIP", "there is no node's folder here" if check.of_node and not site.nodes else "nothing to examine"
+        )
     ]
     status = max((finding.status for finding in findings), key=_ORDER.index)
     problems = [finding for finding in findings if finding.status in ("WARN", "FAIL")]
     way_out = "\n".join(dict.fromkeys(finding.way_out for finding in problems)) or None
-    return CheckOutcome(check.code, status, "\n".join(_lines(problems or findings)), way_out)
+    shown = problems or findings
+    groups = sorted({finding.group for finding in shown if finding.group is not None})
+    lines = by_groups((group, line) for group in groups for line in _lines(shown, group))
+    if not problems and len(lines) > PASSED_LINES:
+        lines[1:] = ["no problem in the other groups either; --group shows one"]
+    return CheckOutcome(check.code, status, "\n".join([*_lines(shown, None), *lines]), way_out)
 
 
 def _attempt(
@@ -114,10 +132,11 @@ def _attempt(
     return [*findings, if_it_hangs] if thread.is_alive() else findings
 
 
-def _lines(findings: Iterable[Observation]) -> Iterator[str]:
-    """Yield each evidence once, behind the names of all its subjects."""
+def _lines(findings: Iterable[Observation], group: int | None) -> Iterator[str]:
+    """Yield each evidence about a group once, behind the names of all its subjects."""
     subjects: dict[str, dict[str, None]] = {}
     for finding in findings:
-        subjects.setdefault(finding.evidence, {})[finding.subject] = None
+        if finding.group == group:
+            subjects.setdefault(finding.evidence, {})[finding.subject] = None
     for evidence, names in subjects.items():
         yield f"{', '.join(filter(None, names))}: {evidence}" if any(names) else evidence

@@ -10,6 +10,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from bftkit.admin.backup.writing import LAST_BACKUP_FILE
+from bftkit.admin.config_check import checked_machine
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry
 from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.config.errors import Problem
@@ -22,7 +23,7 @@ from bftkit.network.credentials import (
     credential_files,
     read_signing_key,
 )
-from bftkit.node.from_files import EditedGenesis, checked_start
+from bftkit.node.from_files import EditedGenesis
 from bftkit.plugins import load_engines
 from bftkit.storage.plain_file import private_file_problem
 
@@ -84,7 +85,7 @@ def keys(node: LocalNode) -> Iterator[Observation]:
         for path in paths:
             _require_private(path)
             read_signing_key(path)
-        checked_start(settings)
+        checked_machine(settings)
     except EditedGenesis as error:
         yield Observation("FAIL", str(error).removesuffix(f" {error.WAY_OUT}"), error.WAY_OUT)
     except ConfigurationError as error:
@@ -184,7 +185,7 @@ def _days_until(moment: datetime) -> int:
 
 class _LastBackup(msgspec.Struct):
     at: datetime
-    height: int
+    height: int | None
     file: str
 
 
@@ -206,4 +207,5 @@ def backup(site: Site) -> Iterator[Observation]:
     status: Verdict = "FAIL" if age > STALE_BACKUP else "WARN" if age > OLD_BACKUP else "PASS"
     hours = max(0, int(age.total_seconds() // 3600))
     old = f"{age.days} days" if age.days > 1 else f"{hours} h"
-    yield Observation(status, f"{old} old, height {last.height:,}: {last.file}", way_out)
+    extent = "all groups" if last.height is None else f"height {last.height:,}"
+    yield Observation(status, f"{old} old, {extent}: {last.file}", way_out)

@@ -1,5 +1,6 @@
 """What a check finds, and the judgements that checks of folders and of running members share."""
 
+from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from bftkit.core.log import LEAST_LOG_BYTES
@@ -23,6 +24,8 @@ class Observation(NamedTuple):
     """What the operator can do; for WARN and FAIL."""
     subject: str = ""
     """The member or folder that it is about; empty for the machine or the cluster."""
+    group: int | None = None
+    """The group of a sharded cluster that it is about."""
 
 
 class CannotCheck(Exception):
@@ -42,12 +45,14 @@ def judge_expiry(days: int, way_out: str) -> Observation:
     return Observation(status, f"{days:,} days left", way_out)
 
 
-def judge_space(disk: DiskUse, max_log_bytes: int | None) -> Observation:
-    """Judge a disk by the space that the log with its limit, and the snapshots, can take."""
-    needed = needed_bytes(wanted_log_bytes(max_log_bytes, disk.state_bytes), disk.state_bytes)
-    space = disk.free_bytes + disk.used_bytes
-    evidence = f"{size(disk.free_bytes)} free; log and snapshots can take {size(needed)}"
-    if disk.free_bytes < LEAST_LOG_BYTES or space < needed_bytes(LEAST_LOG_BYTES, disk.state_bytes):
+def judge_space(groups: Sequence[DiskUse], max_log_bytes: int | None) -> Observation:
+    """Judge a disk by the space that the logs with their limit, and the snapshots, of all its groups can take."""
+    states, free = [each.state_bytes for each in groups], min(each.free_bytes for each in groups)
+    needed = sum(needed_bytes(wanted_log_bytes(max_log_bytes, state), state) for state in states)
+    space = free + sum(each.used_bytes for each in groups)
+    kept = "log and snapshots" if len(groups) == 1 else f"logs and snapshots of {len(groups)} groups"
+    evidence = f"{size(free)} free; {kept} can take {size(needed)}"
+    if free < LEAST_LOG_BYTES or space < sum(needed_bytes(LEAST_LOG_BYTES, state) for state in states):
         return Observation(
             "FAIL", evidence, "Free space or enlarge the disk now: a member with a full disk cannot vote."
         )

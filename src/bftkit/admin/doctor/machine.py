@@ -12,6 +12,7 @@ from pathlib import Path
 from bftkit.admin.doctor.findings import CannotCheck, Observation
 from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.config.addresses import address_hints, is_loopback
+from bftkit.config.chain_file import read_chain
 from bftkit.config.loader import split_address
 from bftkit.node.safety.data_folder import WANTED
 
@@ -73,15 +74,18 @@ def address(node: LocalNode) -> Iterator[Observation]:
 
 def listen(node: LocalNode) -> Iterator[Observation]:
     """The node can listen at its addresses, or does so now."""
-    data, own = node.data, node.addresses
-    for each in filter(None, (own.listen, own.client_listen, node.config.metrics.address)):
+    node.require_here()
+    parts = node.groups.values()
+    users = {each: [part] for part in parts for each in (part.addresses.listen, part.addresses.client_listen)}
+    users[node.config.metrics.address] = list(parts)
+    for each in filter(None, users):
         try:
             _bind(each)
         except (OSError, UnicodeError) as error:
             if getattr(error, "errno", None) != errno.EADDRINUSE:
                 way_out = 'Behind NAT or in a container, set listen = "0.0.0.0:PORT" in [node].'
                 yield Observation("FAIL", f"it cannot listen at {each}: {error}", way_out)
-            elif _is_locked(data):
+            elif any(_is_locked(part.data) for part in users[each]):
                 yield Observation("PASS", "it runs, and its ports are in use")
             else:
                 yield Observation(
@@ -118,9 +122,16 @@ def peers(node: LocalNode) -> Iterator[Observation]:
     if node.is_for_tests and not node.is_named:
         raise CannotCheck("all members are on this machine, see members")
     known = _peer_addresses(node)
+    if node.of_group is not None:  # other machines do not serve this group
+        chain = node.config.node.chain
+        links = read_chain(Path(chain)).links if chain else ()
+        names = [each.name for each in (links[-1].config.members if links else node.config.genesis.members)]
+        known = {name: place for name, place in known.items() if name in names}
     with ThreadPoolExecutor(16) as pool:
         problems = dict(zip(known, pool.map(_connect, known.values()), strict=True))
     way_out = "Start those members, open the firewall, or give their present addresses in [peers]."
+    if node.of_group is not None:
+        way_out += " Ignore a machine that the group has left."
     for name, problem in problems.items():
         if problem:
             yield Observation("WARN", f"{name} at {known[name]}: {problem}", way_out)

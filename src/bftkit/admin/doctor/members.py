@@ -147,8 +147,8 @@ def states(site: Site) -> Iterator[Observation]:
 
 def versions(site: Site) -> Iterator[Observation]:
     """All members, and this tool, are of one release."""
-    found = [*((status.id, status.versions) for status in site.running().answering), ("this tool", own_versions())]
-    groups = grouped(found)
+    found = [(status.id, status.versions) for part in _running(site) for status in part.answers.answering]
+    groups = grouped([*dict.fromkeys(found), ("this tool", own_versions())])
     if len(groups) == 1:
         yield Observation("PASS", str(own_versions()))
         return
@@ -174,9 +174,9 @@ def settings(site: Site) -> Iterator[Observation]:
             is_kept = Path(problem.file).resolve() in genesis_files and problem.key not in _CORRECTABLE
             way_out = KEPT_SETTINGS if is_kept else f"Correct {problem.file}: such members refuse each other."
             yield Observation("FAIL", problem.message, way_out)
-    if site.cluster is not None:
-        limits |= {name: machine.max_log_bytes for name, machine in site.answers.machines.items()}
-        for line in refused_connections(site.answers.statuses):
+    for part in site.groups() if site.cluster is not None else ():
+        limits |= {name: machine.max_log_bytes for name, machine in part.answers.machines.items()}
+        for line in refused_connections(part.answers.statuses):
             if "settings" in line:
                 yield Observation("FAIL", line, _after_refusal(line))
     groups = grouped(limits.items())
@@ -221,10 +221,10 @@ def failure_domains(site: Site) -> Iterator[Observation]:
 
 def member_disks(site: Site) -> Iterator[Observation]:
     """The disk of every running member has enough space."""
-    for name, machine in _machines(site).items():
-        if machine.disk is not None:
-            yield judge_space(machine.disk, machine.max_log_bytes)._replace(subject=name)
-    for status in site.answers.answering:
+    for name, reports in _reports(site).items():
+        if disks := [each.disk for each in reports if each.disk is not None]:
+            yield judge_space(disks, reports[0].max_log_bytes)._replace(subject=name)
+    for status in (status for part in site.groups() for status in part.answers.answering):
         if status.disk_full:
             yield Observation("FAIL", "its disk is full", "Free some space: the node continues by itself.", status.id)
         if status.damage:
@@ -233,11 +233,29 @@ def member_disks(site: Site) -> Iterator[Observation]:
 
 def member_tls(site: Site) -> Iterator[Observation]:
     """Every running member has a certificate with days left."""
-    for name, machine in _machines(site).items():
+    for name, machine in ((name, each) for name, reports in _reports(site).items() for each in reports):
         if machine.certificate_days is None:
             yield Observation("WARN", "it runs without TLS", "Set insecure = false in [runtime].", name)
         else:
             yield judge_expiry(machine.certificate_days, RENEW)._replace(subject=name)
+
+
+def _running(site: Site) -> list[Site]:
+    """Return the groups in which a member answers; raises CannotCheck if there is none."""
+    if not (running := [part for part in site.groups() if part.answers.answering]):
+        raise CannotCheck("no member answers")
+    return running
+
+
+def _reports(site: Site) -> dict[str, list[MachineReport]]:
+    """Return what each machine has said of itself, in each of its groups."""
+    reports: dict[str, list[MachineReport]] = {}
+    for part in _running(site):
+        for name, report in part.answers.machines.items():
+            reports.setdefault(name, []).append(report)
+    if not reports:
+        raise CannotCheck("no member has described its machine")
+    return dict(sorted(reports.items()))
 
 
 def _machines(site: Site) -> dict[str, MachineReport]:

@@ -1,22 +1,26 @@
 """What the checks examine: the folders on this machine, and the answers of running members."""
 
 import time
-from dataclasses import dataclass, field
-from functools import cached_property
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from pathlib import Path
 
 import anyio
 
 from bftkit.admin.doctor.findings import CannotCheck
+from bftkit.admin.each_group import groups_in, hosted_groups, through_machine
 from bftkit.client.admin import read_answer
 from bftkit.client.admin_messages import (
     GetMachine,
 )
 from bftkit.client.client import Client
-from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, find_client_file, read_client_file
+from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, cluster_of, find_client_file, read_client_file
 from bftkit.config.addresses import OwnAddresses, is_loopback, own_addresses
+from bftkit.config.groups import group_genesis
 from bftkit.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
-from bftkit.errors import BftkitError, ConfigurationError
+from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import NodeStatus, SilentNode
@@ -34,6 +38,8 @@ class LocalNode:
     folder: Path
     is_named: bool
     """Whether the operator has named this folder, and not only the cluster's folder around it."""
+    of_group: NodeConfig | None = None
+    """The settings in one group, if this stands for a part of a machine of a sharded cluster."""
 
     def load(self) -> NodeConfig:
         """Return the settings, without examining the key files; raises ConfigurationError."""
@@ -43,9 +49,17 @@ class LocalNode:
     def config(self) -> NodeConfig:
         """The settings."""
         try:
-            return self.load()
+            return self.of_group or self.load()
         except ConfigurationError as error:
             raise CannotCheck("its configuration has errors, see config") from error
+
+    @cached_property
+    def groups(self) -> "dict[int | None, LocalNode]":
+        """The machine's node in each of its groups; without sharding, or with errors, this one under None."""
+        with suppress(CannotCheck):
+            if self.config.genesis.groups:
+                return {group: replace(self, of_group=each) for group, each in hosted_groups(self.config).items()}
+        return {None: self}
 
     @property
     def name(self) -> str:
@@ -68,7 +82,7 @@ class LocalNode:
     @property
     def has_started(self) -> bool:
         """Whether the node has ever run in its data folder."""
-        return not FirstStart(Path(self.config.node.data)).is_allowed()
+        return not all(FirstStart(Path(each.config.node.data)).is_allowed() for each in self.groups.values())
 
     def require_here(self) -> None:
         """Raise CannotCheck if this is a copy in the operator's folder, for a node on another machine."""
@@ -110,11 +124,16 @@ class Site:
     """A node's folder, a cluster's folder, or both."""
 
     @reading_files()
-    def __init__(self, folder: Path | None, cluster: Path | None, timeout: float, address: str = "") -> None:
+    def __init__(
+        self, folder: Path | None, cluster: Path | None, timeout: float, address: str = "", group: int | None = None
+    ) -> None:
         """`folder` is of either kind. Raises ConfigurationError for a path that is neither.
 
-        `address` is that of `Client.open`.
+        `address` is that of `Client.open`. With `group`, the other groups of a sharded cluster are left out.
         """
+        self.group = group
+        self._answers: dict[int | None, Answers] = {}
+        """Shared with the sites in `groups`."""
         self._timeout = timeout
         self._address = address
         self.nodes: list[LocalNode] = []
@@ -137,6 +156,19 @@ class Site:
         """The nodes in the cluster's folder."""
         self.nodes = self.nodes or self.folders
         """The nodes to examine."""
+        self._numbers: list[int] = [] if group is None else [group]
+        if group is not None:
+            group_genesis(cluster_of(cluster) if cluster else self.nodes[0].load().genesis, group)
+        elif cluster is not None:
+            with suppress(BftkitError):  # the check `client` reports it
+                self._numbers = list(groups_in(cluster))
+
+    def groups(self) -> "list[Site]":
+        """Return a site for each group to examine; this one if the cluster is not sharded."""
+        sites = [copy(self) for _ in self._numbers]
+        for site, group in zip(sites, self._numbers, strict=True):
+            site.group = group
+        return sites or [self]
 
     def require_cluster(self) -> Path:
         """Return the cluster's folder; raises CannotCheck if there is none."""
@@ -151,8 +183,17 @@ class Site:
 
     @cached_property
     def answers(self) -> Answers:
-        """Ask the members, once; raises CannotCheck without a cluster's folder."""
-        return anyio.run(self._ask, self.require_cluster())
+        """Ask the members, once and in all groups together; raises CannotCheck without a cluster's folder."""
+        ask = partial(self._ask, self.require_cluster())
+        if not self._answers and not self._numbers:
+            try:
+                self._answers[None] = anyio.run(ask, None, self._address)
+            except NotReady as error:
+                self._answers[None] = Answers(problem=str(error))
+        elif not self._answers:
+            for group, result in anyio.run(through_machine, self._address, self._numbers, ask).items():
+                self._answers[group] = result if isinstance(result, Answers) else Answers(problem=str(result))
+        return self._answers[self.group]
 
     def running(self) -> Answers:
         """Return the answers; raises CannotCheck if no member has given one."""
@@ -160,11 +201,12 @@ class Site:
             raise CannotCheck("no member answers")
         return self.answers
 
-    async def _ask(self, cluster: Path) -> Answers:
+    async def _ask(self, cluster: Path, group: int | None, address: str) -> Answers:
+        """Raises NotReady if the group is not reached."""
         answers, timeout = Answers(), self._timeout
         try:
             async with Client.open(
-                cluster, address=self._address, as_operator=True, sessions=0, open_timeout_s=timeout
+                cluster, address=address, group=group, as_operator=True, sessions=0, open_timeout_s=timeout
             ) as client:
                 answers.statuses = await client.admin.status(timeout=timeout)
                 before = time.time()
@@ -181,6 +223,8 @@ class Site:
                     later = await client.admin.status(timeout=timeout)
                     answers.later = {status.id: status for status in later if isinstance(status, NodeStatus)}
         except BftkitError as error:
+            if isinstance(error, NotReady) and not answers.statuses:
+                raise
             answers.problem = str(error)
         return answers
 

@@ -32,7 +32,8 @@ def _rule(signal: Signal, alert: AlertRule) -> dict[str, Any]:
 
 
 def _annotations(alert: AlertRule, labels: Mapping[str, str]) -> dict[str, str]:
-    return {"summary": f"{labels['cluster_id']}: {alert.summary.format_map(labels)}", "description": alert.remedy}
+    summary = f"{labels['cluster_id']}: {alert.summary.format_map(labels)}"
+    return {"summary": summary, "description": f"In group {labels['group']}. {alert.remedy}"}
 
 
 def duration(seconds: int) -> str:
@@ -54,6 +55,9 @@ def _test(signal: Signal, alert: AlertRule, *, is_bad: bool) -> dict[str, Any]:
         labels = _TARGET if name == "up" else _TARGET | _GROUP | {"member": "n0"} | further
         pairs = ",".join(f'{label}="{value}"' for label, value in labels.items())
         series.append({"series": f"{name}{{{pairs}}}", "values": f"{courses[is_bad]}x{minutes}"})
+        if "up" not in alert.example:  # a healthy group on the same machine must neither fire, nor hide the alert
+            neighbour = pairs.replace('group="0"', 'group="1"')
+            series.append({"series": f"{name}{{{neighbour}}}", "values": f"{courses[0]}x{minutes}"})
         own |= further
     labels = _GROUP | {label: own[label] for label in signal.by} | (_TARGET if signal.by else {})
     firing = {"exp_labels": labels | {"severity": alert.severity}, "exp_annotations": _annotations(alert, labels)}

@@ -4,7 +4,7 @@ import re
 from typing import Any
 
 from bftkit.admin.monitoring.alert_rules import duration
-from bftkit.admin.monitoring.signals import GROUP, SECTIONS, WINDOW, Signal
+from bftkit.admin.monitoring.signals import ALL_GROUPS, GROUP, SECTIONS, WINDOW, Signal
 
 COLUMNS, WIDTH, HEIGHT = 4, 6, 7
 """Panels in a line, and the size of each in Grafana's grid."""
@@ -24,7 +24,7 @@ def dashboard() -> dict[str, Any]:
     """Return the dashboard, as Grafana imports and provisions it."""
     panels: list[dict[str, Any]] = []
     top = 0
-    for title, signals in SECTIONS.items():
+    for title, signals in (SECTIONS | {"All groups": ALL_GROUPS}).items():
         panels.append({"type": "row", "title": title, "gridPos": {"x": 0, "y": top, "w": COLUMNS * WIDTH, "h": 1}})
         for number, signal in enumerate(signals):
             line, column = divmod(number, COLUMNS)
@@ -68,7 +68,10 @@ def _of_chosen_group(query: str) -> str:
 
 
 def _panel(signal: Signal) -> dict[str, Any]:
-    query = _of_chosen_group(signal.query).replace(WINDOW, "[$__rate_interval]")
+    of_cluster = _NODE_METRIC.sub(r'\g<0>{cluster_id="$cluster_id"}', signal.query)
+    query = (of_cluster if signal in ALL_GROUPS else _of_chosen_group(signal.query)).replace(
+        WINDOW, "[$__rate_interval]"
+    )
     legend = " ".join(f"{{{{{label}}}}}" for label in signal.by or ("cluster_id",))
     alerts = (
         f"{alert.name}: `{alert.condition}` for {duration(alert.for_s)}. {alert.remedy}" for alert in signal.alerts

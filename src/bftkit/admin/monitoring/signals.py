@@ -55,8 +55,8 @@ def _slow(histogram: str, good_s: float, bad_s: float) -> dict[str, tuple[str, s
 
 
 def _of_process(query: str) -> str:
-    """Give a series without the labels of a node those of the nodes at its target."""
-    return f"{query} * on (job, instance) group_right () (bftkit_live >= bool 0)"
+    """Give a series without the labels of a node those of the nodes at its target; workers are added up."""
+    return f"sum by (job, instance) ({query}) * on (job, instance) group_right () (bftkit_live >= bool 0)"
 
 
 _EXPLAIN = "`bftkit cluster explain` says what the members wait for."
@@ -115,7 +115,7 @@ _HEALTH = (
                 "== 0",
                 60,
                 "critical",
-                "{member} is frozen, or the event loop of its program is blocked.",
+                "{member} is frozen, its event loop is blocked, or its worker does not run this group.",
                 "`bftkit cluster explain` says which. Do not delete the data of a frozen node.",
                 {"bftkit_live": ("1+0", "0+0")},
             ),
@@ -343,6 +343,14 @@ _PROCESS = (
     Signal("Memory", _of_process("process_resident_memory_bytes"), "bytes"),
     Signal("Open files", _of_process("process_open_fds")),
 )
+
+ALL_GROUPS: tuple[Signal, ...] = (
+    Signal("Further failures tolerated, by group", "max by (group) (bftkit_tolerated_failures)", by=("group",)),
+    Signal("Commands executed, by group", f"max by (group) ({_rate('bftkit_commands_total')})", "ops", ("group",)),
+    Signal("Groups that are ready, by machine", "sum by (member) (bftkit_ready or 0 * bftkit_live)"),
+    Signal("Groups led, by machine", "sum by (member) (bftkit_leads)"),
+)
+"""The row of the dashboard that shows the whole cluster, and not the chosen group."""
 
 SECTIONS: dict[str, tuple[Signal, ...]] = {
     "Health": _HEALTH,

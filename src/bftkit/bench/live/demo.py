@@ -86,10 +86,10 @@ class WebDemo(ProcessOwner):
         self._hand_over()
         await super().start(member)
 
-    async def change_engine(self, engine: str, *, allow_downgrade: bool) -> None:
+    async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
         """End the tour, and change the engine."""
         self._hand_over()
-        await super().change_engine(engine, allow_downgrade=allow_downgrade)
+        await super().change_engine(engine, allow_downgrade=allow_downgrade, group=group)
 
     def _hand_over(self) -> None:
         if self._tour is not None and not self._tour.cancel_called:

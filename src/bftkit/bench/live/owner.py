@@ -50,10 +50,10 @@ class ProcessOwner:
         node.start(may_fork=False)
         self.killed.remove(member)
 
-    async def change_engine(self, engine: str, *, allow_downgrade: bool) -> None:
+    async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
         """Change the engine, without waiting for members that were killed; raises as `Operator.swap`."""
         request = SwapRequest(engine=engine, allow_downgrade=allow_downgrade, allow_missing=bool(self.killed))
-        async with Operator.open(self._cluster) as operator:
+        async with Operator.open(self._cluster, group=group) as operator:
             await operator.swap(request)
 
     def on_view(self) -> Tour | None:

@@ -8,12 +8,12 @@ import anyio
 import msgspec
 
 from bftkit.admin.cluster_folder import ClusterFolder
-from bftkit.admin.each_group import by_groups, groups_in, hosted_groups, in_each_group
+from bftkit.admin.each_group import all_results, by_groups, groups_in, hosted_groups, in_each_group
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders
 from bftkit.bench.load.cluster import NodeProcess
 from bftkit.config.loader import load_node_config
-from bftkit.errors import ActivityCode, BftkitError, ConfigurationError, NotReady
+from bftkit.errors import ActivityCode, ConfigurationError, NotReady
 from bftkit.observability.causes import Survey, not_joined
 from bftkit.observability.node_status import NodeStatus
 from bftkit.plugins import load_engines
@@ -59,11 +59,7 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
             for group in hosted_groups(load_node_config(node.folder, load_engines())):
                 expected.setdefault(group, []).append(node.name)
     results = await in_each_group(groups, lambda group: _wait_in(group, cluster, nodes, expected[group]))
-    outcomes = {}
-    for group, result in results.items():
-        if isinstance(result, BftkitError):
-            raise result
-        outcomes[group] = result
+    outcomes = all_results(results)
     whole = Joining(problems=[problem for each in outcomes.values() for problem in each.problems])
     whole.answering = {name for each in outcomes.values() for name in each.answering}
     for name in (node.name for node in nodes):

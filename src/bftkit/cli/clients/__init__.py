@@ -59,6 +59,8 @@ def add(
     from bftkit.admin.clients import add_client
     from bftkit.network.credentials import CERTIFICATE_DAYS, read_signing_key
 
+    if cluster.group is not None:
+        raise click.UsageError("a certificate is valid in all groups: leave out --group")
     added = add_client(
         cluster.folder,
         name,
@@ -102,19 +104,22 @@ def list_all(*, cluster: ClusterLocation, authority: Path | None, as_json: bool)
     from bftkit.admin.clients import list_clients
     from bftkit.admin.testnet import AUTHORITY_FOLDER
 
-    async def ask() -> "EpochConfig":
-        async with cluster.operator() as operator:
-            await operator.refresh()
-            return operator.genesis.config
-
-    known = list_clients(authority or cluster.folder / AUTHORITY_FOLDER, anyio.run(ask))
+    newest = [(chain.links[-1] if chain.links else chain.genesis).config for chain in anyio.run(cluster.chains)]
+    known = list_clients(authority or cluster.folder / AUTHORITY_FOLDER, newest)
     text = "\n".join(map(_line, known)) or "no certificate is on record here, and none is revoked"
     emit({"clients": msgspec.to_builtins(known)}, text, as_json=as_json)
     return FINE
 
 
 def _line(each: "IssuedCertificate") -> str:
-    state = f"revoked in epoch {each.revoked_in}" if each.revoked_in else f"valid until {each.expires_at:%Y-%m-%d}"
+    from bftkit.admin.each_group import named_groups
+
+    if each.accepted_by:
+        state = f"partly revoked, and still accepted by {named_groups(each.accepted_by)}"
+    elif each.revoked_in:
+        state = f"revoked in epoch {each.revoked_in}"
+    else:
+        state = f"valid until {each.expires_at:%Y-%m-%d}"
     return f"{each.role} {each.name}: certificate {each.certificate[:16]}, {state}" + (
         ", reader" if each.is_reader else ""
     )

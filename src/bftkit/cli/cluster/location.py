@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import rich_click as click
+from click import get_current_context
 from click.core import ParameterSource
 
 from bftkit.cli.options import DEFAULT_CLUSTER, F
@@ -18,6 +19,7 @@ from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, Outcom
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
     from bftkit.client.client import Client
+    from bftkit.config.chain_file import ChainFile
     from bftkit.execution.state_machine import StateMachine
 
 CLUSTER_VARIABLE = "BFTKIT_CLUSTER"
@@ -67,6 +69,20 @@ class ClusterLocation:
         from bftkit.admin.operator import Operator
 
         return Operator.open(self.folder, address=self.address, timeout=timeout, group=self.group)
+
+    async def chains(self) -> "list[ChainFile]":
+        """Fetch the verified epochs of each group that is meant; raise NotReady if one of them does not answer."""
+        from bftkit.admin.each_group import all_results, groups_in, through_machine
+        from bftkit.config.chain_file import ChainFile
+
+        async def fetch(group: int | None, address: str) -> ChainFile:
+            async with replace(self, group=group, address=address).operator() as operator:
+                await operator.refresh()
+                return ChainFile(operator.first, operator.links)
+
+        if self.group is not None or not (groups := groups_in(self.folder)):
+            return [await fetch(self.group, self.address)]
+        return list(all_results(await through_machine(self.address, groups, fetch)).values())
 
     def application(self) -> "StateMachine":
         """Return a state machine of the cluster's application; raise ConfigurationError if it cannot be made here."""
@@ -144,6 +160,12 @@ def _options(**settings: Any) -> Callable[[F], F]:
         help="Only this group of a sharded cluster.",
     )
     return lambda function: cluster(client(group(function)))
+
+
+def chosen_group() -> int | None:
+    """Return the value of `--group`, for a verb that also runs without `--cluster`."""
+    group: int | None = get_current_context().meta[_GROUP]
+    return group
 
 
 def _keep_client(context: click.Context, _: click.Parameter, value: str | None) -> None:

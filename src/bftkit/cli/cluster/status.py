@@ -8,7 +8,7 @@ import anyio
 import msgspec
 import rich_click as click
 
-from bftkit.admin.each_group import by_groups, groups_in, in_each_group
+from bftkit.admin.each_group import by_groups, groups_in, through_machine
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import emit, json_option, table, timeout_option, wrapped
@@ -143,11 +143,14 @@ def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, 
         groups.append({**msgspec.to_builtins(row), "replicas": replicas})
         is_notable = row.health != "healthy" or any(replica["change"] for replica in replicas)
         texts = [row.summary] if is_notable or explains else []
+        if not explains and (silent := [name for name in row.members if name not in row.answering]) and is_notable:
+            texts = [f"{name} does not answer" for name in silent]  # the reasons name ports, and would fill the screen
         if is_notable or any(replica["waiting_for"] for replica in replicas):
             texts += [f"{name}: {' '.join(lines)}" for name, lines in explanations.items()]
         notes += [(row.group, printable(text)) for text in (*texts, *refused_connections(statuses))]
     lines = [overall(rows), *wrapped(by_groups(notes))]
     if not explains:
+        lines += ["`bftkit cluster explain` has all causes."] if notes else []
         lines += ["", _rows_table(rows, "group", "health", "engine", "epoch", "leader", "height", "members")]
         counts = [[each.id, *(str(len(part)) for part in (each.groups, each.answers, each.leads))] for each in machines]
         lines += ["", table(("machine", "groups", "answers in", "leads"), counts)]
@@ -171,7 +174,11 @@ async def _ask_groups(
     cluster: ClusterLocation, ask: Callable[[ClusterLocation, float], Awaitable[_Answers]], timeout: float
 ) -> tuple[list[GroupRow], list[_Answers]]:
     """Ask all groups at once. One that is not reached has the members that the client's files name, all silent."""
-    results = await in_each_group(groups_in(cluster.folder), lambda group: ask(replace(cluster, group=group), timeout))
+    results = await through_machine(
+        cluster.address,
+        groups_in(cluster.folder),
+        lambda group, address: ask(replace(cluster, group=group, address=address), timeout),
+    )
     answers: list[_Answers] = []
     for group, result in results.items():
         if isinstance(result, NotReady):

@@ -1,5 +1,7 @@
 """`bftkit snapshot save`: write a backup, and say up to which height it goes."""
 
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -8,16 +10,19 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import SECONDS, emit, in_a_folder, json_option, print_progress, timeout_option
+from bftkit.cli.main import FINE, exit_code_of
+from bftkit.cli.options import SECONDS, emit, in_a_folder, json_option, print_progress, table, timeout_option, wrapped
 from bftkit.errors import ConfigurationError
+from bftkit.wire.sanitize import printable
 
 if TYPE_CHECKING:
+    from bftkit.admin.backup.backup_set import BackupSet
     from bftkit.admin.backup.writing import SavedBackup
     from bftkit.core.epoch import Genesis
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False), callback=in_a_folder)
+@click.argument("file", type=click.Path(path_type=Path), callback=in_a_folder)
 @click.option("--from", "member", metavar="MEMBER", help="Without a quorum: the newest snapshot of a running member.")
 @click.option(
     "--from-folder",
@@ -44,61 +49,126 @@ def save(
     cluster: ClusterLocation,
     timeout: float,
     as_json: bool,
-) -> None:
+) -> int:
     """Write a certified snapshot of the cluster to FILE, with every command that was acknowledged before.
 
     The folder of the cluster must hold an operator's key.
+
+    For a sharded cluster FILE is a new folder, with a backup of each group; they are of no common instant. --group,
+    --from and --from-folder add the groups that such a folder lacks.
     """
-    from bftkit.admin.backup.from_folder import replay_folder, save_from_folder
+    from bftkit.admin.backup.backup_set import BackupSet
+    from bftkit.admin.backup.from_folder import first_genesis_in, replay_folder, save_from_folder
     from bftkit.admin.backup.from_members import BackupOptions, save_backup, save_from_member
+    from bftkit.admin.each_group import groups_in, stored_groups
+    from bftkit.client.config import client_parts
 
     if member is not None and folder is not None:
         raise click.UsageError("--from and --from-folder exclude each other")
     if replay and folder is None:
         raise click.UsageError("--replay needs --from-folder")
-    if (member is not None or folder is not None) and file.exists():
+    options = BackupOptions(application=application, timeout_s=timeout, wait_s=wait)
+
+    async def save_one(path: Path, group: int | None, address: str) -> "SavedBackup":
+        if folder is not None:
+            # Not in a thread, so one group after the other: a replay takes the memory of a node.
+            return (replay_folder if replay else save_from_folder)(folder, path, application, group)[0]
+        of_group = msgspec.structs.replace(options, group=group, address=address)
+        if member is not None:
+            return await save_from_member(cluster.folder, path, member, of_group)
+        return await save_backup(cluster.folder, path, of_group)
+
+    groups = list(groups_in(cluster.folder) if folder is None else stored_groups(folder))
+    is_of_one = member is not None or folder is not None
+    if not groups and file.is_dir():
+        raise click.UsageError(f"{file} is a directory")
+    if not groups and is_of_one and file.exists():
         raise click.UsageError(f"{file} already exists, and may be a newer backup: choose another name")
-    options = BackupOptions(application=application, address=cluster.address, timeout_s=timeout, wait_s=wait)
-    is_of_cluster = True
-    if folder is not None:
-        saved, first = (replay_folder if replay else save_from_folder)(folder, file, application)
-        is_of_cluster = _is_folder_of(first, cluster)
-    elif member is not None:
-        saved = anyio.run(save_from_member, cluster.folder, file, member, options)
-    else:
-        saved = anyio.run(save_backup, cluster.folder, file, options)
-    if is_of_cluster:
-        _record(cluster.folder, saved)
+    group = groups[0] if groups and cluster.group is None else cluster.group
+    first = first_genesis_in(folder, group) if folder else client_parts(cluster.folder, group=group)["settings"].genesis
+    record_in = cluster.folder if _is_folder_of(first, cluster) else None
+    if groups:
+        backups = BackupSet(file, first)
+        wanted = [each for each in backups.missing if each in groups and cluster.group in (None, each)]
+        if not wanted or (backups.saved and not is_of_one and cluster.group is None):
+            raise click.UsageError(f"{file} has such backups already, and they are not replaced: choose another name")
+        return _save_groups(backups, wanted, save_one, record_in, cluster.address, as_json=as_json)
+    saved = anyio.run(save_one, file, group, cluster.address)
+    _record(record_in, saved.at, saved.height, file)
     emit(msgspec.to_builtins(saved), _described(file, saved), as_json=as_json)
+    return FINE
+
+
+def _save_groups(
+    backups: "BackupSet",
+    groups: Sequence[int],
+    save_one: "Callable[[Path, int, str], Awaitable[SavedBackup]]",
+    record_in: Path | None,
+    machine: str,
+    *,
+    as_json: bool,
+) -> int:
+    """Save the groups concurrently, and describe the whole folder; return the exit code of the first failure."""
+    from bftkit.admin.each_group import by_groups, named_groups, through_machine
+
+    async def add(group: int, address: str) -> None:
+        backups.add(group, await save_one(backups.file(group), group, address))
+
+    results = anyio.run(through_machine, machine, groups, add)
+    errors = {group: error for group, error in results.items() if error is not None}
+    saved, missing = backups.saved, backups.missing
+    rows = [[str(group), str(each.height), f"{each.size:,}", f"{each.at:%F %TZ}"] for group, each in saved.items()]
+    notes = [(group, line) for group, each in saved.items() for line in _promises(each, "that height", "its request")]
+    lines = by_groups([*notes, *((group, f"not saved: {printable(str(error))}") for group, error in errors.items())])
+    if missing:
+        lines.append(f"{backups.folder} cannot be restored without {named_groups(missing)}: add each with --group.")
+    elif saved:
+        lines.append(f"{backups.folder} has all groups. Each is consistent by itself; they are of no common instant.")
+        _record(record_in, min(each.at for each in saved.values()), None, backups.folder)
+    document = {
+        "folder": str(backups.folder.absolute()),
+        "groups": [{"group": group, **msgspec.to_builtins(each)} for group, each in saved.items()],
+        "missing": missing,
+        "errors": [{"group": group, "error": str(error)} for group, error in errors.items()],
+    }
+    emit(document, "\n".join([table(("group", "height", "bytes", "saved"), rows), *wrapped(lines)]), as_json=as_json)
+    return next(map(exit_code_of, errors.values()), FINE)
 
 
 def _is_folder_of(first: "Genesis", cluster: ClusterLocation) -> bool:
     from bftkit.client.config import client_parts
 
     try:
-        return bool(client_parts(cluster.folder)["settings"].genesis.cluster_digest() == first.cluster_digest())
+        parts = client_parts(cluster.folder, group=first.config.group)
+        return bool(parts["settings"].genesis.cluster_digest() == first.cluster_digest())
     except ConfigurationError:
         return False  # a surviving machine has the folder of its node alone
 
 
-def _record(where: Path, saved: "SavedBackup") -> None:
+def _record(where: Path | None, at: datetime, height: int | None, file: Path) -> None:
     from bftkit.admin.backup.writing import record_backup
 
     try:
-        record_backup(where, saved)
+        if where is not None:
+            record_backup(where, at, height, str(file.absolute()))
     except ConfigurationError as error:
         print_progress(f"the backup is written, but `bftkit doctor` will not know of it: {error}")
 
 
 def _described(file: Path, saved: "SavedBackup") -> str:
     kind = "certified" if saved.is_certified else "uncertified"
-    lines = [f"{file}: the {kind} state at height {saved.height}, {saved.size:,} bytes, from {saved.source}"]
+    head = f"{file}: the {kind} state at height {saved.height}, {saved.size:,} bytes, from {saved.source}"
+    return "\n".join([head, *_promises(saved, f"height {saved.height}", "this call")])
+
+
+def _promises(saved: "SavedBackup", height: str, moment: str) -> list[str]:
+    lines = []
     if saved.is_complete:
-        lines.append("It holds every command that was acknowledged before this call.")
+        lines.append(f"It holds every command that was acknowledged before {moment}.")
     else:
-        lines.append(f"Commands behind height {saved.height} are not in it, even if they were acknowledged.")
+        lines.append(f"Commands behind {height} are not in it, even if they were acknowledged.")
     if not saved.is_certified:
         lines.append("It rests on the log of one member: restore it with --allow-uncertified.")
     if saved.checked_by == "none":
         lines.append("The application could not check the state here (see --application); restored members will do so.")
-    return "\n".join(lines)
+    return lines

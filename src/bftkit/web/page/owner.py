@@ -37,8 +37,8 @@ class ClusterOwner(Protocol):
         """Start a member that it has stopped."""
         ...
 
-    async def change_engine(self, engine: str, *, allow_downgrade: bool) -> None:
-        """Return once the cluster runs another engine."""
+    async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
+        """Return once the cluster, or this group of a sharded one, runs another engine."""
         ...
 
     def on_view(self) -> Tour | None:

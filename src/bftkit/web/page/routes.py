@@ -1,6 +1,7 @@
 """The routes of the live page: its files, `/api/v1/cluster`, and the controls of a cluster's owner."""
 
 import logging
+from collections.abc import Collection
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
@@ -13,6 +14,7 @@ from starlette.routing import Route
 from bftkit.client.client import Client
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
+from bftkit.observability.group_overview import GroupRow, overall
 from bftkit.plugins import installed_engines, load_engine
 from bftkit.web.calls import json_response
 from bftkit.web.documents import BlockDocuments
@@ -55,6 +57,12 @@ class OfferedEngine(msgspec.Struct, frozen=True):
     fault_model: FaultModel
 
 
+class GroupGlance(GroupRow, frozen=True, kw_only=True):
+    """One group of a sharded cluster, at its last survey."""
+
+    throughput_tx_s: float | None
+
+
 class ClusterDocument(ClusterOverview, frozen=True, kw_only=True):
     """The cluster and its recent past. `summary` and `can_decide` are those of `bftkit cluster status`."""
 
@@ -65,6 +73,10 @@ class ClusterDocument(ClusterOverview, frozen=True, kw_only=True):
     """Whether each member runs that this program can stop and start; null if it does not own the cluster."""
     may_control: bool
     tour: Tour | None
+    group: int | msgspec.UnsetType = msgspec.UNSET
+    """In a sharded cluster: the group that all of the above is about."""
+    groups: list[GroupGlance] | msgspec.UnsetType = msgspec.UNSET
+    groups_summary: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class PageRoutes:
@@ -72,32 +84,70 @@ class PageRoutes:
 
     def __init__(self, client: Client, documents: BlockDocuments, owner: ClusterOwner | None) -> None:
         self._owner = owner
-        self._blocks = LastBlocks(client, documents)
-        self.sampler: ClusterSampler = ClusterSampler(client, self._blocks, lambda: owner.killed if owner else ())
+        self._samplers = {
+            each.group_number: ClusterSampler(each, LastBlocks(each, documents), lambda: owner.killed if owner else ())
+            for each in client.groups
+        }
         self.routes: list[Route] = [
             Route("/", _file),
             Route("/page/{name:path}", _file),
             Route("/api/v1/cluster", self._cluster),
-            *(() if owner is None else _control_routes(owner)),
+            *(() if owner is None else _control_routes(owner, self._samplers)),
         ]
+
+    async def start(self) -> None:
+        """Begin the surveys of all groups, unless they are under way."""
+        for sampler in self._samplers.values():
+            await sampler.start()
+
+    async def close(self) -> None:
+        """End the surveys."""
+        for sampler in self._samplers.values():
+            await sampler.close()
+
+    async def newest(self) -> dict[int | None, ClusterOverview]:
+        """Return the newest overview of each group, without noting a viewer; NotReady if the client is not open."""
+        await self.start()
+        return {group: await sampler.newest() for group, sampler in self._samplers.items()}
 
     async def _cluster(self, request: Request) -> Response:
         rights, owner = require(request, Right.READ).rights, self._owner
         with_blocks = Right.BLOCKS in rights
-        overview = await self.sampler.view(with_blocks=with_blocks)
+        group, newest = _named_group(request, self._samplers), await self.newest()
+        if group is None:  # the worst, so that `can_decide` and `health` hold for the whole cluster
+            group = min(newest, key=lambda each: (newest[each].can_decide, newest[each].health == "healthy"))
+        overview = await self._samplers[group].view(with_blocks=with_blocks)
+        blocks = self._samplers[group].blocks
         document = ClusterDocument(
             **msgspec.structs.asdict(overview),
-            blocks=self._blocks.excerpts if with_blocks else [],
-            blocks_problem=self._blocks.problem if with_blocks else f"this token lacks the right '{Right.BLOCKS}'",
+            blocks=blocks.excerpts if with_blocks else [],
+            blocks_problem=blocks.problem if with_blocks else f"this token lacks the right '{Right.BLOCKS}'",
             engines=_engines_for(len(overview.members)),
             controls=None if owner is None else {name: name not in owner.killed for name in owner.members},
             may_control=owner is not None and Right.CONTROL in rights,
             tour=None if owner is None else owner.on_view(),
         )
+        if group is not None:
+            rows = [_glance(each.row, newest[number]) for number, each in self._samplers.items() if each.row]
+            document = msgspec.structs.replace(document, group=group, groups=rows, groups_summary=overall(rows))
         return json_response(document)
 
 
-def _control_routes(owner: ClusterOwner) -> list[Route]:
+def _glance(row: GroupRow, overview: ClusterOverview) -> GroupGlance:
+    """Members choose the length of their texts, which the overview has cut."""
+    fields = msgspec.structs.asdict(row) | {"summary": overview.summary, "engine": overview.engine or None}
+    return GroupGlance(**fields, throughput_tx_s=overview.timeline[-1].throughput_tx_s if overview.timeline else None)
+
+
+def _named_group(request: Request, groups: Collection[int | None]) -> int | None:
+    """Return the parameter `group`, if there is one; raises HttpProblem unless the gateway has that group."""
+    text, known = request.query_params.get("group"), {str(group or 0): group for group in groups}
+    if text is not None and text not in known:
+        raise HttpProblem(ProblemCode.NOT_FOUND, "this gateway has no such group")
+    return None if text is None else known[text]
+
+
+def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list[Route]:
     """No address has the right `control` without a token, so neither other sites nor other local users have it."""
 
     async def member(request: Request) -> Response:
@@ -112,7 +162,13 @@ def _control_routes(owner: ClusterOwner) -> list[Route]:
         require(request, Right.CONTROL)
         if (name := request.path_params["name"]) not in installed_engines():
             raise HttpProblem(ProblemCode.NOT_FOUND, f"the engines are {', '.join(installed_engines())}")
-        await owner.change_engine(name, allow_downgrade=request.query_params.get("allow_downgrade") == "true")
+        if (group := _named_group(request, groups)) not in groups:
+            raise HttpProblem(
+                ProblemCode.NOT_FOUND, "each group has its own engine: name one with the parameter `group`"
+            )
+        await owner.change_engine(
+            name, allow_downgrade=request.query_params.get("allow_downgrade") == "true", group=group
+        )
         return Response(status_code=204)
 
     return [

@@ -10,6 +10,7 @@ from anyio.abc import TaskStatus
 from bftkit.client.client import Client
 from bftkit.embedding.background import BackgroundTask
 from bftkit.errors import NotReady
+from bftkit.observability.group_overview import GroupRow, group_row
 from bftkit.web.page.last_blocks import LastBlocks
 from bftkit.web.page.overview import Chronicle, ClusterOverview
 
@@ -30,7 +31,9 @@ class ClusterSampler:
 
     def __init__(self, client: Client, blocks: LastBlocks, killed: Callable[[], Collection[str]]) -> None:
         self._client = client
-        self._blocks = blocks
+        self.blocks = blocks
+        self.row: GroupRow | None = None
+        """The last survey in short, for a group of a sharded cluster."""
         self._killed = killed
         self._chronicle = Chronicle()
         self._overview: ClusterOverview | None = None
@@ -98,6 +101,8 @@ class ClusterSampler:
         statuses = await self._client.admin.status()
         now = time.monotonic()
         self._overview = self._chronicle.add(round(now + self._wall_offset, 3), statuses, self._killed())
+        if (group := self._client.group_number) is not None:
+            self.row = group_row(group, statuses)
         sampled.set()
         self._viewed = anyio.Event()
         await anyio.sleep(max(WATCHED_S / 2, began + WATCHED_S - now))
@@ -111,5 +116,5 @@ class ClusterSampler:
             if self._overview is None or time.monotonic() - self._blocks_viewed_at > VIEWER_S:
                 await anyio.sleep(WATCHED_S)
             else:
-                await self._blocks.refresh(self._overview.height)
+                await self.blocks.refresh(self._overview.height)
                 await anyio.sleep(BLOCKS_S)

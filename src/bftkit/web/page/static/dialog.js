@@ -14,12 +14,15 @@ const quoted = (word) => (/^\w[\w./-]*$/.test(word) ? word : `'${word.replaceAll
 
 export function askAboutMember(cluster, member, action) {
   const { id } = member;
-  const isLast = action === "stop" && member.votes && cluster.tolerates === 0;
+  // A machine stops in all its groups, not only in the one that is shown.
+  const lost = cluster.groups?.filter((row) => row.tolerates === 0 && row.answering.includes(id)).map((row) => row.group);
+  const isLast = lost ? lost.length > 0 : member.votes && cluster.tolerates === 0;
+  const who = !lost ? "The cluster then has" : lost.length > 1 ? `Groups ${lost.join(", ")} then have` : `Group ${lost} then has`;
   const words = {
     stop: {
       question: `Stop ${id}?`,
-      consequence: `${cluster.controls ? "Its process is killed, as in a crash. " : ""}Its data stays, so it can start again.`,
-      warning: isLast ? "The cluster then has no quorum: nothing commits until a member returns." : "",
+      consequence: `${cluster.controls ? "Its process is killed, as in a crash. " : ""}${lost ? "It stops in all its groups. " : ""}Its data stays, so it can start again.`,
+      warning: isLast ? `${who} no quorum: nothing commits until a member returns.` : "",
       command: `bftkit down ${quoted(`net/${id}`)}`,
       where: "On its machine, stop its service. If bftkit up has started it, run this with its folder:",
       tone: "bad",
@@ -37,17 +40,18 @@ export function askAboutMember(cluster, member, action) {
 }
 
 export function askAboutEngine(cluster) {
+  const withGroup = (words) => (cluster.groups ? `${words}${cluster.group}` : "");
   const choose = (engine) => {
     const isDowngrade = cluster.fault_model === "byzantine" && engine.fault_model === "crash";
     fill(cluster, {
-      path: `engine/${encodeURIComponent(engine.name)}?allow_downgrade=${isDowngrade}`,
-      question: `Change the engine from ${cluster.engine}?`,
+      path: `engine/${encodeURIComponent(engine.name)}?allow_downgrade=${isDowngrade}${withGroup("&group=")}`,
+      question: `Change the engine${withGroup(" of group ")} from ${cluster.engine}?`,
       consequence: "The members agree on a last block, and continue with the new engine. State and waiting commands stay.",
       warning: [
         isDowngrade ? `With ${engine.name}, one member that sends false messages can corrupt the state.` : "",
         cluster.can_decide ? "" : "The change needs a quorum, and there is none now.",
       ].join(" ").trim(),
-      command: `bftkit engine swap ${quoted(engine.name)}${isDowngrade ? " --allow-downgrade" : ""}`,
+      command: `bftkit engine swap ${quoted(engine.name)}${withGroup(" --group ")}${isDowngrade ? " --allow-downgrade" : ""}`,
       where: "Run this where the operator's key is:",
       confirm: `Change to ${engine.name}`,
     });

@@ -4,7 +4,7 @@ import { Refusal, forgetToken, readCluster, setToken, takeToken } from "./api.js
 import { Charts } from "./charts.js";
 import { askAboutEngine } from "./dialog.js";
 import { byId, clock, setText } from "./dom.js";
-import { showBlocks, showHealth, showMarks, showMembers, showTour } from "./panels.js";
+import { showBlocks, showGroups, showHealth, showMarks, showMembers, showTour } from "./panels.js";
 
 const POLL_MS = 500;
 const RETRY_MS = 2000;
@@ -24,7 +24,22 @@ function showLink(text, tone, notice = "") {
   byId("live").classList.toggle("stale", Boolean(notice));
 }
 
+const chosenGroup = () => new URLSearchParams(location.search).get("group");
+
+/** The address keeps the choice, for a reload or a link. */
+function chooseGroup(group) {
+  history.replaceState(null, "", group === null ? location.pathname : `?group=${group}`);
+  holdBlocks(false);
+}
+
+function holdBlocks(holds) {
+  holdsBlocks = holds;
+  setText(byId("hold"), holds ? "Resume" : "Pause");
+}
+
 function show() {
+  if (cluster.groups && chosenGroup() === null) chooseGroup(cluster.group);
+  showGroups(cluster, chooseGroup);
   showLink("live", "good");
   byId("login").hidden = true;
   byId("live").hidden = false;
@@ -46,8 +61,12 @@ async function follow() {
   let tokenProblem = "";
   for (;;) {
     try {
-      cluster = await readCluster();
+      cluster = await readCluster(chosenGroup());
     } catch (error) {
+      if (error instanceof Refusal && error.status === 404 && chosenGroup() !== null) {
+        chooseGroup(null);
+        continue;
+      }
       if (error instanceof Refusal && [401, 403].includes(error.status)) {
         // The token may be that of an earlier run, and reading may need none.
         if (forgetToken()) tokenProblem = `Refused: ${error.message}.`;
@@ -91,10 +110,7 @@ byId("login").addEventListener("submit", (event) => {
   byId("token").value = "";
 });
 byId("change-engine").addEventListener("click", () => askAboutEngine(cluster));
-byId("hold").addEventListener("click", () => {
-  holdsBlocks = !holdsBlocks;
-  setText(byId("hold"), holdsBlocks ? "Resume" : "Pause");
-});
+byId("hold").addEventListener("click", () => holdBlocks(!holdsBlocks));
 addEventListener("hashchange", takeToken);
 takeToken();
 setUpTheme();
