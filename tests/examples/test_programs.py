@@ -204,6 +204,12 @@ def test_the_client_executes_each_command_once_though_the_cluster_pauses(tmp_pat
         run(tmp_path, "bftkit", "down", "net")
 
 
+def test_the_transfer_reaches_the_other_group(tmp_path: Path) -> None:
+    example("sharded_bank.py", tmp_path)
+    output = run(tmp_path, "python", example("transfer.py", tmp_path).name)
+    assert output.splitlines() == ["ann in group 0 has 70", "eve in group 1 has 30"]
+
+
 def test_the_hash_chain_has_the_documents_in_order(tmp_path: Path) -> None:
     head = bytes(32)
     for document in (b"offer", b"contract", b"invoice"):

@@ -1,6 +1,7 @@
 """One client for all groups."""
 
 from contextlib import AsyncExitStack, aclosing
+from copy import copy
 
 import anyio
 import pytest
@@ -10,7 +11,12 @@ from bftkit.batteries.dictionary import Dict, scan
 from bftkit.client.config import cluster_of
 from tests.routing.clusters import KEYS, running, write_two_groups
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+
+@pytest.fixture(params=["asyncio", pytest.param("trio", marks=pytest.mark.slow)])
+def anyio_backend(request):
+    return request.param
 
 
 @pytest.fixture
@@ -57,7 +63,7 @@ async def test_a_group_that_is_down_blocks_no_other_and_is_used_when_it_comes(fo
             assert await client.within(60).call(Dict.swap, KEYS[0], None, "v") is None
 
 
-async def test_resubmit_finds_the_group_of_equal_ids(folder):
+async def test_resubmit_finds_the_group_of_an_id(folder):
     async with running(folder, 0, 1):
         client = await Client.open(folder)
         for key in KEYS:
@@ -69,8 +75,9 @@ async def test_resubmit_finds_the_group_of_equal_ids(folder):
             with pytest.raises(OutcomeUnknown) as caught:
                 await client.within(0.05).call(Dict.delete, key)
             ids.append(caught.value.command_id)
-        assert tuple(ids[0]) == tuple(ids[1])
-        assert len(set(ids)) == 2
+        twin = copy(ids[0])
+        twin.group = 1
+        assert len({ids[0], copy(ids[0]), twin}) == 2
         with pytest.raises(ConfigurationError, match="no group 1 here"):
             await client.group(0).resubmit(ids[1])
         with pytest.raises(ConfigurationError, match="name one"):

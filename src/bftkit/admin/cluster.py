@@ -65,9 +65,10 @@ class _AdvancedClock:
 class _SignedCalls(TypedCalls):
     """Submits with the key of one client."""
 
-    def __init__(self, key: SigningKey, cluster: "Cluster") -> None:
+    def __init__(self: Self, key: SigningKey, cluster: "Cluster") -> None:
         self._key = key
         self._node = cluster._first_node
+        self._count = cluster._count
         self._groups = [type(self)(key, group) for group in cluster._groups]
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
@@ -85,7 +86,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
 
     `call`, `submit`, `query` and `prove` are those of the first running node. Subscriptions use all nodes.
-    With several groups it routes as a `Client` does; `group(number)` has the nodes, the network, `start` and `stop`.
+    With several groups it routes as a `Client` does; `group(number)` has the network, `start` and `stop`.
     """
 
     def __init__(
@@ -101,8 +102,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """Replaces a node's components each time that it is started; see `in_memory`."""
         self.genesis = genesis
         self.network: MemoryNetwork = MemoryNetwork()
-        self.nodes: list[Node] = []
-        """The running nodes, in the order of their names."""
+        self._nodes: list[Node] = []
         self._options = options
         self._keys = keys
         self._factory = factory
@@ -113,6 +113,11 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self.tuning: ReplicaTuning | None = None
         self.operator: SigningKey | None = None
         """The key with which the nodes request reconfigurations."""
+
+    @property
+    def nodes(self) -> list[Node]:
+        """The running nodes, in the order of their groups and names."""
+        return [node for group in self._groups for node in group.nodes] or self._nodes
 
     @classmethod
     def in_memory(
@@ -214,7 +219,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             for name in () if self._groups else sorted(self._keys):
                 await self.start(name)
             with anyio.move_on_after(_READY_S):
-                for node in self.nodes:
+                for node in self._nodes:
                     await self._ready_or_failed(node)
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
@@ -240,8 +245,8 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         nodes = AsyncExitStack()
         for group in self._groups:
             nodes.push_async_exit(group)
-        while self.nodes:
-            nodes.push_async_exit(self.nodes.pop(0))
+        while self._nodes:
+            nodes.push_async_exit(self._nodes.pop(0))
         await nodes.__aexit__(kind, error, traceback)
 
     def __repr__(self) -> str:
@@ -257,7 +262,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     async def start(self, name: str) -> Node:
         """Start a node, or restart it from its storage; `Node.ready` waits until it has caught up."""
         self._require_running()
-        if name in [node.name for node in self.nodes]:
+        if name in [node.name for node in self._nodes]:
             raise ConfigurationError(f"{name} is running already")
         spec = load_engine(self.genesis.config.engine)
         own = self.genesis.config.membership().index(name)
@@ -275,7 +280,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         parts = parts if self.adapt is None else self.adapt(parts)
         node = Node(msgspec.structs.replace(parts, clock=_AdvancedClock(parts.clock, lambda: self._ahead)), machine)
         await node
-        self.nodes = sorted([*self.nodes, node], key=lambda running: running.name)
+        self._nodes = sorted([*self._nodes, node], key=lambda running: running.name)
         return node
 
     async def stop(self, name: str) -> None:
@@ -284,10 +289,10 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         Raises ConfigurationError if no such node is running, or the error of the node if it has failed.
         """
         self._require_running()
-        node = next((node for node in self.nodes if node.name == name), None)
+        node = next((node for node in self._nodes if node.name == name), None)
         if node is None:
             raise ConfigurationError(f"{name} is {'not running' if name in self._keys else 'no member'}")
-        self.nodes.remove(node)
+        self._nodes.remove(node)
         await node.close()
 
     async def advance(self, by: timedelta, *, timeout: float = 10.0) -> None:
@@ -307,7 +312,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             raise ConfigurationError(f"time advances by a timedelta that is not negative, not by {by!r}")
         if not settings.limits.clock_ms:
             raise ConfigurationError("this cluster has no agreed time, because its limit clock_ms is 0")
-        running = [node.runtime for node in self.nodes if node.runtime.is_running]
+        running = [node.runtime for node in self._nodes if node.runtime.is_running]
         if max(runtime.changes.shown_ms() for runtime in running) + by // timedelta(milliseconds=1) > MAX_TIME_MS:
             raise ConfigurationError(f"{by} from now is after the year 9999")
         self._ahead += by
@@ -351,7 +356,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._require_running()
         return own_feed(
             list(self._keys),
-            lambda name: next((node.runtime for node in self.nodes if node.name == name), None),
+            lambda name: next((node.runtime for node in self._nodes if node.name == name), None),
             self._require_running,
         )
 
@@ -360,7 +365,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     def _first_node(self) -> Node:
         self._require_running()
-        for node in self.nodes:
+        for node in self._nodes:
             if node.runtime.is_running:
                 return node
         raise NotReady("no node of this cluster is running")

@@ -45,6 +45,8 @@ class ProofVerdict(msgspec.Struct, frozen=True):
     """Digest of the first genesis."""
     anchored: bool
     """Whether that digest was compared with a genesis file; if not, the reader has to compare it."""
+    group: int | msgspec.UnsetType = msgspec.UNSET
+    """The group of a sharded cluster whose log it is."""
 
 
 class RowVerdict(msgspec.Struct, frozen=True):
@@ -107,16 +109,19 @@ def judge_proof(proof: CommandProof, genesis_file: Path | None) -> ProofVerdict:
         command_hex=proof.command.command.hex(),
         weakest_link=weakest_fault_model(proof.genesis, proof.links).value,
         genesis=proof.genesis.digest().hex(),
+        group=proof.genesis.config.group if proof.genesis.groups else msgspec.UNSET,
         anchored=genesis_file is not None,
     )
 
 
-def judge_row_proof(evidence: RowEvidence, genesis_file: Path | None, table: StateField | None) -> RowVerdict:
-    """Verify the proof of a row like `judge_proof`; `table` gives the row its type."""
+def judge_row_proof(
+    evidence: RowEvidence, genesis_file: Path | None, table: StateField | None, group: int | None = None
+) -> RowVerdict:
+    """Verify the proof of a row like `judge_proof`; `table` gives the row its type, and `group` its place."""
     proof: RowProof[Any] = RowProof(evidence, table)
     problem, row, exists = None, None, None
     try:
-        row = proof.verify(genesis_file or evidence.genesis)
+        row = proof.verify(genesis_file or evidence.genesis, group=group)
         exists = row is not None or evidence.value() is not None
     except NotProved as error:
         problem = str(error)

@@ -53,18 +53,20 @@ def prove(
     """
     from bftkit.admin.proof_file import judge_proof, write_proof
 
-    data = to_command(cluster.application(), command)
+    application = cluster.application()
+    data = to_command(application, command)
+    cluster = cluster.for_call(application, data)
     proof = anyio.run(_prove, cluster, height, data, timeout)
     write_proof(file, proof)
     place = judge_proof(proof, None).place
     document = {"file": str(file), "height": height, "place": place, "command_hex": data.hex()}
     text = f"{file}: the command is at height {height}, place {place}\nnext: bftkit verify-proof {file}"
-    emit(document, text, as_json=as_json)
+    emit(document | cluster.in_json(), text, as_json=as_json)
 
 
 async def _prove(cluster: ClusterLocation, height: int, command: bytes, timeout: float) -> "CommandProof":
 
-    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.group_client(sessions=0, open_timeout_s=timeout) as client:
         return await client.admin.prove((height, command), timeout=timeout)
 
 
@@ -83,6 +85,7 @@ def prove_row(
     Write a word for each part of a tuple, and bytes in hexadecimal digits. `bftkit verify-proof` verifies the file
     without the cluster.
     """
+    from bftkit.core.shard_router import group_of
     from bftkit.typed.machine import TypedMachine
     from bftkit.typed.samples import key_from_words
 
@@ -90,14 +93,17 @@ def prove_row(
     if not isinstance(application, TypedMachine):
         raise ConfigurationError("the application of this cluster is no typed class, so it has no tables")
     field = application.interface.table(table)
+    typed_key, groups = key_from_words(get_args(field.annotation)[0], key), cluster.each_group()
+    named = "" if cluster.group is None else f" --group {cluster.group}"
+    cluster = groups[group_of(typed_key, len(groups))]
     with cluster.pointing_to_explain():
-        proof = anyio.run(_prove_row, cluster, field, key_from_words(get_args(field.annotation)[0], key), timeout)
+        proof = anyio.run(_prove_row, cluster, field, typed_key, timeout)
     proof.save(file)
     document = {"file": str(file), "table": table, "key": as_plain(proof.key), "height": proof.height}
     text = f"{file}: {table}[{value_as_text(proof.key)}] at height {proof.height}\nnext: bftkit verify-proof {file}"
-    emit(document, text, as_json=as_json)
+    emit(document | cluster.in_json(), text + named, as_json=as_json)
 
 
 async def _prove_row(cluster: ClusterLocation, table: Any, key: Any, timeout: float) -> "RowProof[Any]":
-    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.group_client(sessions=0, open_timeout_s=timeout) as client:
         return await client.prove(table, key, timeout=timeout)

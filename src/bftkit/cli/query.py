@@ -1,6 +1,7 @@
 """`bftkit query`: read from the state machine."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 import anyio
 import rich_click as click
@@ -21,24 +22,41 @@ if TYPE_CHECKING:
 def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """Send REQUEST, a query in the words of the application, such as: get colour.
 
-    The result includes every command that was acknowledged to any client before.
+    The result includes every command that was acknowledged to any client before. In a sharded cluster, a query without
+    a key goes to all groups.
     """
     application = cluster.application()
     encoded = to_query(application, request)
+
+    def shown(found: "QueryResult") -> tuple[dict[str, Any], str]:
+        text = to_text(application, found.answer, encoded)
+        document = {"height": found.height, "result": text, "result_hex": found.answer.hex()}
+        return document | {"certificate": None, "stale_ok": stale_ok}, text
+
+    print_answers(cluster.for_call(application, encoded), encoded, shown, timeout, stale_ok=stale_ok, as_json=as_json)
+
+
+def print_answers(
+    cluster: ClusterLocation,
+    request: bytes,
+    shown: Callable[["QueryResult"], tuple[dict[str, Any], str]],
+    timeout: float,
+    *,
+    stale_ok: bool = False,
+    as_json: bool,
+) -> None:
+    """Print the answers of all groups that are meant, or raise; `shown` returns the document and the text of one."""
+    from bftkit.typed.routing import in_all
+
+    async def read() -> list["QueryResult"]:
+        open_client = cluster.client if cluster.group is None else cluster.group_client
+        async with open_client(sessions=0, open_timeout_s=timeout) as client:
+            return await in_all(client.groups, lambda group: group.read(request, timeout=timeout, stale_ok=stale_ok))
+
     with cluster.pointing_to_explain():
-        found = anyio.run(_query, cluster, encoded, timeout, stale_ok)
-    text = to_text(application, found.answer, encoded)
-    document = {
-        "height": found.height,
-        "result": text,
-        "result_hex": found.answer.hex(),
-        "certificate": None,
-        "stale_ok": stale_ok,
-    }
-    emit(document, text, as_json=as_json)
-
-
-async def _query(cluster: ClusterLocation, request: bytes, timeout: float, stale_ok: bool) -> "QueryResult":
-
-    async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
-        return await client.read(request, timeout=timeout, stale_ok=stale_ok)
+        documents, texts = zip(*map(shown, anyio.run(read)), strict=True)
+    if len(documents) == 1:
+        emit(documents[0] | cluster.in_json(), texts[0], as_json=as_json)
+    else:
+        lines = "\n".join(f"group {group}: {text}" for group, text in enumerate(texts))
+        emit({"groups": [each | {"group": group} for group, each in enumerate(documents)]}, lines, as_json=as_json)

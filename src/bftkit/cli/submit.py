@@ -23,13 +23,14 @@ def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, a
     """Execute COMMAND, in the words of the application, such as: put colour blue."""
     application = cluster.application()
     encoded = to_command(application, command)
+    cluster = cluster.for_call(application, encoded)
     with (
         explain_interruption(
             "the command may have been executed: check with `bftkit query` before you submit it again"
         ),
         cluster.pointing_to_explain(),
     ):
-        receipt = anyio.run(_submit, cluster, encoded, timeout)
+        receipt = anyio.run(submit_once, cluster, encoded, timeout)
     (session_height, session_index), sequence = receipt.command_id
     text = to_text(application, receipt.result, encoded)
     document = {
@@ -39,12 +40,13 @@ def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, a
         "certificate": receipt.certificate,
         "command_id": [[session_height, session_index], sequence],
     }
-    emit(document, f"{text} (height {receipt.height})", as_json=as_json)
+    group = "" if cluster.group is None else f"group {cluster.group}, "
+    emit(document | cluster.in_json(), f"{text} ({group}height {receipt.height})", as_json=as_json)
 
 
-async def _submit(cluster: ClusterLocation, command: bytes, timeout: float) -> "Receipt":
-
-    async with cluster.client(open_timeout_s=timeout) as client:
+async def submit_once(cluster: ClusterLocation, command: bytes, timeout: float) -> "Receipt":
+    """Submit a command with a client of its own; raises as `Client.submit`."""
+    async with cluster.group_client(open_timeout_s=timeout) as client:
         try:
             return await client.submit(command, timeout=timeout)
         except OutcomeUnknown as error:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import Decorator, as_plain, emit, json_option, value_as_text
+from bftkit.cli.options import Decorator, Integer, as_plain, emit, json_option, value_as_text
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -76,8 +76,9 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     metavar="MODULE:CLASS",
     help="The typed class of the cluster. Without it, a row is shown without the attributes that have their default.",
 )
+@click.option("--group", type=Integer(0), show_default="that of its key", help="The group that a row must come from.")
 @json_option
-def verify_proof(proof: Path, genesis_file: Path | None, application: str, as_json: bool) -> int:
+def verify_proof(proof: Path, genesis_file: Path | None, application: str, group: int | None, as_json: bool) -> int:
     """Verify a PROOF that `prove` or `prove-row` wrote: every signature and hash, from the first genesis on.
 
     Neither the cluster nor its engines are needed.
@@ -89,18 +90,21 @@ def verify_proof(proof: Path, genesis_file: Path | None, application: str, as_js
     from bftkit.typed.row_proof import ROW_PROOF_FORMAT
 
     if has_kind(proof, ROW_PROOF_FORMAT):
-        return _verify_row(proof, genesis_file or _genesis_beside(proof), application, as_json)
+        return _verify_row(proof, genesis_file or _genesis_beside(proof), application, group, as_json)
+    if group is not None:
+        raise click.UsageError("--group is for the proof of a row")
     verdict = judge_proof(read_proof(proof), genesis_file or _genesis_beside(proof))
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"
     else:
         command = bytes.fromhex(verdict.command_hex).decode("utf-8", "backslashreplace")
         text = f"{command!r} is at height {verdict.height}, place {verdict.place}, signed by {verdict.client}"
+        text += f", in group {verdict.group}" if isinstance(verdict.group, int) else ""
     emit(msgspec.to_builtins(verdict), "\n".join([text, *_limits(verdict)]), as_json=as_json)
     return FINE if verdict.ok else CHECK_FAILED
 
 
-def _verify_row(file: Path, genesis_file: Path | None, application: str, as_json: bool) -> int:
+def _verify_row(file: Path, genesis_file: Path | None, application: str, group: int | None, as_json: bool) -> int:
     from bftkit.admin.proof_file import judge_row_proof
     from bftkit.node.load_application import load_application
     from bftkit.typed.keys import decode_key
@@ -114,7 +118,7 @@ def _verify_row(file: Path, genesis_file: Path | None, application: str, as_json
         if not isinstance(machine, TypedMachine):
             raise ConfigurationError(f"{application} is no typed class, so it has no tables")
         table = machine.interface.table(decode_key(evidence.row)[0])
-    verdict = judge_row_proof(evidence, genesis_file, table)
+    verdict = judge_row_proof(evidence, genesis_file, table, group)
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"
     else:

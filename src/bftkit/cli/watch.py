@@ -40,16 +40,46 @@ def watch(
         return _watch_query(words, cluster, seconds, events, as_json=as_json)
     if cluster.observer:
         raise click.UsageError("--observer needs a query: without one, this watches the members")
-    watcher = Watcher(quiet=as_json)
+    groups, seen = cluster.each_group(), list[dict[str, Any]]()
+    watchers = [Watcher(quiet=as_json, group=each.group, events=seen) for each in groups]
     with ends_on_signals():
         try:
-            anyio.run(watcher.follow, cluster, seconds, events)
+            anyio.run(_follow, watchers, cluster, seconds, events)
         except KeyboardInterrupt:
             print_progress("stopped")
     if as_json:
-        replicas = msgspec.to_builtins(list(watcher.known.values()))
-        emit({"events": watcher.events, "replicas": replicas}, "", as_json=True)
-    return FINE if watcher.has_replies else UNREACHABLE
+        replicas = [
+            msgspec.to_builtins(status) | group.in_json()
+            for group, watcher in zip(groups, watchers, strict=True)
+            for status in watcher.known.values()
+        ]
+        emit({"events": seen, "replicas": replicas}, "", as_json=True)
+    return FINE if any(watcher.has_replies for watcher in watchers) else UNREACHABLE
+
+
+async def _follow(
+    watchers: Sequence["Watcher"], cluster: ClusterLocation, seconds: float | None, events: int | None
+) -> None:
+    """Poll each group until the time is over, there are enough events, or no replica has replied the first time."""
+    from bftkit.typed.routing import in_all
+
+    end = None if seconds is None else time.monotonic() + seconds
+
+    async def poll(number: int) -> None:
+        watcher, group = watchers[number], client.groups[number]
+        if (opening := group._runtime.opening) is not None:  # members that were not dialled yet are not down
+            with anyio.move_on_after(seconds):
+                await opening.wait()
+        while True:
+            watcher.take(await group.admin.status())
+            over = end is not None and time.monotonic() >= end
+            enough = events is not None and len(watcher.events) >= events
+            if over or enough or all(each.known and not each.has_replies for each in watchers):
+                return
+            await anyio.sleep(POLL_S)
+
+    async with cluster.client(as_operator=True, sessions=0) as client:
+        await in_all(range(len(watchers)), poll)
 
 
 def _watch_query(
@@ -57,10 +87,11 @@ def _watch_query(
 ) -> int:
     application = cluster.application()
     request, answers, count = to_query(application, words), list[dict[str, str]](), 0
+    cluster = cluster.for_call(application, request)
 
     async def follow() -> None:
         nonlocal count
-        async with cluster.client(sessions=0) as client, aclosing(client.watch_query(request)) as stream:
+        async with cluster.group_client(sessions=0) as client, aclosing(client.watch_query(request)) as stream:
             with anyio.move_on_after(seconds):
                 while count != most:
                     answer, count = await anext(stream), count + 1
@@ -83,30 +114,22 @@ def _watch_query(
 class Watcher:
     """Compares the status of the replicas with the one before."""
 
-    def __init__(self, *, quiet: bool = False) -> None:
+    def __init__(
+        self, *, quiet: bool = False, group: int | None = None, events: list[dict[str, Any]] | None = None
+    ) -> None:
+        """The watchers of several groups share one list of `events`."""
+        self._group = group
         self._quiet = quiet
         self._started = time.monotonic()
         self.known: dict[str, NodeStatus | SilentNode] = {}
         """The last status of each replica."""
         self.height: int = 0
         """The highest height of any replica."""
-        self.events: list[dict[str, Any]] = []
+        self.events: list[dict[str, Any]] = [] if events is None else events
         self._failed_views: dict[str, int] = {}
         """The highest number of failed views that each replica has had."""
         self.has_replies: bool = False
         """Whether any replica has ever replied."""
-
-    async def follow(self, cluster: ClusterLocation, seconds: float | None, events: int | None) -> None:
-        """Poll the replicas until the time is over, there are enough events, or none has replied the first time."""
-        end = self._started + seconds if seconds is not None else None
-        async with cluster.client(as_operator=True, sessions=0) as client:
-            while True:
-                self.take(await client.admin.status())
-                over = end is not None and time.monotonic() >= end
-                enough = events is not None and len(self.events) >= events
-                if over or enough or not self.has_replies:
-                    return
-                await anyio.sleep(POLL_S)
 
     def take(self, replicas: Sequence[NodeStatus | SilentNode]) -> None:
         """Record an event for everything that is new in the status of all replicas."""
@@ -141,6 +164,8 @@ class Watcher:
 
     def _record(self, kind: str, name: str, text: str, **fields: Any) -> None:
         at = round(time.monotonic() - self._started, 2)
+        if self._group is not None:
+            fields["group"], text = self._group, f"group {self._group}: {text}"
         self.events.append({"at_s": at, "kind": kind, "id": name or None, "text": text, **fields})
         if not self._quiet:
             click.echo(f"{at:8.2f} s  {kind:<9} {name:<5} {text}")

@@ -130,9 +130,8 @@ class Executor:
         self._first_names = (first or genesis).config.names()
         self._limits = genesis.config.limits
         """Those of the batch that was executed last, which `sessions` has too."""
-        self.runner: CommandRunner = CommandRunner(
-            application, skip, report, self._governed_config, Shard.of(first or genesis)
-        )
+        self.shard: Shard = Shard.of(first or genesis)
+        self.runner: CommandRunner = CommandRunner(application, skip, report, self._governed_config, self.shard)
         """Executes the commands."""
         self._reads = OrderedQueries(self.runner)
         self._observer = observer

@@ -10,6 +10,7 @@ from typing import Protocol, runtime_checkable
 
 from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError
+from bftkit.execution.shard import Shard, in_shard
 
 
 @runtime_checkable
@@ -177,7 +178,8 @@ def supported_version(application: StateMachine) -> int:
     return version
 
 
-def describe_commands(application: StateMachine, version: int) -> bytes:
+def describe_commands(application: StateMachine, version: int, shard: Shard | None = None) -> bytes:
     """Return what must be equal on all members while a version is in force: the name, and its commands if known."""
     describe = getattr(application, "describe_commands", None)
-    return canonical((application_name(application), () if describe is None else describe(version)))
+    with in_shard(shard):
+        return canonical((application_name(application), () if describe is None else describe(version)))

@@ -46,6 +46,7 @@ class Node(Openable, TypedCalls, RowProofs, Subscriptions):
         self.name: str = parts.settings.name
         """The name of this member."""
         self._first_genesis = parts.first_genesis
+        self._count = len(parts.first_genesis.groups or ()) or 1
         self._home: Home | None = None
         self._task: BackgroundTask | None = None
 

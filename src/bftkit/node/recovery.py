@@ -46,7 +46,7 @@ def open_state(
     snapshots, machine = SnapshotStore(storage, SNAPSHOT_DIRECTORY, chunk_bytes), typed_machine_in(executor.application)
     if machine is None:
         return StateInFiles(executor, snapshots, hit)
-    program = ProgramCheck(machine, storage, executor.runner.skip, accepts_other_results)
+    program = ProgramCheck(machine, storage, executor.runner.skip, accepts_other_results, executor.shard.groups)
     return StateInDatabase(executor, machine.rows, storage, snapshots, clock, program, hit)
 
 

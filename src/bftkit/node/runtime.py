@@ -22,6 +22,7 @@ from bftkit.execution.checks import check_requests
 from bftkit.execution.executor import Executor
 from bftkit.execution.first_state import begin
 from bftkit.execution.requests import Reason
+from bftkit.execution.shard import Shard
 from bftkit.execution.state_machine import DurableStateMachine, StateMachine, describe_commands
 from bftkit.member import effects
 from bftkit.member.context import Environment
@@ -93,7 +94,7 @@ class NodeRuntime:
         self.damage: str = ""
         """Damage that was found on the disk at the start, and how it is repaired; empty if there was none."""
         self._application = application
-        parts.present_program(partial(describe_commands, application))
+        parts.present_program(partial(describe_commands, application, shard=Shard.of(parts.first_genesis)))
         self._parts = parts
         self._events = NodeEvents(self.name)
         self._reports = ReportEvents(parts.clock)
@@ -239,7 +240,10 @@ class NodeRuntime:
         self.clients: ClientFrames = ClientFrames(
             self.member.requests, driver.wake, self, self._start_task, self.traces
         )
-        self.local: LocalClient = LocalClient(replica, self.clients, self.reads, self.member.health.activity, spans)
+        group = parts.first_genesis.config.group if parts.first_genesis.groups else None
+        self.local: LocalClient = LocalClient(
+            replica, self.clients, self.reads, self.member.health.activity, spans, group
+        )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
         """Takes the frames of a member."""
         driver.performers |= self.clients.performers() | {

@@ -1,12 +1,12 @@
 """Call the commands and queries of a typed class, through anything that submits commands."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
+from collections.abc import Callable, Sequence
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast
 
 import msgspec
 
-from bftkit.errors import ApplicationError
+from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.typed.procedures import Procedure, procedure_of
 from bftkit.typed.routing import Routed, in_all
 from bftkit.typed.row_proof import RowEvidence, RowProof, table_field
@@ -65,12 +65,16 @@ class TypedCalls(Routed, ABC):
         """Ask all groups at once, and return their answers by number: ``sum(await client.query_all(Dict.size))``.
 
         Each answer is linearizable, but they are not of one moment. If a group fails, this raises as `call` does, and
-        returns no part. TypeError if `method` is a command, or has `shard_by`.
+        returns no part. TypeError if `method` is a command, or has `shard_by`; ConfigurationError if this object is
+        only one of several groups.
         """
         procedure = procedure_of(method)
         if not procedure.is_query or procedure.shard_by:
             raise TypeError(f"only a query without shard_by goes to all groups: use `call` for {procedure.name}")
-        return await in_all(self._groups or (self,), lambda group: group.call(method, *args, **kwargs))
+        if self._count > 1 and not self._groups:
+            raise ConfigurationError(f"this is one of {self._count} groups, and cannot ask the others: use `call`")
+        groups: Sequence[TypedCalls] = self._groups or (self,)
+        return await in_all(groups, lambda group: group.call(method, *args, **kwargs))
 
 
 class RowProofs(Routed, ABC):
@@ -101,9 +105,10 @@ class RowProofs(Routed, ABC):
 class _Within(TypedCalls):
     """Submits with a timeout of its own."""
 
-    def __init__(self, target: TypedCalls, seconds: float) -> None:
+    def __init__(self: Self, target: TypedCalls, seconds: float) -> None:
         self._target = target
         self._seconds = seconds
+        self._count = target._count
         self._groups = [type(self)(group, seconds) for group in target._groups]
 
     async def submit(self, command: bytes, *, timeout: float | None = None) -> HasResult:

@@ -12,6 +12,7 @@ from bftkit.core.shard_router import group_of
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.execution.context import command_context, current_context
 from bftkit.execution.hooks import Hook
+from bftkit.execution.shard import shard
 from bftkit.execution.state_machine import StateMachine, application_class, application_name
 from bftkit.execution.user_code import is_local
 from bftkit.state.rows import LAST_KEY, Rows, StateFailure
@@ -248,13 +249,14 @@ class TypedMachine:
 
     def _check(self, command: bytes) -> None:
         """Run the checks of an encoded call. `apply` refuses one that is malformed, internal, or of a later version."""
-        procedure, _ = self.interface.commands.decode(command)
+        procedure, arguments = self.interface.commands.decode(command)
         # A repeat gets the outcome of the first call, whose effect may be the reason for a check to refuse it.
         if procedure is None and (keyed := keyed_call_in(command)) is not None and not self._keys.knows(keyed):
             command = keyed.call
-            procedure, _ = self.interface.commands.decode(command)
+            procedure, arguments = self.interface.commands.decode(command)
         version = command_context().application_version
         if procedure is not None and not procedure.is_internal and procedure.since <= version:
+            procedure.require_own(arguments)
             for part, check in self.interface.checks.get(procedure.name, ()):
                 self._state.run(run_check, check, part.of(self.application), procedure, command, may_write=False)
 
@@ -288,7 +290,10 @@ class TypedMachine:
 
     def describe_commands(self, version: int) -> list[Any]:
         """Return what members compare when they connect: the commands that exist in a version, with their arguments."""
-        return [(name, each.shape) for name, each in self.program.commands.items() if each.since <= version]
+        commands = [(name, each) for name, each in self.program.commands.items() if each.since <= version]
+        return [
+            (name, each.shape, each.shard_by) if shard().groups > 1 else (name, each.shape) for name, each in commands
+        ]
 
     def fields_in_use(self) -> list[str]:
         """Return the fields that hold data in the present state, also those that this program does not have."""

@@ -29,6 +29,7 @@ class Described(msgspec.Struct, frozen=True):
     text: str
     """The same as a programmer writes it, for messages."""
     since: int = 1
+    shard_by: str = ""
 
 
 class Program(msgspec.Struct, frozen=True):
@@ -69,7 +70,7 @@ def _describe_command(command: Procedure) -> Described:
     arguments = msgspec.structs.fields(command.arguments)
     shape = [(each.name, _shape(types.type_info(each.type)), each.required) for each in arguments]
     text = ", ".join(f"{each.name}: {_text(each.type)}{'' if each.required else ' = ...'}" for each in arguments)
-    return Described(shape, f"({text})", command.since)
+    return Described(shape, f"({text})", command.since, command.shard_by)
 
 
 def _text(annotation: Any) -> str:
@@ -124,10 +125,13 @@ def _has_integers(members: list[dict[str, Any]]) -> bool:
     return any(one["type"] == "IntType" or int in map(type, one.get("values", ())) for one in members)
 
 
-def differences(old: Program, new: Program, version: int, in_use: Collection[str]) -> Iterator[str]:
+def differences(
+    old: Program, new: Program, version: int, in_use: Collection[str], *, is_sharded: bool = False
+) -> Iterator[str]:
     """Yield what keeps a program from continuing the work of an old one, each with the way out.
 
-    `version` is in force, and `in_use` are the fields that hold data, now or in a snapshot.
+    `version` is in force, and `in_use` are the fields that hold data, now or in a snapshot. Without sharding,
+    `shard_by` has no effect, and may change.
     """
     for name in in_use:
         if name not in new.fields:
@@ -152,6 +156,8 @@ def differences(old: Program, new: Program, version: int, in_use: Collection[str
             yield f"the command {name} has existed since version {command.since}, not {present.since}: keep that"
         elif present.shape != command.shape:
             yield f"the command {name} {_change(command, present)}: keep it as it was, and add another one as {later}"
+        elif is_sharded and present.shard_by != command.shard_by:
+            yield f"the command {name} had shard_by={command.shard_by!r}: keep that, and add another one as {later}"
     for name, command in new.commands.items():
         if command.since <= version and (name not in old.commands or old.commands[name].since > version):
             yield f"the command {name} is new: write {later}, and order `bftkit cluster upgrade {version + 1}`"

@@ -18,6 +18,8 @@ class Routed:
 
     _groups: Sequence[Self] = ()
     """An object of the same kind for each group, by number."""
+    _count: int = 1
+    """Number of groups in the whole cluster."""
 
     def _for_key(self, key: Any) -> Self:
         return self._groups[group_of(key, len(self._groups))] if self._groups else self
@@ -40,8 +42,6 @@ class GroupAccess(Routed):
 
     _number: int = 0
     """The group that it stands for, unless it has `_groups`."""
-    _count: int = 1
-    """Number of groups in the whole cluster."""
 
     @property
     def groups(self) -> Sequence[Self]:

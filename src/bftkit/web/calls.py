@@ -19,9 +19,11 @@ from bftkit.execution.blocks import milliseconds_of
 from bftkit.typed.calls import value_in
 from bftkit.typed.idempotency import DELAY_MS, KeyedCall, KeyedOutcome, KeyState, decode_outcome
 from bftkit.typed.machine import Interface
+from bftkit.typed.routing import in_all
 from bftkit.typed.samples import key_from_words
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, to_json
+from bftkit.web.groups import at_height, group_for, group_for_call
 from bftkit.web.guard import require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
@@ -65,14 +67,15 @@ class CallRoutes:
         documents: BlockDocuments,
         settings: GatewaySettings,
     ) -> None:
-        self.clients: TokenClients = TokenClients(client, settings)
+        self.clients: dict[Client, TokenClients] = {each: TokenClients(each, settings) for each in client.groups}
+        """For each group, so that one which is down cannot take the places of the others."""
         self._client = client
         self._tables = {name: each for name, each in (interface.fields if interface else {}).items() if each.keys}
         self._calls = calls
         self._documents = documents
         self._settings = settings
-        self._newest = 0
-        """A height that the group has reached."""
+        self._newest = dict.fromkeys(client.groups, 0)
+        """A height that each group has reached."""
 
     async def command(self, request: Request) -> Response:
         """Execute a command with the key of the request's token."""
@@ -85,27 +88,43 @@ class CallRoutes:
                 ProblemCode.MALFORMED, "an Idempotency-Key is one text of 1 to 255 visible ASCII characters"
             )
         call = calls.from_body(await self._body(request))
+        group = group_for_call(self._client, request, calls.procedure, call)
         if keys:
             call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
-        require_fitting(call, self._client)
+        require_fitting(call, group)
         with self._traced(request):
-            receipt = await self.clients.submit(token, call)
+            receipt = await self.clients[group].submit(token, call)
         if keys:
-            return _keyed_response(calls, decode_outcome(receipt.result))
-        return json_response({"result": value_in(calls.procedure, receipt.result), "height": receipt.height})
+            return _keyed_response(calls, decode_outcome(receipt.result), group)
+        return json_response({"result": value_in(calls.procedure, receipt.result)} | at_height(group, receipt.height))
 
     async def query(self, request: Request) -> Response:
         """Answer a query, linearizably."""
+        calls, call = await self._query_in(request)
+        group = group_for_call(self._client, request, calls.procedure, call)
+        with self._traced(request):
+            return json_response(await self._answer(group, calls, call))
+
+    async def query_all(self, request: Request) -> Response:
+        """Return the answers of all groups to a query, or none."""
+        calls, call = await self._query_in(request)
+        if calls.procedure.shard_by:
+            raise HttpProblem(ProblemCode.NOT_FOUND, "only the group of its key answers this query")
+        with self._traced(request):
+            answers = await in_all(self._client.groups, lambda group: self._answer(group, calls, call))
+        return json_response({"groups": answers})
+
+    async def _query_in(self, request: Request) -> tuple[JsonCalls, bytes]:
         require(request, Right.READ)
         calls = named_call(self._calls, request, is_query=True)
         if request.method == "POST":
-            call = calls.from_body(await self._body(request))
-        else:
-            call = calls.from_parameters(request.query_params.multi_items())
-        require_fitting(call, self._client)
-        with self._traced(request):
-            found = await self._client.read(call, timeout=self._settings.timeout_s)
-        return json_response({"result": value_in(calls.procedure, found.answer), "height": found.height})
+            return calls, calls.from_body(await self._body(request))
+        return calls, calls.from_parameters(request.query_params.multi_items())
+
+    async def _answer(self, group: Client, calls: JsonCalls, call: bytes) -> dict[str, Any]:
+        require_fitting(call, group)
+        found = await group.read(call, timeout=self._settings.timeout_s)
+        return {"result": value_in(calls.procedure, found.answer)} | at_height(group, found.height)
 
     async def block(self, request: Request) -> Response:
         """Return one block."""
@@ -113,12 +132,13 @@ class CallRoutes:
         text, timeout = request.path_params["height"], self._settings.timeout_s
         if not re.fullmatch("[1-9][0-9]{0,18}", text):
             raise HttpProblem(ProblemCode.MALFORMED, f"a block has a height from 1, not {text!r}")
-        if (height := int(text)) > self._newest:
-            self._newest = max(await self._client.newest_height(timeout=timeout), self._newest)
-        if height > self._newest:
-            raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest}")
+        group = group_for(self._client, request)
+        if (height := int(text)) > self._newest[group]:
+            self._newest[group] = max(await group.newest_height(timeout=timeout), self._newest[group])
+        if height > self._newest[group]:
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block has the height {self._newest[group]}")
         try:
-            return json_response(self._documents.block(await self._client.block_at(height, timeout=timeout)))
+            return json_response(self._documents.block(await group.block_at(height, timeout=timeout)))
         except ClientError as error:
             raise block_problem(error) from None
 
@@ -135,13 +155,18 @@ class CallRoutes:
             row = field.row_of(key)
         except (Rejected, OverflowError, TypeError, RecursionError) as error:
             raise HttpProblem(ProblemCode.MALFORMED, str(error)) from None
+        group = group_for(self._client, request, key)
         try:
-            evidence = await self._client._prove_row(row, self._settings.timeout_s)
+            evidence = await group._prove_row(row, self._settings.timeout_s)
         except ClientError as error:
             raise block_problem(error) from None
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
         value = None if data is None else field.values.decode(data)
-        return json_response({"exists": data is not None, "row": value, "height": height, "proof": evidence})
+        return json_response({"exists": data is not None, "row": value, **at_height(group, height), "proof": evidence})
+
+    async def close(self) -> None:
+        """Close the clients of the tokens."""
+        await in_all(list(self.clients.values()), TokenClients.close)
 
     def _traced(self, request: Request) -> AbstractContextManager[None]:
         """Return the scope in which a call continues the trace of its request, if the program records traces."""
@@ -171,7 +196,7 @@ def _segments(request: Request, tail: str) -> list[str]:
     return next((each for each in endings if sum(map(len, each)) + len(each) > len(tail)), tail.split("/"))
 
 
-def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome) -> Response:
+def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> Response:
     match outcome.state:
         case KeyState.REUSED:
             raise HttpProblem(
@@ -186,7 +211,7 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome) -> Response:
         raise HttpProblem(ProblemCode.RESULT_NOT_KEPT, "the command was executed before", height=outcome.height)
     try:
         result = value_in(calls.procedure, value_of(outcome.result))
-        response = json_response({"result": result, "height": outcome.height})
+        response = json_response({"result": result} | at_height(group, outcome.height))
     except ClientError as error:
         response = problem_of(error).response()
     if outcome.state is KeyState.REPEATED:

@@ -1,7 +1,8 @@
 """The OpenAPI description of a gateway, from the annotations of its application."""
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
 from typing import Any, get_args, get_origin
 from uuid import UUID
 
@@ -11,6 +12,7 @@ from bftkit.typed.idempotency import REPEAT_MS
 from bftkit.typed.machine import Interface
 from bftkit.web.calls import KEY_PATTERN
 from bftkit.web.documents import BlockDocument, JsonCalls, is_composite
+from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
 from bftkit.web.page.routes import ClusterDocument
 from bftkit.web.problems import PROBLEM_JSON, ProblemCode
 from bftkit.web.streams import PLACE_PATTERN
@@ -51,7 +53,9 @@ _KIND = {"name": "kind", "in": "query", "description": "Only these.", "schema": 
 _STREAM = "text/event-stream", _TEXT | {"description": "JSON objects, which a WebSocket at this address gets too."}
 
 
-def describe(interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_open: bool) -> dict[str, Any]:
+def describe(
+    interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_open: bool, groups: int = 1
+) -> dict[str, Any]:
     """Return the description; `is_open` says that its reader needs no token for reading."""
     tables = {
         name: get_args(each.annotation) for name, each in (interface.fields if interface else {}).items() if each.keys
@@ -83,13 +87,47 @@ def describe(interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_
             "title": interface.name if interface else "bftkit",
             "version": str(interface.version if interface else 1),
         },
-        "paths": paths,
+        "paths": paths if groups == 1 else dict(_sharded(paths, calls, groups)),
         "security": [{"token": []}, *([{}] if is_open else [])],
         "components": {
             "schemas": components | {"bftkit.Problem": _PROBLEM},
             "responses": {str(code.status): _problem_response(code.status) for code in ProblemCode},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
+    }
+
+
+def _sharded(paths: dict[str, Any], calls: Mapping[str, JsonCalls], groups: int) -> Iterator[tuple[str, Any]]:
+    """Yield the paths of a sharded cluster, given those of one group."""
+    number = _INTEGER | {"minimum": 0, "maximum": groups - 1}
+    parameter = {"name": "group", "in": "path", "required": True, "schema": number}
+    for path, operations in paths.items():
+        route = path.removeprefix(API)
+        kind, _, name = route[1:].partition("/")
+        if kind in ("commands", "queries", "proofs"):
+            for answer in _answers_of(operations):
+                answer["schema"] = _object(**answer["schema"]["properties"] | {"group": number})
+        is_call = kind in ("commands", "queries", "watch")
+        needs_group = not calls[name].procedure.shard_by if is_call else kind in ("blocks", "events")
+        if not needs_group:
+            yield path, operations
+        if needs_group or kind == "proofs":
+            yield API + IN_GROUP + route, _variant(operations, "group", [parameter])
+        if needs_group and kind == "queries":
+            of_all = _variant(operations, "all", [])
+            for answer in _answers_of(of_all):
+                answer["schema"] = _object(groups={"type": "array", "items": answer["schema"]})
+            yield API + IN_ALL_GROUPS + route, of_all
+
+
+def _answers_of(operations: dict[str, Any]) -> list[dict[str, Schema]]:
+    return [each["responses"]["200"]["content"]["application/json"] for each in operations.values()]
+
+
+def _variant(operations: dict[str, Any], name: str, parameters: list[Any]) -> dict[str, Any]:
+    return {
+        method: each | {"operationId": f"{name}_{each['operationId']}", "parameters": parameters + each["parameters"]}
+        for method, each in deepcopy(operations).items()
     }
 
 

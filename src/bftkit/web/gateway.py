@@ -21,6 +21,7 @@ from bftkit.typed.replicated import Replicated
 from bftkit.web.calls import CallRoutes, json_response
 from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of
+from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
 from bftkit.web.guard import VISIT, Guard, require
 from bftkit.web.page.owner import ClusterOwner
 from bftkit.web.page.routes import PageRoutes
@@ -47,17 +48,15 @@ class Gateway:
         calls, documents = json_calls_of(interface), BlockDocuments(interface)
         self._calls = CallRoutes(client, interface, calls, documents, settings)
         self._streams = StreamRoutes(client, calls, documents, tokens, settings)
-        self._description = describe(interface, calls, is_open=not settings.require_token)
+        self._description = describe(interface, calls, is_open=not settings.require_token, groups=len(client.groups))
         self._page = PageRoutes(client, documents, owner)
-        streams = {"blocks": self._streams.blocks, "events": self._streams.events, "watch/{name}": self._streams.watch}
+        api = self._api(API)
+        if len(client.groups) > 1:
+            api.append(Route(f"{API}{IN_ALL_GROUPS}/queries/{{name}}", self._calls.query_all, methods=["GET", "POST"]))
+            api += self._api(API + IN_GROUP)
         self._routes = Starlette(
             routes=[
-                Route(f"{API}/commands/{{name}}", self._calls.command, methods=["POST"]),
-                Route(f"{API}/queries/{{name}}", self._calls.query, methods=["GET", "POST"]),
-                Route(f"{API}/blocks/{{height}}", self._calls.block),
-                Route(f"{API}/proofs/{{table}}/{{key:path}}", self._calls.proof),
-                *(Route(f"{API}/{path}", StreamEndpoint(each), methods=["GET"]) for path, each in streams.items()),
-                *(WebSocketRoute(f"{API}/{path}", StreamEndpoint(each)) for path, each in streams.items()),
+                *api,
                 Route("/openapi.json", self._describe),
                 Route("/livez", PlainTextResponse("ok\n"), methods=["GET"]),
                 Route("/readyz", self._readiness),
@@ -78,6 +77,17 @@ class Gateway:
                 expose_headers=("Retry-After", "Idempotent-Replayed"),
             )
 
+    def _api(self, prefix: str) -> list[BaseRoute]:
+        streams = {"blocks": self._streams.blocks, "events": self._streams.events, "watch/{name}": self._streams.watch}
+        return [
+            Route(f"{prefix}/commands/{{name}}", self._calls.command, methods=["POST"]),
+            Route(f"{prefix}/queries/{{name}}", self._calls.query, methods=["GET", "POST"]),
+            Route(f"{prefix}/blocks/{{height}}", self._calls.block),
+            Route(f"{prefix}/proofs/{{table}}/{{key:path}}", self._calls.proof),
+            *(Route(f"{prefix}/{path}", StreamEndpoint(each), methods=["GET"]) for path, each in streams.items()),
+            *(WebSocketRoute(f"{prefix}/{path}", StreamEndpoint(each)) for path, each in streams.items()),
+        ]
+
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle a request, or the server's lifespan."""
         await (self._routes if scope["type"] == "lifespan" else self._entrance)(scope, receive, send)
@@ -90,7 +100,7 @@ class Gateway:
         """End the streams, and close the clients of the tokens. A program that mounts the gateway calls this."""
         await self._page.close()
         await self._streams.close()
-        await self._calls.clients.close()
+        await self._calls.close()
 
     async def _describe(self, request: Request) -> Response:
         require(request, Right.READ)

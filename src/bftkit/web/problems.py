@@ -21,7 +21,7 @@ class ProblemCode(Enum):
     MALFORMED = 400, "The arguments, or a header, do not have the described form."
     UNAUTHORIZED = 401, "The token is missing, unknown or withdrawn."
     FORBIDDEN = 403, "The token lacks the right, or the page of another site has sent the request."
-    NOT_FOUND = 404, "There is no such route, method, table or block."
+    NOT_FOUND = 404, "There is no such route, method, group, table or block."
     METHOD_NOT_ALLOWED = 405, "The route takes the methods in `Allow`."
     TOO_SLOW = 408, "The body has not arrived in time, or the reader of a stream does not keep up."
     REJECTED = 409, "The application has refused the call, which has changed nothing."

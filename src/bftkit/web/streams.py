@@ -16,6 +16,7 @@ from bftkit.embedding.background import BackgroundTask
 from bftkit.errors import BftkitError
 from bftkit.web.calls import named_call, require_fitting
 from bftkit.web.documents import BlockDocuments, JsonCalls
+from bftkit.web.groups import group_for, group_for_call
 from bftkit.web.guard import TOKEN_PARAMETER, Places, Visit, require
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
@@ -183,6 +184,10 @@ class _Turns:
                 del self._readers[user], self._by_user[user]
 
 
+_Subject = tuple[Client, bytes]
+"""A group and a query; the blocks have an empty one."""
+
+
 class StreamRoutes:
     """The handlers, and the subscriptions that they share."""
 
@@ -202,8 +207,7 @@ class StreamRoutes:
         self._places = Places(settings.streams, "readers of streams")
         self._watches = Places(settings.watches, "different watches")
         self._catching_up = _Turns(CATCHING_UP)
-        self._shared: dict[bytes, _Shared] = {}
-        """By their query; the blocks have an empty one."""
+        self._shared: dict[_Subject, _Shared] = {}
         self._readers: set[_Reader] = set()
         self._ticker: BackgroundTask | None = None
         self._tick = 0
@@ -224,8 +228,12 @@ class StreamRoutes:
         place = _place_in(request, request.query_params.get("after"))
         reader = _Reader(request, visit, send, place or (0, WHOLE))
         reader.kinds = frozenset(request.query_params.getlist("kind"))
-        make = partial(BlockUpstream, self._client, self._documents, self._timeout_s)
-        async with self._reading(reader, request, receive), self._joined(b"", make, name, None) as (upstream, backlog):
+        group = group_for(self._client, request)
+        make = partial(BlockUpstream, group, self._documents, self._timeout_s)
+        async with (
+            self._reading(reader, request, receive),
+            self._joined((group, b""), make, name, None) as (upstream, backlog),
+        ):
             reader.place = place or backlog.top
             while reader.place < backlog.floor and isinstance(upstream, BlockUpstream):
                 async with self._catching_up.turn(visit.user):
@@ -238,11 +246,15 @@ class StreamRoutes:
         visit, calls = require(request, Right.READ), named_call(self._calls, request, is_query=True)
         own = {"after", TOKEN_PARAMETER} - calls.fields.keys()
         query = calls.from_parameters(each for each in request.query_params.multi_items() if each[0] not in own)
-        require_fitting(query, self._client)
+        group = group_for_call(self._client, request, calls.procedure, query)
+        require_fitting(query, group)
         known = _place_in(request, request.query_params.get("after") if "after" in own else None)
         reader = _Reader(request, visit, send, (-1, WHOLE))
-        make = partial(WatchUpstream, self._client, calls.procedure, query)
-        async with self._reading(reader, request, receive), self._joined(query, make, "answer", visit.user) as joined:
+        make = partial(WatchUpstream, group, calls.procedure, query)
+        async with (
+            self._reading(reader, request, receive),
+            self._joined((group, query), make, "answer", visit.user) as joined,
+        ):
             if known == joined[1].top:  # of any other height, the answer may have been another one
                 reader.place = joined[1].top
             await self._push(reader, *joined)
@@ -291,7 +303,7 @@ class StreamRoutes:
 
     @asynccontextmanager
     async def _joined(
-        self, query: bytes, make: Callable[[], Upstream], name: str, payer: str | None
+        self, query: _Subject, make: Callable[[], Upstream], name: str, payer: str | None
     ) -> AsyncIterator[tuple[Upstream, Backlog]]:
         """Yield the subscription for a query and one of its backlogs; begin it if there is none."""
         if self._is_closed:
@@ -326,7 +338,7 @@ class StreamRoutes:
         finally:
             shared.readers, shared.idle_ticks = shared.readers - 1, 0
 
-    def _forget(self, query: bytes) -> _Shared | None:
+    def _forget(self, query: _Subject) -> _Shared | None:
         shared = self._shared.pop(query, None)
         if shared is not None and shared.payer is not None:
             self._watches.release(shared.payer)

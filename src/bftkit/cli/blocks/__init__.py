@@ -26,13 +26,16 @@ HASH_DIGITS = 12
 @timeout_option
 @json_option
 def blocks(*, after: int | None, follow: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
-    """Print the verified blocks, up to the newest one. The client must be a reader."""
+    """Print the verified blocks, up to the newest one. The client must be a reader.
+
+    Each group of a sharded cluster has its own blocks: name one with --group.
+    """
     if as_json and follow:
         raise click.UsageError("--json prints one document at the end, and --follow has no end")
     documents: list[dict[str, Any]] = []
 
     async def read() -> None:
-        async with cluster.client(sessions=0, open_timeout_s=timeout) as client:
+        async with cluster.group_client(sessions=0, open_timeout_s=timeout) as client:
             last = None if follow else await client.newest_height(timeout=timeout)
             await _read(client, after, last, timeout, keep if as_json else lambda block: click.echo(_line(block)))
 

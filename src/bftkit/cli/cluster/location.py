@@ -2,8 +2,8 @@
 
 import os
 import shlex
-from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from functools import wraps
 from pathlib import Path
@@ -63,6 +63,30 @@ class ClusterLocation:
         from bftkit.client.client import Client
 
         return Client.open(self.folder, address=self.address, group=self.group, observer=self.observer, **options)
+
+    def for_call(self, application: "StateMachine", call: bytes) -> "ClusterLocation":
+        """Return the location of the group of an encoded call; this one if it has no key, or a group is named."""
+        from bftkit.typed.machine import group_of_call
+
+        groups = self.each_group()
+        number = group_of_call(application, call, len(groups))
+        return self if number is None else groups[number]
+
+    @asynccontextmanager
+    async def group_client(self, **options: Any) -> "AsyncIterator[Client]":
+        """Open a client of one group; raise ConfigurationError if several are meant."""
+        if (count := len(self.each_group())) > 1:
+            raise ConfigurationError(f"this cluster has {count} groups, and no key says which is meant: add --group")
+        if self.group is None or not self.address or self.observer:
+            async with self.client(**options) as client:
+                yield client
+        else:  # the machine at the address need not be in this group
+            async with replace(self, group=None).client(**options) as client:
+                yield client.group(self.group)
+
+    def in_json(self) -> dict[str, int]:
+        """Return the member of a JSON document that names the group, if there is one."""
+        return {} if self.group is None else {"group": self.group}
 
     def operator(self, timeout: float = 10.0) -> "AbstractAsyncContextManager[Operator]":
         """Return an operator, as `Operator.open` does."""

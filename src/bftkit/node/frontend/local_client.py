@@ -48,7 +48,9 @@ class LocalClient:
         reads: LocalReads,
         activity: Callable[[], Activity | None],
         spans: "Spans | None",
+        group: int | None = None,
     ) -> None:
+        self._group = group
         self.spans: Spans | None = spans
         """Records the program's calls; None without an SDK."""
         self._activity = activity
@@ -68,7 +70,7 @@ class LocalClient:
         """Return the client whose commands a key signs; `start` runs a new one among the node's tasks."""
         self._require_work()
         if key.public_key not in self._further:
-            client = LocalClient(self._replica, self._edge, self._reads, self._activity, self.spans)
+            client = LocalClient(self._replica, self._edge, self._reads, self._activity, self.spans, self._group)
             client._key, client._proofs = key, self._proofs
             self._further[key.public_key] = client
             start(client.run)
@@ -214,6 +216,7 @@ class LocalClient:
                 limits=config.limits,
                 holder=holder,
                 policy=SessionPolicy().fitting(config.limits),
+                group=self._group,
                 open_timeout_s=math.inf,
             ),
         )

@@ -30,8 +30,14 @@ class ProgramCheck:
     """Compares at one start of a node. Its methods raise ConfigurationError, with the differences and the way out."""
 
     def __init__(
-        self, machine: TypedMachine, storage: Storage, skip: frozenset[tuple[int, int]], accepts_other_results: bool
+        self,
+        machine: TypedMachine,
+        storage: Storage,
+        skip: frozenset[tuple[int, int]],
+        accepts_other_results: bool,
+        groups: int,
     ) -> None:
+        self._is_sharded = groups > 1
         self._machine = machine
         self._storage = storage
         self._old = self._new = self._read()
@@ -75,7 +81,7 @@ class ProgramCheck:
 
     def _refuse(self, old: Program, version: int, used_before: list[str]) -> None:
         in_use = dict.fromkeys(self._machine.fields_in_use() + used_before)
-        found = list(differences(old, self._machine.program, version, in_use))
+        found = list(differences(old, self._machine.program, version, in_use, is_sharded=self._is_sharded))
         if found:
             name = self._machine.interface.name
             raise ConfigurationError(f"{name} differs from the program that has written its state: {'; '.join(found)}")

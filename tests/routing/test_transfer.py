@@ -1,0 +1,71 @@
+"""The example that moves money between groups, against a client that forges and replays proofs."""
+
+import json
+import runpy
+from base64 import b64decode, b64encode
+
+import msgspec
+import pytest
+
+from bftkit import Cluster, Rejected
+from bftkit.admin import swap_engine
+from tests.house.sources import ROOT
+
+pytestmark = pytest.mark.anyio
+
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(ROOT / "examples")
+    EXAMPLE = runpy.run_path(str(ROOT / "examples" / "transfer.py"))
+Bank, deliver = EXAMPLE["Bank"], EXAMPLE["deliver"]
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+def bank(members=1):
+    return Cluster.in_memory(members, Bank, groups=2, engine="raft", genesis_arguments={"balances": {"ann": 100}})
+
+
+async def sent_by(cluster, amount):
+    transfer = await cluster.call(Bank.send, "ann", "eve", amount)
+    return transfer, (await cluster.prove(Bank.outbox, ("ann", transfer.number))).encode()
+
+
+async def test_a_transfer_is_paid_once_however_often_it_is_proved():
+    async with bank(4) as cluster:
+        assert (cluster.group_of("ann"), cluster.group_of("eve")) == (0, 1)
+        transfer, proof = await sent_by(cluster, 30)
+        assert [await cluster.call(Bank.receive, "eve", proof) for _ in range(2)] == [True, False]
+        # The next proof is of a later epoch.
+        await swap_engine(cluster.group(0).nodes[0], "pbft")
+        await deliver(cluster, transfer)
+        assert await cluster.query_all(Bank.unsettled) == [[], []]
+        assert not await cluster.call(Bank.receive, "eve", proof)
+        with pytest.raises(Rejected, match="another receiver"):
+            await cluster.call(Bank.receive, "bob", proof)
+        with pytest.raises(Rejected, match="belongs to group 1"):
+            await cluster.group(0).call(Bank.receive, "eve", proof)
+        assert [await cluster.call(Bank.balance, name) for name in ("ann", "eve", "bob")] == [70, 30, 0]
+
+
+async def test_forged_proofs_move_no_money():
+    cluster, impostor = bank(), bank()
+    # Its members have other keys, and sign that they belong to the true cluster.
+    impostor.group(0).genesis = msgspec.structs.replace(impostor.genesis, groups=cluster.genesis.groups)
+    async with cluster, impostor:
+        transfer, proof = await sent_by(cluster, 30)
+        _, foreign = await sent_by(impostor, 99)
+        true, false = json.loads(proof), json.loads(foreign)
+        more = [b64encode(b64decode(step).replace(b"amount\x1e", b"amount\x63")).decode() for step in true["steps"]]
+        edited = [true | {"steps": more}, true | {"steps": false["steps"]}, false | {"genesis": true["genesis"]}]
+        other_table = (await cluster.prove(Bank.balances, "ann")).encode()
+        for forged in (foreign, *map(msgspec.json.encode, edited), other_table, proof[:-9], b"", b"[" * 9_999):
+            with pytest.raises(Rejected, match="not valid"):
+                await cluster.call(Bank.receive, "eve", forged)
+        unpaid = await cluster.prove(Bank.received, ("eve", "ann", transfer.number))
+        with pytest.raises(Rejected, match="no row"):
+            await cluster.call(Bank.settle, "ann", unpaid.encode())
+        assert await cluster.call(Bank.balance, "eve") == 0
+        assert await cluster.call(Bank.receive, "eve", proof)
