@@ -298,7 +298,7 @@ async def test_a_refused_key_is_deleted_although_one_member_is_down(tmp_path, mo
         async def is_overtaken(timeout) -> None:
             await first.request_change(lambda config: with_weight(config, "n0", 2), ChangeConditions(at=tomorrow))
 
-        monkeypatch.setattr(second, "_wait_until_idle", is_overtaken)
+        monkeypatch.setattr(second, "wait_until_idle", is_overtaken)
         with pytest.raises(Rejected, match="is under way") as refusal:
             await rotate(second, folder, "n2", b"", ChangeConditions(), 30)
         assert refusal.type is Rejected, "who was not reached has taken nothing"

@@ -32,7 +32,7 @@ from bftkit.network.authenticator import Authenticator
 from bftkit.network.credentials import read_credentials, read_signing_key
 from bftkit.network.dialer import RedialDelays
 from bftkit.network.listener import host_and_port
-from bftkit.node.from_files import _presence
+from bftkit.node.from_files import hello_of
 from bftkit.plugins import load_engines
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
@@ -138,7 +138,7 @@ async def measure(cluster: ProcessCluster, kind: str, seconds: float, rate: int)
     members = {member.name: member.public_key for member in first.config.membership().members}
     keys = Path(config.keys.consensus)
     # Members in different epochs do not compare their programs, so this one needs no application.
-    hello = msgspec.structs.replace(_presence(config, first, read_signing_key(keys))(), epoch=1)
+    hello = msgspec.structs.replace(hello_of(config, first, read_signing_key(keys))(), epoch=1)
     member = Authenticator(lambda: hello, members, credentials=read_credentials(keys.parent))
     files = read_credentials(find_client_file(cluster.folder).parent / "keys")
     identity = LocalIdentity(first.config.cluster, "client", files.name, SigningKey.generate(), b"")

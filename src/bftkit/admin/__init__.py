@@ -8,7 +8,10 @@ from typing import TYPE_CHECKING
 from bftkit.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
+    from bftkit.admin.groups.moves import MoveReport, NewMachine
+    from bftkit.admin.groups.operator import ShardedOperator
     from bftkit.admin.operator import Operator
+    from bftkit.admin.placement import GroupMove
     from bftkit.admin.request_file import RequestFile
     from bftkit.admin.running_node import prove, swap_engine
     from bftkit.client.admin import ClientAdmin
@@ -97,11 +100,14 @@ __all__ = [
     "FellBehind",
     "FirstDifference",
     "Freeze",
+    "GroupMove",
     "InclusionPath",
     "InclusionProof",
     "Limits",
     "LogFigures",
     "MissingLink",
+    "MoveReport",
+    "NewMachine",
     "NotProved",
     "Operator",
     "PeerMisbehaved",
@@ -112,6 +118,7 @@ __all__ = [
     "QuorumLost",
     "ReachedOthers",
     "RequestFile",
+    "ShardedOperator",
     "SignatureVerifier",
     "SignatureWithheld",
     "Silence",

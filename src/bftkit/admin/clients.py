@@ -10,6 +10,7 @@ import msgspec
 from bftkit.admin.certificates import newest_configs, running_epochs, valid_authority
 from bftkit.admin.testnet import AUTHORITY_FOLDER, CLIENTS_FOLDER, ISSUED_FOLDER, record_issued, write_client
 from bftkit.client.config import OPERATOR_TLS_FOLDER, SIGNING_KEY_FILE, find_client_file, read_client_file
+from bftkit.client.reconfigure import AlreadyDone
 from bftkit.config.chain_file import CHAIN_FILE
 from bftkit.config.groups import group_folders
 from bftkit.core.epoch import EpochConfig, Revocation
@@ -146,7 +147,7 @@ def with_revoked(config: EpochConfig, certificates: Sequence[IssuedCertificate])
     known, epoch = {each.certificate.hex() for each in config.revoked}, config.epoch + 1
     names = {each.certificate: each.name for each in certificates if each.certificate not in known}
     if not names:
-        raise Rejected(f"the certificate of {certificates[0].name} is revoked already")
+        raise AlreadyDone(f"the certificate of {certificates[0].name} is revoked already")
     revoked = (*config.revoked, *(Revocation(name, bytes.fromhex(digest), epoch) for digest, name in names.items()))
     # The present engine orders this very change, so it is known to decide.
     return msgspec.structs.replace(config, epoch=epoch, revoked=revoked, fallback=None)

@@ -2,6 +2,7 @@
 
 import socket
 from collections.abc import Collection, Sequence
+from functools import partial
 from pathlib import Path
 
 from bftkit.admin.node_folder import consensus_key, has_run, keys_folder, listen_for, write_identity, write_node
@@ -11,10 +12,11 @@ from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, choose_ports
 from bftkit.client.config import find_client_file, read_client_file
 from bftkit.config.addresses import address_hints, next_port, own_addresses
 from bftkit.config.chain_file import CHAIN_FILE, read_chain, write_chain
-from bftkit.config.loader import NODE_FILE, GenesisConfig, load_genesis, load_node_config, split_address
+from bftkit.config.groups import PORTS_OF_A_GROUP, group_address, group_folder, group_genesis
+from bftkit.config.loader import NODE_FILE, RETIRED_FILE, GenesisConfig, load_genesis, load_node_config, split_address
 from bftkit.config.schema import address_rule, reachable_address_rule
 from bftkit.core.epoch import EpochConfig
-from bftkit.core.membership import Member
+from bftkit.core.membership import Member, name_problem
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.network.addresses.book import Hints
 from bftkit.network.credentials import AUTHORITY_KEY_FILE, read_authority
@@ -35,6 +37,8 @@ class ClusterFolder:
         """Keys of new members by name; they may not be written yet."""
         self.planned: dict[str, tuple[str, str]] = {}
         """The address for members and that for clients of each new member."""
+        self.domains: dict[str, str] = {}
+        """The failure domains of new members."""
         self.problems: list[str] = []
         """What `update_if_possible` could not write, as messages for the operator."""
         client = find_client_file(where)
@@ -78,14 +82,38 @@ class ClusterFolder:
             check_addresses(name, *self.planned[name], taken)
         return member
 
+    def new_machine(
+        self, name: str, address: str, client_address: str, public_key: bytes, others: Sequence[str]
+    ) -> bytes:
+        """Return the key of a machine that is to join a sharded cluster, as `new_member` does for one group.
+
+        All addresses are those of group 0; `others` are taken.
+        """
+        if problem := name_problem(name):
+            raise Rejected(problem)
+        groups = range(len(self.genesis.groups))
+        if (folder := self.node_folder(name)) is not None:
+            self.planned[name] = _addresses_in(folder)
+            _require_same_addresses(folder, self.planned[name], (address, client_address))
+        elif public_key and not address:
+            raise Rejected(f"the folder of {name} is not here: pass its --peer-address")
+        else:
+            taken = [group_address(each, group) for each in others if each for group in groups]
+            address = address or _free_addresses(taken, PORTS_OF_A_GROUP * len(groups))[0]
+            pair = self.planned[name] = address, client_address or next_port(address)
+            check_addresses(name, *pair, taken)
+            for group in groups:
+                own = group_address(pair[0], group), group_address(pair[1], group)
+                check_addresses(name, *own, taken)
+                taken += own
+        return public_key or self._key_of(name).public_key
+
     def _addresses_here(self, config: EpochConfig) -> dict[str, tuple[str, str]]:
         """Return the addresses in the files of the learners that have a folder here: they may not have started yet."""
         found = {}
         for learner in config.learners:
             if (folder := self.node_folder(learner.name)) is not None:
-                node = load_node_config(folder, load_engines())
-                own = own_addresses(node.node, node.genesis)
-                found[learner.name] = own.address, own.client_address
+                found[learner.name] = _addresses_in(folder)
         return found
 
     def _key_of(self, name: str) -> SigningKey:
@@ -129,8 +157,21 @@ class ClusterFolder:
 
     def write_node(self, name: str, operator: Operator) -> Path:
         """Complete the folder of a member that the group knows now; return it."""
+        write_chain(self.where / name / CHAIN_FILE, operator.first, operator.links, operator.addresses())
+        return self._write_files(name, CHAIN_FILE)
+
+    def write_machine(self, name: str, failure_domain: str) -> Path:
+        """Write the whole folder of a new machine of a sharded cluster, which starts without a group; return it."""
+        if failure_domain and (problem := name_problem(failure_domain)):
+            raise Rejected(f"the failure domain: {problem}")
+        if (self.where / name / RETIRED_FILE).is_file():
+            raise ConfigurationError(f"{self.where / name} is of a removed machine: choose another name")
+        self.prepare(name)
+        self.domains[name] = failure_domain
+        return self._write_files(name, "")
+
+    def _write_files(self, name: str, chain: str) -> Path:
         folder = self.where / name
-        write_chain(folder / CHAIN_FILE, operator.first, operator.links, operator.addresses())
         address, client_address = self.planned[name]
         # With the default, the client address follows when an operator changes `address`.
         client_address = "" if client_address == next_port(address) else client_address
@@ -139,7 +180,8 @@ class ClusterFolder:
             folder,
             name,
             genesis,
-            chain=CHAIN_FILE,
+            chain=chain,
+            failure_domain=self.domains.get(name, ""),
             insecure=self._client.insecure,
             address=address,
             listen=listen_for(address),
@@ -166,14 +208,27 @@ class ClusterFolder:
                 self.problems.append(f"the cluster has changed, but its folder here could not be updated: {error}")
 
     def _write_clients_chain(self, operator: Operator) -> None:
-        path = self._client_folder / CHAIN_FILE
+        genesis = group_genesis(self.genesis, operator.first.config.group)
+        path = group_folder(self._client_folder, genesis) / CHAIN_FILE
+        try:
+            path.parent.mkdir(exist_ok=True)
+        except OSError as error:
+            raise ConfigurationError(f"{path.parent} cannot be made: {error.strerror}") from error
+        shift = partial(group_address, group=genesis.cluster.group if self.genesis.groups else 0)
+        planned = {name: (shift(peers), shift(clients)) for name, (peers, clients) in self.planned.items()}
         # The members that have answered may be behind the file.
         if not path.is_file() or len(read_chain(path).links) <= len(operator.links):
-            write_chain(path, operator.first, operator.links, operator.addresses() | self.planned)
+            write_chain(path, operator.first, operator.links, operator.addresses() | planned)
 
     def _retire_removed(self, operator: Operator) -> None:
         for folder in removed_folders(self.where, operator.configs):
             retire(folder)
+
+
+def _addresses_in(folder: Path) -> tuple[str, str]:
+    node = load_node_config(folder, load_engines())
+    own = own_addresses(node.node, node.genesis)
+    return own.address, own.client_address
 
 
 def check_addresses(name: str, address: str, client_address: str, taken: Collection[str]) -> None:
@@ -196,15 +251,15 @@ def _require_same_addresses(folder: Path, known: tuple[str, str], requested: tup
         )
 
 
-def _free_addresses(taken: Sequence[str]) -> tuple[str, str]:
-    """Return two free addresses of this machine: the ports after the cluster's own, if possible."""
+def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
+    """Return the first two of `count` free addresses of this machine: those after the cluster's own, if possible."""
     places = [split_address(address) for address in taken]
     elsewhere = next((host for host, _ in places if host != HOST), None)
     if elsewhere is not None:
         raise Rejected(f"other members are at {elsewhere}: pass --peer-address for the new one")
     behind = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1
-    is_usable = behind + 1 < FIRST_EPHEMERAL_PORT and _are_free(behind, behind + 1)
-    ports = (behind, behind + 1) if is_usable else choose_ports(0, 2)
+    is_usable = behind + count <= FIRST_EPHEMERAL_PORT and _are_free(*range(behind, behind + count))
+    ports = (behind, behind + 1) if is_usable else choose_ports(0, count)
     return f"{HOST}:{ports[0]}", f"{HOST}:{ports[1]}"
 
 

@@ -157,7 +157,7 @@ async def join(
     record = await learn(operator, folder, member, old, timeout)
     # An earlier call may have been interrupted after the member had joined.
     if member not in operator.genesis.config.members:
-        await operator.request_change(joining(member, old), _for_learner(conditions), timeout=timeout)
+        await operator.request_change(joining(member, old), for_learner(conditions), timeout=timeout)
     return record
 
 
@@ -189,7 +189,8 @@ def _complete(operator: Operator, folder: ClusterFolder, member: Member) -> None
         folder.write_node(member.name, operator)
 
 
-def _for_learner(conditions: ChangeConditions) -> ChangeConditions:
+def for_learner(conditions: ChangeConditions) -> ChangeConditions:
+    """Return the conditions for making a learner a member: the request lasts while the learner fetches the state."""
     return msgspec.structs.replace(conditions, lasts=max(conditions.lasts, LEARNER_LASTS))
 
 
@@ -220,7 +221,7 @@ async def draft_joining(
             folder.prepare(member.name)
         return request
     _complete(operator, folder, member)
-    return await operator.draft(joining(member, old), _for_learner(conditions))
+    return await operator.draft(joining(member, old), for_learner(conditions))
 
 
 async def leave(

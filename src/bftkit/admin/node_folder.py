@@ -116,7 +116,7 @@ def write_node(
 ) -> None:
     """Write the other files that a node starts with; `chain` names the file with the epochs before it joined.
 
-    `peers` is the table `[peers]`. `addresses` are the keys `address`, `listen`, `client_address` and `client_listen`.
+    `peers` is the table `[peers]`. `addresses` are further keys of `[node]`, such as `address` and `listen`.
     """
     (folder / "data").mkdir(mode=0o700, exist_ok=True)
     replace_file(folder / GENESIS_FILE, genesis.encode())

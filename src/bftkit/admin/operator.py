@@ -30,6 +30,7 @@ from bftkit.client.admin_messages import (
     ChangeStep,
     EpochHistory,
     GetEpochs,
+    GetMachine,
     IsChangeClosed,
     OperatorsCommand,
     SubmitChange,
@@ -59,6 +60,7 @@ from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.network.addresses.book import AddressBook
 from bftkit.node.reconfig.dry_run import DryRun, engine_problem
+from bftkit.observability.machine_report import MachineReport
 from bftkit.observability.node_status import NodeStatus, SilentNode
 from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change, change_problem
@@ -108,7 +110,8 @@ class Operator:
         self.links: tuple[EpochTransition, ...] = ()
         """The verified transitions from the first epoch to that one."""
         self._replicas = replicas
-        self._book = book or AddressBook(genesis.cluster_digest())
+        self.book: AddressBook = book or AddressBook(genesis.cluster_digest())
+        """What is known about the addresses of members."""
         self._keys = tuple(keys)
         self._pauses: dict[int, dict[str, tuple[int, int]]] = {}
         """Measured pauses by epoch and replica."""
@@ -173,7 +176,7 @@ class Operator:
     def addresses(self) -> dict[str, tuple[str, str]]:
         """Return where members and clients reach each replica of the newest known epoch, as far as that is known."""
         replicas = self.genesis.config.membership().replicas
-        return self._book.newest({replica.name: replica.public_key for replica in replicas})
+        return self.book.newest({replica.name: replica.public_key for replica in replicas})
 
     def history(self) -> list[EpochRecord]:
         """Return all epochs up to the last `refresh`, the first one first."""
@@ -206,6 +209,11 @@ class Operator:
     async def status(self) -> list[NodeStatus | SilentNode]:
         """Return the status of every replica; see `ClientAdmin.status`."""
         return await self._replicas.status()
+
+    async def machines(self) -> dict[str, MachineReport]:
+        """Return what the members that answer report about their machines, by name."""
+        answers = await self._replicas.ask(GetMachine(), timeout=ANSWER_S, expected=self._replicas.names)
+        return {name: report for name, each in answers.items() if (report := read_answer(each, MachineReport)[0])}
 
     # -- the next epoch ---------------------------------------------------------------------------
 
@@ -266,7 +274,7 @@ class Operator:
         Waits first until no other change is pending. Raises Rejected with the reason if the epoch does not begin: the
         change is taken back then, or else it is `ChangePending`. `before` is called right before the request is sent.
         """
-        await self._wait_until_idle(timeout)
+        await self.wait_until_idle(timeout)
         command = (await self.draft(next_config, conditions)).command()
         return await self.carry_out(command, timeout=timeout, before=before)
 
@@ -277,7 +285,7 @@ class Operator:
 
         Raises Rejected with the reason if the change does not become pending.
         """
-        await self._wait_until_idle(timeout)
+        await self.wait_until_idle(timeout)
         command = (await self.draft(next_config, conditions)).command()
         change = command.request.change
         self._require_idle(change, (await self.refresh()).values())
@@ -294,7 +302,7 @@ class Operator:
             return
         raise ChangePending("the change was not ordered in time; it may still come")
 
-    async def _wait_until_idle(self, timeout: float) -> None:
+    async def wait_until_idle(self, timeout: float) -> None:
         """Wait until no change is pending; raises Rejected after so many seconds."""
         with anyio.move_on_after(timeout):
             while await self.is_changing():

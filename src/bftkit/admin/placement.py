@@ -1,11 +1,138 @@
-"""Choose the machines of each group of a sharded cluster."""
+"""Choose the machines and the leader of each group of a sharded cluster. All functions are pure.
 
-from collections.abc import Sequence
+The aims, in this order: the members of a group are in as many failure domains as possible, machines have equally many
+groups, and few members move. See decision 0082.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from heapq import heappop, heappush
+from itertools import zip_longest
+
+import msgspec
+
+Domains = Mapping[str, str]
+"""The machines that may hold groups, each with its failure domain. One with an empty domain shares it with no other."""
 
 
-def place_groups(machines: Sequence[str], groups: int, replication: int) -> list[tuple[str, ...]]:
-    """Return the members of each group; the numbers of groups on two machines differ by one at most."""
-    return [
-        tuple(machines[(group * replication + seat) % len(machines)] for seat in range(replication))
-        for group in range(groups)
-    ]
+class Seats(msgspec.Struct, frozen=True):
+    """Where one group is."""
+
+    size: int
+    """How many members it is to have."""
+    members: tuple[str, ...] = ()
+    learners: tuple[str, ...] = ()
+    """Machines that it is moving to: they take the place of members."""
+
+
+class GroupMove(msgspec.Struct, frozen=True):
+    """One change of the members of a group."""
+
+    group: int
+    old: str
+    """The machine that leaves; empty if the group grows."""
+    new: str
+    """The machine that joins; empty if the group shrinks."""
+
+
+def place_groups(groups: Sequence[Seats], domains: Domains, only: int | None = None) -> list[tuple[str, ...]]:
+    """Return the members that each group should have; with `only`, that group is completed and all others stay.
+
+    No group may be larger than the number of machines.
+    """
+    domain = {name: given or f"/{name}" for name, given in domains.items()}
+    before = [each.members + each.learners for each in groups]
+    placed = [[name for name in names if name in domain] for names in before]
+    if only is not None:
+        _complete(placed[only], groups[only], placed, domain)
+        return [tuple(sorted(placed[only])) if group == only else each.members for group, each in enumerate(groups)]
+    for names, seats in zip(placed, groups, strict=True):
+        _complete(names, seats, placed, domain)
+
+    def targets(group: int, old: str) -> Iterable[str]:
+        others = Counter(domain[name] for name in placed[group] if name != old)
+        return (name for name in domain if others[domain[name]] <= others[domain[old]])
+
+    _level(placed, before, list(domain), targets)
+    return [tuple(sorted(names)) for names in placed]
+
+
+def _complete(names: list[str], seats: Seats, placed: Sequence[list[str]], domain: Domains) -> None:
+    """Bring one group to its size, and spread it over the failure domains."""
+    load = Counter(name for group in placed for name in group)
+    while True:
+        crowd = Counter(domain[name] for name in names)
+        # Machines that share few groups: when one of them fails or leaves, many others divide its work.
+        shared = Counter(name for group in placed for own in names if own in group for name in group)
+        free = [(crowd[domain[name]], load[name], shared[name], name) for name in domain if name not in names]
+        held = [(crowd[domain[name]], name not in seats.learners, load[name], name) for name in names]
+        if len(names) < seats.size:
+            names.append(min(free)[-1])
+        elif len(names) > seats.size or (free and max(held)[0] > min(free)[0] + 1):
+            names.remove(max(held)[-1])
+        else:
+            return
+
+
+def choose_leaders(groups: Sequence[Sequence[str]], present: Sequence[str] = ()) -> list[str]:
+    """Return a leader among the members of each group, as evenly as possible, and with few changes from `present`."""
+    before = [(name,) for name in present or [""] * len(groups)]
+    chosen = [[name for name in own if name in members] for own, members in zip(before, groups, strict=True)]
+    for own, members in zip(chosen, groups, strict=True):
+        if not own:
+            own.append(min(members, key=lambda name: chosen.count([name])))
+    _level(chosen, before, sorted({name for members in groups for name in members}), lambda group, _: groups[group])
+    return [own[0] for own in chosen]
+
+
+_Targets = Callable[[int, str], Iterable[str]]
+"""Returns the machines that may take the place of a machine in a group."""
+
+
+def _level(placed: list[list[str]], before: Sequence[Collection[str]], machines: list[str], targets: _Targets) -> None:
+    """Move seats until no chain of moves leads from a machine to one with two seats fewer: no spread is more even."""
+    while path := _augmenting_path(placed, before, machines, targets):
+        for group, old, new in path:
+            placed[group][placed[group].index(old)] = new
+
+
+def _augmenting_path(
+    placed: list[list[str]], before: Sequence[Collection[str]], machines: list[str], targets: _Targets
+) -> tuple[tuple[int, str, str], ...]:
+    """Return such a chain from the fullest possible machines, by Dijkstra's search; moving a seat again is free."""
+    held = {name: [group for group, names in enumerate(placed) if name in names] for name in machines}
+    for load in sorted({len(groups) for groups in held.values()}, reverse=True):
+        paths: dict[str, tuple[tuple[int, str, str], ...]] = {name: () for name in machines if len(held[name]) == load}
+        costs = dict.fromkeys(paths, (0, 0))
+        queue = sorted((cost, name) for name, cost in costs.items())
+        while queue:
+            (moves, length), old = heappop(queue)
+            for group in held[old]:
+                # The length counts, too: a shortest path never has two moves of one group that exclude each other.
+                cost = moves + (old in before[group]), length + 1
+                for new in targets(group, old):
+                    if new not in placed[group] and (new not in costs or cost < costs[new]):
+                        costs[new], paths[new] = cost, (*paths[old], (group, old, new))
+                        heappush(queue, (cost, new))
+        least, _, emptiest = min((len(held[name]), cost, name) for name, cost in costs.items())
+        if least < load - 1:
+            return paths[emptiest]
+    return ()
+
+
+def moves_to(group: int, seats: Seats, members: Collection[str], domains: Domains) -> list[GroupMove]:
+    """Return the moves that give a group these members, and no learners."""
+    moves = [GroupMove(group, name, "") for name in seats.learners if name not in members]
+    # A machine that leaves the cluster goes first: it may be down.
+    going = sorted((name for name in seats.members if name not in members), key=lambda name: name in domains)
+    coming = sorted(
+        (name for name in members if name not in seats.members), key=lambda name: name not in seats.learners
+    )
+    # Paired otherwise, these would crowd a failure domain between two moves.
+    within = []
+    for new in list(coming):
+        if old := next((name for name in going if domains.get(name) and domains[name] == domains.get(new)), ""):
+            going.remove(old)
+            coming.remove(new)
+            within.append((old, new))
+    return moves + [GroupMove(group, old, new) for old, new in (*zip_longest(going, coming, fillvalue=""), *within)]

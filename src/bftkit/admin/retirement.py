@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
+import msgspec
+
 from bftkit.config.chain_file import read_chain
 from bftkit.config.loader import NODE_FILE, RETIRED_FILE, load_node_config
 from bftkit.core.epoch import EpochConfig
@@ -18,6 +20,8 @@ from bftkit.reconfig.change import keys_of
 
 def removed_folders(directory: Path, epochs: Sequence[EpochConfig]) -> list[Path]:
     """Return the node folders in a directory whose member has left in one of these epochs, the first to the newest."""
+    if epochs and epochs[0].first_turn is not msgspec.UNSET:
+        return []  # a machine of a sharded cluster that leaves one group stays for the others
     keys = [keys_of(epoch.members + epoch.learners) for epoch in epochs]
     left = {name for before, after in pairwise(keys) for name in before if name not in after}
     folders = sorted(path.parent for path in directory.glob(f"*/{NODE_FILE}"))

@@ -24,7 +24,7 @@ import msgspec
 
 from bftkit.admin.deploy import write_instructions
 from bftkit.admin.node_folder import listen_for, write_identity, write_node
-from bftkit.admin.placement import place_groups
+from bftkit.admin.placement import Seats, choose_leaders, place_groups
 from bftkit.client.config import OPERATOR_TLS_FOLDER
 from bftkit.config.addresses import next_port
 from bftkit.config.file_format import FORMAT_LINES
@@ -96,6 +96,8 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """With more than one, the cluster is sharded, and each machine needs two ports in a row for each group."""
     replication: int = 0
     """Members of each group; 0: all machines."""
+    failure_domains: dict[str, str] = {}
+    """The rack or zone of machines, by name. The members of a group are in as many as possible."""
     engine: str = "pbft"
     base_port: int = DEFAULT_BASE_PORT
     """0: ports that are free now."""
@@ -170,7 +172,8 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
         write_credentials(credentials, directory / folder / Path(OPERATOR_TLS_FOLDER).name)
     for name, address in machines.items():
         write_identity(directory / name, name, keys[name], authority)
-        write_node(directory / name, name, text, insecure=cluster.insecure, listen=listen_for(address))
+        listen, domain = listen_for(address), cluster.failure_domains.get(name, "")
+        write_node(directory / name, name, text, insecure=cluster.insecure, listen=listen, failure_domain=domain)
     credentials = issue(authority, "client", CLIENT_NAME, is_reader=True)
     record_issued(directory / AUTHORITY_FOLDER, CLIENT_NAME, credentials)
     write_client(directory / "client", CLIENT_NAME, credentials, text, insecure=cluster.insecure)
@@ -211,8 +214,19 @@ def _on_loopback(cluster: NewCluster) -> dict[str, str]:
 
 
 def _groups(cluster: NewCluster, machines: list[str]) -> tuple[GroupSection, ...]:
-    placed = place_groups(machines, cluster.groups, cluster.replication or len(machines))
-    return tuple(GroupSection(members=members) for members in placed) if cluster.groups > 1 else ()
+    for name, domain in cluster.failure_domains.items():
+        if problem := name_problem(domain) if name in machines else f"the machines are {', '.join(machines)}":
+            raise ConfigurationError(f"the failure domain {name}={domain}: {problem}")
+    if cluster.groups == 1:
+        return ()
+    domains = {name: cluster.failure_domains.get(name, "") for name in machines}
+    placed = place_groups([Seats(cluster.replication or len(machines))] * cluster.groups, domains)
+    if idle := [name for name in machines if not any(name in members for members in placed)]:
+        raise ConfigurationError(f"with these failure domains, no group would be on {', '.join(idle)}: choose more")
+    return tuple(
+        GroupSection(members=(leader, *(name for name in members if name != leader)))
+        for members, leader in zip(placed, choose_leaders(placed), strict=True)
+    )
 
 
 def _shape_problem(cluster: NewCluster, spec: EngineSpec) -> str | None:

@@ -149,6 +149,8 @@ def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
     for place, replicas in (("member", config.members), ("learner", config.learners)):
         for replica in sorted_by_name(replicas):
             yield f"{place} {replica.name}", {"key": replica.public_key.hex(), "weight": replica.weight}
+    if config.first_turn is not msgspec.UNSET:
+        yield "first turn of the leader schedule", config.first_turn
     for each in config.revoked:
         yield f"revoked certificate {each.certificate.hex()}", each.name
     yield "operators", {"keys": [key.hex() for key in config.operators.keys], "threshold": config.operators.threshold}

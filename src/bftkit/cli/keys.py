@@ -72,7 +72,9 @@ class _Rotation(EpochChange):
 
     def __init__(self, name: str, public_key: bytes) -> None:
         super().__init__(f"new key of {name}", self._with_any_key)
-        self.name, self.public_key = name, public_key
+        self.name = self.member = name
+        self.public_key = public_key
+        """Once a key is generated for the first group of a sharded cluster, the others get the same."""
 
     def _with_any_key(self, config: "EpochConfig") -> "EpochConfig":
         """Return the next configuration for a dry run, where the key does not matter."""
@@ -82,9 +84,11 @@ class _Rotation(EpochChange):
         return with_key(config, self.name, self.public_key or SigningKey.generate().public_key)
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
-        from bftkit.admin.member_changes import draft_key
+        from bftkit.admin.member_changes import draft_key, member_of
 
-        return await draft_key(operator, self.folder, self.name, self.public_key, conditions)
+        request = await draft_key(operator, self.folder, self.name, self.public_key, conditions)
+        self.public_key = member_of(request.change.config, self.name).public_key
+        return request
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         from bftkit.admin.member_changes import member_of
@@ -92,5 +96,5 @@ class _Rotation(EpochChange):
 
         record = await rotate_key(operator, self.folder, self.name, self.public_key, conditions, timeout)
         tell_problems(self.folder)
-        key = member_of(operator.genesis.config, self.name).public_key
+        key = self.public_key = member_of(operator.genesis.config, self.name).public_key
         return {"member": self.name, "public_key": key.hex(), **await reported(operator, record)}

@@ -1,9 +1,11 @@
 """Options, steps and output that all verbs share which begin another epoch of a cluster."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
-from functools import cached_property, wraps
+from dataclasses import dataclass
+from functools import cached_property, partial, wraps
 from pathlib import Path
+from textwrap import indent
 from typing import TYPE_CHECKING, Any
 
 import anyio
@@ -14,6 +16,7 @@ from bftkit.cli.cluster.status import whole_replicas
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import SECONDS, add_options, emit, json_option, new_file, print_progress
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
+from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.admin.cluster_folder import ClusterFolder
@@ -21,6 +24,22 @@ if TYPE_CHECKING:
     from bftkit.admin.request_file import RequestFile
     from bftkit.client.reconfigure import ChangeConditions, EpochRecord, NextConfig
     from bftkit.reconfig.change import Change
+
+
+Printed = tuple[dict[str, Any], str]
+"""An outcome as a JSON document, and as text."""
+
+
+@dataclass(frozen=True)
+class ChangeOptions:
+    """The values of the options that all these verbs have."""
+
+    cluster: ClusterLocation
+    conditions: "ChangeConditions"
+    timeout: float
+    dry_run: bool
+    out: Path | None
+    as_json: bool
 
 
 class EpochChange:
@@ -33,6 +52,10 @@ class EpochChange:
     """The cluster's folder, or a client's; set before any method is called."""
     conditions: Mapping[str, Any] = {}
     """Fields of `ChangeConditions` beside those that all verbs have options for."""
+    member = ""
+    """If set, the change is only for those groups of a sharded cluster that have this member."""
+    persists = False
+    """Whether the other groups make the change although one has failed."""
 
     def __init__(self, what: str, next_config: "NextConfig", **conditions: Any) -> None:
         """`what` is the name of the change in the output."""
@@ -46,6 +69,30 @@ class EpochChange:
         from bftkit.admin.cluster_folder import ClusterFolder
 
         return ClusterFolder(self.where)
+
+    def run(self, options: ChangeOptions) -> int:
+        """Do what the options say, in each group that is meant; print the outcome, and return the exit code."""
+        changes, turns = not options.dry_run and options.out is None, dict[str, Any]()
+        if means_all_groups(options.cluster):
+            if isinstance(options.conditions.at, int) and options.conditions.at:
+                raise click.UsageError("each group has its own heights: name one with --group, or say +N or a time")
+            turns = {"next_config": self.next_config, "member": self.member, "persists": self.persists}
+            turns["timeout"] = options.timeout if changes else 0
+        with explain_interruption(CHANGE_MAY_COME) if changes else nullcontext():
+            report = in_turn(options.cluster, partial(self._in_group, options), as_json=options.as_json, **turns)
+        return FINE if report.get("possible", True) else CHECK_FAILED
+
+    async def _in_group(self, options: ChangeOptions, operator: "Operator") -> Printed:
+        if options.dry_run:
+            tried = await try_change(operator, await self.plan(operator, options.conditions))
+            return tried, dry_run_text(tried)
+        if options.out is not None:
+            file = file_of_group(options.out, options.cluster, operator)
+            if file != options.out and file.exists():
+                raise ConfigurationError(f"{file} exists: name another file")
+            return saved_draft(file, await self.draft(operator, options.conditions))
+        report = await self.make(operator, options.conditions, options.timeout)
+        return report, self.words(report)
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
         """Return the change for a dry run; raises Rejected with the reason if the cluster cannot have it."""
@@ -118,27 +165,54 @@ def changes_the_cluster(function: Callable[..., EpochChange]) -> Callable[..., i
         change = function(**others)
         change.where = cluster.folder
         chosen: dict[str, Any] = {"allow_missing": allow_missing, "lasts": lasts or EXPIRES_AFTER, **change.conditions}
-        conditions = ChangeConditions(**chosen)
-
-        async def run() -> Any:
-            async with cluster.operator() as operator:
-                if dry_run:
-                    return await try_change(operator, await change.plan(operator, conditions))
-                if out is not None:
-                    return await change.draft(operator, conditions)
-                return await change.make(operator, conditions, timeout)
-
-        with nullcontext() if dry_run or out is not None else explain_interruption(CHANGE_MAY_COME):
-            result = anyio.run(run)
-        if dry_run:
-            emit(result, dry_run_text(result), as_json=as_json)
-            return FINE if result["possible"] else CHECK_FAILED
-        if out is not None:
-            return write_draft(out, result, as_json=as_json)
-        emit(result, change.words(result), as_json=as_json)
-        return FINE
+        return change.run(ChangeOptions(cluster, ChangeConditions(**chosen), timeout, dry_run, out, as_json))
 
     return add_options(verb, _OPTIONS)
+
+
+def means_all_groups(cluster: ClusterLocation) -> bool:
+    """Return whether the cluster is sharded, and `--group` names none of its groups."""
+    return cluster.each_group() != [cluster]
+
+
+def file_of_group(file: Path, cluster: ClusterLocation, operator: "Operator") -> Path:
+    """Return the file that a verb writes for an operator's group: NAME.group-N.json if it writes one for each."""
+    return file.with_stem(f"{file.stem}.group-{operator.first.config.group}") if means_all_groups(cluster) else file
+
+
+def in_turn(
+    cluster: ClusterLocation,
+    work: Callable[["Operator"], Awaitable[Printed]],
+    *,
+    as_json: bool,
+    open_timeout: float = 10.0,
+    **turns: Any,
+) -> dict[str, Any]:
+    """Do the work in each group that is meant; print the outcome, and return it. `turns` are for `GroupTurns.each`."""
+
+    async def alone() -> Printed:
+        async with cluster.operator(open_timeout) as operator:
+            return await work(operator)
+
+    async def shown(operator: "Operator") -> dict[str, Any]:
+        (document, text), group = await work(operator), operator.first.config.group
+        click.echo(indent(text, f"group {group}: "), err=as_json)
+        return {"group": group, **document}
+
+    if not means_all_groups(cluster):
+        document, text = anyio.run(alone)
+        emit(document, text, as_json=as_json)
+        return document
+    from bftkit.admin.groups.turns import GroupTurns
+
+    groups = GroupTurns(cluster.folder, address=cluster.address, open_timeout=open_timeout)
+    done = anyio.run(partial(groups.each, shown, **turns))
+    document = {"groups": list(done.values()), "skipped": [group for group in groups.groups if group not in done]}
+    if tried := [each["possible"] for each in done.values() if "possible" in each]:
+        document["possible"] = all(tried)
+    if as_json or document["skipped"]:
+        emit(document, f"nothing to do in group {', '.join(map(str, document['skipped']))}", as_json=as_json)
+    return document
 
 
 async def reported(operator: "Operator", record: "EpochRecord") -> dict[str, Any]:
@@ -201,6 +275,12 @@ def swap_text(report: dict[str, Any]) -> str:
 
 def write_draft(file: Path, request: "RequestFile", *, as_json: bool) -> int:
     """Write a request to its file, and print its signers and the next step."""
+    emit(*saved_draft(file, request), as_json=as_json)
+    return FINE
+
+
+def saved_draft(file: Path, request: "RequestFile") -> Printed:
+    """Write a request to its file; return its signers and the next step."""
     from bftkit.admin.request_file import in_words
     from bftkit.storage.plain_file import write_json
 
@@ -215,5 +295,4 @@ def write_draft(file: Path, request: "RequestFile", *, as_json: bool) -> int:
     }
     signed = f"signed by {len(request.signatures)} of {request.genesis.config.operators.threshold} operators"
     following = f"bftkit engine {'sign' if request.missing else 'submit'} {file}"
-    emit(document, f"{file}: {signed}; next: {following}", as_json=as_json)
-    return FINE
+    return document, f"{file}: {signed}; next: {following}"

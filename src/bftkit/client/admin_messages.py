@@ -6,9 +6,11 @@ from typing import Annotated
 import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.epoch import Genesis
 from bftkit.execution.blocks import BlockSummary
 from bftkit.execution.requests import Reason
 from bftkit.execution.sessions import TAG_BYTES
+from bftkit.network.addresses.record import AddressRecord
 from bftkit.reconfig.change import Change
 from bftkit.reconfig.commands import CancelChange, ProposeChange
 from bftkit.reconfig.epoch_chain import EpochTransition
@@ -157,6 +159,18 @@ class AwaitChange(_Operation, frozen=True, tag=15):
     """SHA-256 of the answer that the client has."""
 
 
+class OfferEpochs(_Operation, frozen=True, tag=20):
+    """Show a machine of a sharded cluster where a group is, and return its failure domain; for operators only."""
+
+    genesis: Genesis
+    links: tuple[EpochTransition, ...]
+    """The next part of the chain."""
+    is_last: bool
+    addresses: dict[str, tuple[str, str]]
+    """As in a chain file."""
+    records: tuple[AddressRecord, ...]
+
+
 Subscription = GetBlocks | AwaitChange
 """The operations that wait. After some time the node refuses them as unavailable, and the client repeats them."""
 
@@ -172,6 +186,7 @@ NodeOperation = (
     | IsChangeClosed
     | GetSnapshot
     | GetBodies
+    | OfferEpochs
 )
 """The operations that do not query the application."""
 

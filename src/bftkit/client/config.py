@@ -206,7 +206,7 @@ def client_parts(
     peers = {name: group_address(peer, shift) for name, peer in file.peers.items()}
     first = first_genesis(genesis, engines[genesis.cluster.engine])
     chain_file = group_folder(path.parent, genesis) / CHAIN_FILE
-    chain = read_proved_chain(chain_file, path.parent / file.genesis) if chain_file.is_file() else None
+    chain = read_proved_chain(chain_file, path.parent / file.genesis, group) if chain_file.is_file() else None
     links = chain.links if chain else ()
     # The members of the first epoch may all have left. Connect to those of the newest epoch that the chain proves.
     config = links[-1].config if links else first.config

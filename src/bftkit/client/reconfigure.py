@@ -65,6 +65,10 @@ class ChangePending(Rejected):
     """A change is not live yet, and may still become so."""
 
 
+class AlreadyDone(Rejected):
+    """The group has made this change before."""
+
+
 def with_engine(
     config: EpochConfig, spec: EngineSpec, options: Mapping[str, Any] | None = None, fall_back_after_s: float = 0.0
 ) -> EpochConfig:
@@ -89,7 +93,8 @@ def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
     Raises Rejected if the group runs that version already.
     """
     if version <= config.application_version:
-        raise Rejected(f"the group runs version {config.application_version} of its application already")
+        kind = AlreadyDone if version == config.application_version else Rejected
+        raise kind(f"the group runs version {config.application_version} of its application already")
     # The present engine orders this very change, so it is known to decide.
     return msgspec.structs.replace(config, epoch=config.epoch + 1, application_version=version, fallback=None)
 
@@ -104,7 +109,7 @@ def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
             raise Rejected(f"{name} is a whole number, not {value!r}")
     raised = msgspec.structs.replace(config.limits, **limits)
     if raised == config.limits:
-        raise Rejected("the group has these limits already")
+        raise AlreadyDone("the group has these limits already")
     return msgspec.structs.replace(config, epoch=config.epoch + 1, limits=raised, fallback=None)
 
 

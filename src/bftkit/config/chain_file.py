@@ -82,23 +82,23 @@ def read_chain(path: Path) -> ChainFile:
     return chain
 
 
-def read_proved_links(path: Path, genesis_file: Path) -> tuple[EpochTransition, ...]:
+def read_proved_links(path: Path, genesis_file: Path, group: int | None = None) -> tuple[EpochTransition, ...]:
     """Return the verified epoch transitions in a file, none if there is no file; raises as `read_proved_chain`."""
-    return read_proved_chain(path, genesis_file).links if path.is_file() else ()
+    return read_proved_chain(path, genesis_file, group).links if path.is_file() else ()
 
 
-def read_proved_chain(path: Path, genesis_file: Path) -> ChainFile:
-    """Read a chain and verify it against a genesis file; ConfigurationError if it is not valid."""
+def read_proved_chain(path: Path, genesis_file: Path, group: int | None = None) -> ChainFile:
+    """Read a chain and verify it against a genesis file; ConfigurationError if it is not valid, or not of `group`."""
     chain = read_chain(path)
-    verdict = verify_chain_file(chain, genesis_file)
+    verdict = verify_chain_file(chain, genesis_file, group)
     if not verdict.ok:
         raise ConfigurationError(f"{path}: {verdict.problem}")
     return chain
 
 
-def verify_chain_file(chain: ChainFile, genesis_file: Path | None) -> ChainVerdict:
+def verify_chain_file(chain: ChainFile, genesis_file: Path | None, group: int | None = None) -> ChainVerdict:
     """Verify every link and its signatures, and that the chain starts from a genesis file if one is given."""
-    reached, valid, problem = chain.genesis, 0, first_genesis_problem(chain.genesis, genesis_file)
+    reached, valid, problem = chain.genesis, 0, first_genesis_problem(chain.genesis, genesis_file, group)
     for link in chain.links if problem is None else ():
         try:
             reached = verify_epoch_chain(reached, (link,), verify)
@@ -119,12 +119,14 @@ def verify_chain_file(chain: ChainFile, genesis_file: Path | None) -> ChainVerdi
     )
 
 
-def first_genesis_problem(genesis: Genesis, path: Path | None) -> str | None:
+def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None = None) -> str | None:
     """Return why a genesis is not the first one of the cluster that a `genesis.toml` describes, or None.
 
     Without a path, only check that it can be the first genesis of some cluster. ConfigurationError if the file cannot
-    be read.
+    be read. Without `group`, that of any group of a sharded cluster will do.
     """
+    if group not in (None, genesis.config.group):
+        return f"the chain is that of group {genesis.config.group}, not of group {group}"
     problem = genesis.first_epoch_problem()
     if problem is not None or path is None:
         return problem

@@ -321,7 +321,8 @@ class GroupSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[[groups]]`: one group of a sharded cluster. They are numbered from 0, and their number never changes."""
 
     members: Annotated[
-        tuple[str, ...], key("Names of the members that the group begins with.", CLUSTER_CHANGE, _group_rule)
+        tuple[str, ...],
+        key("Names of the members that the group begins with; the first leads.", CLUSTER_CHANGE, _group_rule),
     ]
     start: StartSection = StartSection()
     """The group's state in a restored cluster, with the keys of `[start]`."""

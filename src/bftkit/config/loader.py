@@ -217,7 +217,7 @@ def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
 
 def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> EpochConfig:
     """Return the configuration of an epoch with the members and settings of this genesis file."""
-    return EpochConfig(
+    config = EpochConfig(
         cluster=genesis.cluster.id,
         group=genesis.cluster.group,
         epoch=epoch,
@@ -232,6 +232,7 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
         application_version=genesis.start.application_version,
         governed=Governed(genesis.cluster.min_faults or 0) if genesis.cluster.application_governs else msgspec.UNSET,
     )
+    return config.led_by(genesis.whole.groups[config.group].members[0]) if isinstance(genesis, GroupGenesis) else config
 
 
 def first_genesis(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:

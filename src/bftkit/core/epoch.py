@@ -6,6 +6,7 @@ import msgspec
 
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint
 from bftkit.core.ids import STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
+from bftkit.core.leader_schedule import LeaderSchedule, schedule_of, weighted_order
 from bftkit.core.membership import Member, Membership, sorted_by_name
 from bftkit.core.quorum import FaultModel
 
@@ -109,6 +110,8 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The revoked certificates of clients, also those of earlier epochs."""
     governed: Governed | msgspec.UnsetType = msgspec.UNSET
     """Set if the application may change the group. It is the same in all epochs, and not encoded if it is unset."""
+    first_turn: int | msgspec.UnsetType = msgspec.UNSET
+    """The turn of the leader schedule at which the epoch begins. Only groups of a sharded cluster set it."""
 
     @property
     def is_governed(self) -> bool:
@@ -126,6 +129,21 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def membership(self) -> Membership:
         """Return the members and learners with their indices. Raise ValueError if they cannot form a group."""
         return Membership(self.members, self.fault_model, self.learners)
+
+    def leaders(self) -> LeaderSchedule:
+        """Return the leader schedule. Raise ValueError if a weight is out of range."""
+        return schedule_of([member.weight for member in sorted_by_name(self.members)], self.first_turn or 0)
+
+    def first_leader(self) -> str:
+        """Return the name of the member that leads first."""
+        return sorted_by_name(self.members)[self.leaders().leader(0)].name
+
+    def led_by(self, name: str) -> "EpochConfig":
+        """Return the configuration with a member as its first leader; it differs from this one even if that stays."""
+        members = sorted_by_name(self.members)
+        order = [members[index].name for index in weighted_order([member.weight for member in members])]
+        turn = order.index(name)
+        return msgspec.structs.replace(self, first_turn=turn + len(order) if turn == self.first_turn else turn)
 
     def names(self) -> tuple[str, ...]:
         """Return the names of members and learners by index."""

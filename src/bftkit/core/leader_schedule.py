@@ -135,10 +135,12 @@ def _have_hitting_set(runs: list[int], size: int) -> bool:
     return any(_have_hitting_set([run for run in runs if not run >> member & 1], size - 1) for member in members)
 
 
-def schedule_of(weights: Sequence[int]) -> LeaderSchedule:
-    """Return the schedule for members with these weights. Raise ValueError if a weight is out of range."""
+def schedule_of(weights: Sequence[int], first_turn: int = 0) -> LeaderSchedule:
+    """Return the schedule for members with these weights, from a turn on. Raise ValueError for a bad weight."""
     if not all(1 <= weight <= MAX_WEIGHT for weight in weights):
         raise ValueError(f"a weight is not between 1 and {MAX_WEIGHT}")
-    if len(set(weights)) <= 1:
+    if len(set(weights)) <= 1 and not first_turn:
         return RoundRobin(len(weights))
-    return WeightedRoundRobin(weighted_order(weights))
+    order = weighted_order(weights)
+    skipped = first_turn % len(order)
+    return WeightedRoundRobin(order[skipped:] + order[:skipped])

@@ -7,6 +7,8 @@ In both cases the member tells the others that it is away. An engine then transf
 skips the member (`skips_away_members`). A handover is only an optimisation: it takes at most `TRANSFER_TIMEOUT_MS`.
 """
 
+import msgspec
+
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import TransferLeadership
 from bftkit.member.context import MemberContext
@@ -41,6 +43,7 @@ class Handover:
         """When the present handover is given up; None without one."""
         self._target: ReplicaIndex | None = None
         self._has_led = False
+        self._checks_as_deputy = 0
 
     def check(self, *, disk_hangs: bool) -> None:
         """Begin a handover if this member leads, and its disk is full or hangs, or it lags."""
@@ -49,6 +52,21 @@ class Handover:
             self._checks_at = now + CHECK_INTERVAL_MS
             if (self._is_disk_stuck or _lags(self._replica)) and _leads(self._replica) and self._can_decide():
                 self._begin()
+            elif self._replica.settings.genesis.config.first_turn is not msgspec.UNSET:
+                self._return_lead()
+
+    def _return_lead(self) -> None:
+        """Give the lead to the epoch's first leader once that has caught up, so that leaders stay spread."""
+        replica, first = self._replica, self._replica.settings.context.leaders.leader(0)
+        if not replica.settings.spec.transfers_lead or not replica.peers.connected[first]:
+            self._checks_as_deputy = 0
+        elif _leads(replica) and first in _staying(replica):
+            if _progress(replica, first)[0] < replica.checkpoints.stable.position:
+                return
+            self._checks_as_deputy += 1
+            # Exponential backoff: that member may be too slow to take the lead, or to keep it.
+            if self._checks_as_deputy.bit_count() == 1:
+                self._context.inputs.append(TransferLeadership(self._context.now, first))
 
     def stop(self) -> None:
         """Begin the handover before a stop, or continue the present one; `HandedOver` follows."""

@@ -9,7 +9,7 @@ from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
-_EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "revoked", "governed"})
+_EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "revoked", "governed", "first_turn"})
 """Fields of an `EpochConfig` that a hello has as fields of its own, or covers by the digest of the whole."""
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 
+from bftkit.client.admin_messages import OfferEpochs
 from bftkit.clock import Clock, SystemClock
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
@@ -93,6 +94,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Operators' keys, with which this node may change the group; most nodes have none."""
     on_epoch: Callable[[EpochConfig, SigningKey], None] = lambda config, key: None
     """Called with each later epoch and the node's key in it, so that handshakes present them."""
+    on_offer: Callable[[OfferEpochs], None] = lambda offer: None
+    """Called with an operator's chain, which may show that the group has moved away; raises Rejected or NotReady."""
     present_program: Callable[[Callable[[int], bytes]], None] = lambda describe: None
     """Called once, before any connection, with a function that describes the application in a version."""
     audit: AuditParts = msgspec.field(default_factory=AuditParts)

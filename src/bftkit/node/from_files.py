@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from hashlib import sha256
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -13,7 +14,7 @@ from bftkit.clock import Clock, SystemClock
 from bftkit.config.addresses import address_hints, own_addresses
 from bftkit.config.chain_file import ChainFile, read_proved_chain
 from bftkit.config.comparison import KEPT_SETTINGS
-from bftkit.config.groups import group_folder, group_genesis
+from bftkit.config.groups import GroupGenesis, group_folder, group_genesis
 from bftkit.config.loader import (
     GENESIS_FILE,
     NODE_FILE,
@@ -27,7 +28,7 @@ from bftkit.config.loader import (
     load_node_config,
 )
 from bftkit.core.engine import EngineSpec
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError, EngineError, StorageError
 from bftkit.network.addresses.book import AddressBook, Hints
@@ -68,6 +69,8 @@ _LOGGER = logging.getLogger("bftkit.node")
 
 FIRST_GENESIS_FILE = "first-genesis.toml"
 """Name in the node's data folder of a copy of the genesis file, made at the first start."""
+ABSENT_FILE = "absent.json"
+"""Name in a group's data folder of a chain of epochs whose last one is without this machine."""
 _APPLICATION_NAME, _MIN_FAULTS = "cluster.application_name", "cluster.min_faults"
 _LASTING = (_APPLICATION_NAME, _MIN_FAULTS)
 """Settings of the genesis file that no reconfiguration changes."""
@@ -91,14 +94,17 @@ def node_parts(path: str | Path, clock: Clock | None = None, group: int | None =
 @reading_files()
 def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
     """Return the components of a node with these settings; raises as `node_parts`."""
+    if (Path(config.node.data) / ABSENT_FILE).is_file():
+        raise ConfigurationError(f"group {config.genesis.cluster.group} is on other machines than {config.node.name}")
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
     key = read_signing_key(Path(config.keys.consensus))
-    chain = read_proved_chain(Path(config.node.chain), Path(config.node.genesis)) if config.node.chain else None
+    chain = own_chain(config) if config.node.chain else None
     links = links_until_joined(chain, config, key) if chain else ()
     # This node joined a running group. Its settings are those of the epoch that it joined, not of the first one.
     if chain and links:
         first, settings = chain.genesis, _settings_in(links[-1].genesis(), config)
+        key = key_listed_in(links[-1].config, config) or key
     else:
         config = msgspec.structs.replace(config, genesis=_first_genesis(config, first_start))
         settings = _first_settings(config)
@@ -126,12 +132,33 @@ def checked_start(config: NodeConfig) -> GenesisConfig:
     Raises ConfigurationError as `node_parts` does for its key, its chain, and settings that were edited since it ran.
     """
     key = read_signing_key(Path(config.keys.consensus))
-    if config.node.chain and links_until_joined(
-        read_proved_chain(Path(config.node.chain), Path(config.node.genesis)), config, key
-    ):
+    if config.node.chain and links_until_joined(own_chain(config), config, key):
         return config.genesis
     _require_own_key(config, _first_settings(config), key)
     return config.genesis if _first_start(config).is_allowed() else _genesis_in_force(config)
+
+
+def is_placed(config: NodeConfig) -> bool:
+    """Return whether this machine is in the group of `config`, as far as its files show."""
+    has_joined = bool(config.node.chain) or any(member.name == config.node.name for member in config.genesis.members)
+    return has_joined and not (Path(config.node.data) / ABSENT_FILE).is_file()
+
+
+def own_chain(config: NodeConfig) -> ChainFile:
+    """Return the verified chain that a node has joined with; raises ConfigurationError."""
+    return read_proved_chain(Path(config.node.chain), Path(config.node.genesis), config.genesis.cluster.group)
+
+
+def own_keys(config: NodeConfig) -> tuple[SigningKey, ...]:
+    """Return the keys of a node, the oldest first."""
+    first = Path(config.keys.consensus)
+    return read_signing_key(first), *read_rotated_keys(first.parent)
+
+
+def key_listed_in(epoch: EpochConfig, config: NodeConfig) -> SigningKey | None:
+    """Return the key that an epoch lists for a node; None if it lists none that the node has."""
+    listed = keys_of(epoch.members + epoch.learners).get(config.node.name)
+    return next((key for key in own_keys(config) if key.public_key == listed), None) if listed else None
 
 
 def _first_start(config: NodeConfig) -> FirstStart:
@@ -163,7 +190,7 @@ def connected_parts(
     own = own_addresses(config.node, config.genesis)
     if not (own.listen and own.client_listen):
         raise ConfigurationError(f"{config.node.name} has no address: set `address` in [node] of {config.path}")
-    hello = _presence(config, first, key)
+    hello = hello_of(config, first, key)
     members = {member.name: member.public_key for member in settings.membership.replicas}
     storage = open_data_folder(Path(config.node.data))
     book = AddressBook(first.cluster_digest(), peers=config.peers, hints=(hints or {}, address_hints(config.genesis)))
@@ -255,10 +282,15 @@ def _settings_in(genesis: Genesis, config: NodeConfig) -> ReplicaSettings:
 def links_until_joined(chain: ChainFile, config: NodeConfig, key: SigningKey) -> tuple[EpochTransition, ...]:
     """Return the transitions up to the epoch that a node has joined; none for a member of the first one.
 
-    It has joined the first epoch that lists its name with its key, so a longer chain gives the same result.
+    It has joined the first epoch that lists its name with its key, so a longer chain gives the same result. A machine
+    of a sharded cluster may have been in the group before, with another log, and joins with any of its keys.
     """
-    name = config.node.name
-    for number, epoch in enumerate((chain.genesis.config, *(link.config for link in chain.links))):
+    name, epochs = config.node.name, (chain.genesis.config, *(link.config for link in chain.links))
+    if isinstance(config.genesis, GroupGenesis):
+        arrivals = [new for old, new in pairwise(epochs) if name in new.names() and name not in old.names()]
+        if arrivals and key_listed_in(arrivals[-1], config):
+            return chain.links[: arrivals[-1].epoch]
+    for number, epoch in enumerate(epochs):
         if keys_of(epoch.members + epoch.learners).get(name) == key.public_key:
             return chain.links[:number]
     raise ConfigurationError(
@@ -340,7 +372,8 @@ def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, 
     return entries
 
 
-def _presence(config: NodeConfig, genesis: Genesis, key: SigningKey) -> HelloFactory:
+def hello_of(config: NodeConfig, genesis: Genesis, key: SigningKey) -> HelloFactory:
+    """Return what a node presents in handshakes, beginning with the first epoch's `genesis`."""
     settings = {name: value.encode() for name, value in consensus_settings(config.genesis)}
     # Signatures name the version of the engine, so members with different ones would reject all of each other's votes.
     settings["engine_version"] = str(genesis.config.engine_version).encode()

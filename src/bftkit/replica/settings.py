@@ -104,8 +104,9 @@ class ReplicaSettings:
         self.epoch: int = genesis.config.epoch
         self.start: int = genesis.start.position
         """Last position of the previous epoch."""
+        leaders = genesis.config.leaders()
         self.context: EngineContext = EngineContext(
-            own, self.membership, options, self.limits, start=genesis.start, domain=self.domain
+            own, self.membership, options, self.limits, leaders=leaders, start=genesis.start, domain=self.domain
         )
         problem = spec.window_problem(self.context)
         if problem is not None:

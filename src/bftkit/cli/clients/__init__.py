@@ -128,6 +128,8 @@ def _line(each: "IssuedCertificate") -> str:
 class _Revoking(EpochChange):
     """The revocation of a client's certificates."""
 
+    persists = True
+
     def __init__(self, name: str, authority: Path | None, files: tuple[Path, ...]) -> None:
         # A member that is down must not keep a stolen certificate valid.
         super().__init__(f"revocation of {name}", self._next_config, allow_missing=True)

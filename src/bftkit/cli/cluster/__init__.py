@@ -19,6 +19,7 @@ class ClusterVerbs(LazyGroup):
         "prepare": "cluster.members:prepare",
         "remove": "cluster.members:remove",
         "replace": "cluster.members:replace",
+        "rebalance": "cluster.moves:rebalance",
         "weigh": "cluster.members:weigh",
         "operators": "cluster.members:operators",
         "upgrade": "cluster.upgrade:upgrade",

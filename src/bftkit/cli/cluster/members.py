@@ -7,9 +7,17 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.cluster.moves import move_groups
 from bftkit.cli.main import FINE
 from bftkit.cli.options import Integer, add_options, emit, json_option, print_progress
-from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, live_text, reported, tell_problems
+from bftkit.cli.reconfiguration import (
+    ChangeOptions,
+    EpochChange,
+    changes_the_cluster,
+    live_text,
+    reported,
+    tell_problems,
+)
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -33,6 +41,14 @@ def public_key_of(_: click.Context, __: click.Parameter, value: str) -> bytes:
     return key
 
 
+def _domain(_: click.Context, __: click.Parameter, value: str) -> str:
+    from bftkit.core.membership import name_problem
+
+    if value and (problem := name_problem(value)):
+        raise click.BadParameter(problem)
+    return value
+
+
 def _new_member_options(function: F) -> F:
     options = (
         click.option(
@@ -54,6 +70,7 @@ def _new_member_options(function: F) -> F:
             metavar="HEX",
             help="Of a member whose folder is elsewhere; without it, one is written here.",
         ),
+        click.option("--failure-domain", default="", callback=_domain, metavar="NAME", help="Its rack or zone."),
     )
     return add_options(function, options)
 
@@ -62,13 +79,15 @@ def _new_member_options(function: F) -> F:
 @click.argument("name")
 @_new_member_options
 @changes_the_cluster
-def add(name: str, peer_address: str, client_address: str, public_key: bytes) -> EpochChange:
+def add(name: str, peer_address: str, client_address: str, public_key: bytes, failure_domain: str) -> EpochChange:
     """Add NAME to the cluster as a learner, and write its folder; then it can be started.
 
     It fetches the state from the others, and becomes a member as soon as it has that. Without addresses it gets free
     ports of this machine.
+
+    In a sharded cluster, start NAME and repeat the command: then its share of the groups moves there.
     """
-    return _Joining(name, "", peer_address, client_address, public_key)
+    return _Joining(name, "", peer_address, client_address, public_key, failure_domain)
 
 
 @click.command("prepare")
@@ -84,6 +103,8 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
     """
     joining = _Joining(name, "", peer_address, "", b"")
     joining.where = cluster.folder
+    if joining.folder.genesis.groups:
+        raise click.UsageError("only operators add machines to a sharded cluster, with `cluster add`")
 
     async def run() -> dict[str, Any]:
         async with cluster.operator() as operator:
@@ -102,16 +123,18 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
 @click.argument("new")
 @_new_member_options
 @changes_the_cluster
-def replace(old: str, new: str, peer_address: str, client_address: str, public_key: bytes) -> EpochChange:
+def replace(
+    old: str, new: str, peer_address: str, client_address: str, public_key: bytes, failure_domain: str
+) -> EpochChange:
     """Let NEW take the place of OLD, which may have lost its disk, as soon as NEW has the state."""
-    return _Joining(new, old, peer_address, client_address, public_key)
+    return _Joining(new, old, peer_address, client_address, public_key, failure_domain)
 
 
 @click.command("remove")
 @click.argument("name")
 @changes_the_cluster
 def remove(name: str) -> EpochChange:
-    """Remove the member NAME from the cluster; its node stops."""
+    """Remove the member NAME from the cluster; its node stops. In a sharded cluster, its groups move to others."""
     return _Leaving(name)
 
 
@@ -123,7 +146,9 @@ def weigh(name: str, weight: int) -> EpochChange:
     """Let the member NAME lead WEIGHT times as often as one of weight 1; quorums ignore weights."""
     from bftkit.admin.member_changes import with_weight
 
-    return EpochChange(f"weight {weight} of {name}", lambda config: with_weight(config, name, weight))
+    change = EpochChange(f"weight {weight} of {name}", lambda config: with_weight(config, name, weight))
+    change.member = name
+    return change
 
 
 def _public_keys(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[bytes, ...]:
@@ -156,15 +181,25 @@ def _remote_host(address: str | None) -> str:
 class _Joining(EpochChange):
     """A new member: a learner at first, which becomes a member once it has the state."""
 
-    def __init__(self, name: str, old: str, address: str, client_address: str, public_key: bytes) -> None:
+    def __init__(
+        self, name: str, old: str, address: str, client_address: str, public_key: bytes, domain: str = ""
+    ) -> None:
         from bftkit.admin.testnet import DEFAULT_BASE_PORT, with_port
 
-        self.name, self.old = name, old
+        self.name, self.old, self.domain = name, old, domain
         address = with_port(address)
         port = address.rpartition(":")[2]
         client_port = 1 + (int(port) if port.isdecimal() else DEFAULT_BASE_PORT)
         self.place = address, with_port(client_address, client_port), public_key
         """Its addresses and its public key, as far as they are given."""
+
+    def run(self, options: ChangeOptions) -> int:
+        from bftkit.admin.groups.moves import NewMachine
+
+        if self.folder.genesis.groups:
+            return move_groups(options, add=NewMachine(self.name, *self.place, self.domain), remove=self.old)
+        self.folder.domains[self.name] = self.domain
+        return super().run(options)
 
     async def _member(self, operator: "Operator") -> "Member":
         await operator.refresh()
@@ -248,6 +283,13 @@ class _Leaving(EpochChange):
     def __init__(self, name: str) -> None:
         super().__init__(f"without {name}", self._without)
         self.name = name
+
+    def run(self, options: ChangeOptions) -> int:
+        if not self.folder.genesis.groups:
+            return super().run(options)
+        if not self.name:
+            raise click.UsageError("NAME is empty")
+        return move_groups(options, remove=self.name)
 
     def _without(self, config: "EpochConfig") -> "EpochConfig":
         from bftkit.admin.member_changes import leaving

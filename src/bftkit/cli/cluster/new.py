@@ -39,6 +39,14 @@ def new_cluster_options(function: F) -> F:
             type=click.IntRange(0),
             help="Members of each group.",
         ),
+        click.option(
+            "--failure-domain",
+            "failure_domains",
+            multiple=True,
+            metavar="NAME=DOMAIN",
+            callback=lambda context, parameter, values: dict(value.partition("=")[::2] for value in values),
+            help="The rack or zone of a machine. The members of a group are in as many as possible.",
+        ),
         genesis_argument_option,
         click.option(
             "--application-governs",

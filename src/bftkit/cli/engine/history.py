@@ -1,13 +1,17 @@
 """`bftkit engine history`: the epochs of a cluster, verified by its members' signatures."""
 
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.options import emit, json_option, timeout_option, wrapped
+from bftkit.cli.options import json_option, timeout_option, wrapped
+from bftkit.cli.reconfiguration import Printed, file_of_group, in_turn
+
+if TYPE_CHECKING:
+    from bftkit.admin.operator import Operator
 
 
 @click.command("history")
@@ -20,9 +24,7 @@ def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as
 
     Every signature is verified. `bftkit verify-chain` does that with an exported file, without the cluster.
     """
-    epochs = anyio.run(_history, cluster, timeout, file)
-    newest = {name: epochs[-1][name] for name in ("epoch", "engine", "application_version", "sealed_at", "pause_ms")}
-    emit({**newest, "epochs": epochs}, "\n".join(wrapped(map(_line, epochs), indent=19)), as_json=as_json)
+    in_turn(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, persists=True)
 
 
 def _line(epoch: dict[str, Any]) -> str:
@@ -35,13 +37,14 @@ def _line(epoch: dict[str, Any]) -> str:
     return f"{begins}{application}{pause}{signers}{outcome}"
 
 
-async def _history(cluster: ClusterLocation, timeout: float, file: Path | None) -> list[dict[str, Any]]:
+async def _history(cluster: ClusterLocation, file: Path | None, operator: "Operator") -> Printed:
     import msgspec
 
     from bftkit.config.chain_file import write_chain
 
-    async with cluster.operator(timeout) as operator:
-        await operator.refresh()
-        if file is not None:
-            write_chain(file, operator.first, operator.links, operator.addresses())
-        return [msgspec.to_builtins(record) for record in operator.history()]
+    await operator.refresh()
+    if file is not None:
+        write_chain(file_of_group(file, cluster, operator), operator.first, operator.links, operator.addresses())
+    epochs = [msgspec.to_builtins(record) for record in operator.history()]
+    newest = {name: epochs[-1][name] for name in ("epoch", "engine", "application_version", "sealed_at", "pause_ms")}
+    return {**newest, "epochs": epochs}, "\n".join(wrapped(map(_line, epochs), indent=19))

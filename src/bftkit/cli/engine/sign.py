@@ -1,6 +1,8 @@
 """`bftkit engine sign`, `submit` and `cancel`: change requests that several operators sign, and their cancellation."""
 
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,16 +12,18 @@ import rich_click as click
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE
 from bftkit.cli.options import SECONDS, emit, json_option, new_file, print_progress
-from bftkit.cli.reconfiguration import swap_text, tell_problems, write_draft
+from bftkit.cli.reconfiguration import Printed, in_turn, means_all_groups, swap_text, tell_problems, write_draft
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 
 if TYPE_CHECKING:
+    from bftkit.admin.operator import Operator
     from bftkit.admin.request_file import RequestFile
     from bftkit.core.epoch import Genesis
-    from bftkit.reconfig.commands import CancelChange
     from bftkit.wire.auth import SigningKey
 
 FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
+TAKEN_BACK: Printed = {"cancelled": True}, "taken back: the cluster stays as it is"
+MAY_BE_TAKEN_BACK = "the change may still be taken back"
 
 
 @click.command("sign")
@@ -82,15 +86,32 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
 @cluster_option
 @json_option
 def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLocation, as_json: bool) -> int:
-    """Submit a request that enough operators have signed, in one of the FILES or in copies of the same request."""
+    """Submit a request that enough operators have signed, in one of the FILES or in copies of the same request.
+
+    Requests for several groups of a sharded cluster are submitted in turn, each to its group.
+    """
     from bftkit.admin.request_file import merged, read_request
 
-    request = merged([read_request(file) for file in files])
-    if request.cancels:
-        return _take_back(cluster, request.cancellation(), as_json=as_json)
-    with explain_interruption(CHANGE_MAY_COME):
-        report = anyio.run(_submit, request, cluster, timeout)
-    emit(report, swap_text(report), as_json=as_json)
+    copies: dict[int, list[RequestFile]] = {}
+    for request in map(read_request, files):
+        copies.setdefault(request.genesis.config.group, []).append(request)
+    if cluster.group is not None and list(copies) != [cluster.group]:
+        raise click.UsageError(f"not all of the requests are for group {cluster.group}")
+    requests, reports = {group: merged(copies[group]) for group in sorted(copies)}, []
+    for group, request in requests.items():
+        if request.cancels:
+            with explain_interruption(MAY_BE_TAKEN_BACK):
+                report, text = anyio.run(_cancel, request, replace(cluster, group=group))
+        else:
+            with explain_interruption(CHANGE_MAY_COME):
+                report = anyio.run(_submit, request, replace(cluster, group=group), timeout)
+            text = swap_text(report)
+        if len(requests) == 1:
+            emit(report, text, as_json=as_json)
+            return FINE
+        click.echo(f"group {group}: {text}", err=as_json)
+        reports.append({"group": group, **report})
+    emit({"groups": reports}, f"submitted to {len(reports)} groups", as_json=as_json)
     return FINE
 
 
@@ -131,19 +152,23 @@ def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterL
     if (requested is None) != (out is None):
         raise click.UsageError("--of and --out belong together")
     if requested is None or out is None:
-        return _take_back(cluster, None, as_json=as_json)
+        with explain_interruption(MAY_BE_TAKEN_BACK):
+            in_turn(cluster, partial(_take_back, cluster), as_json=as_json, persists=True)
+        return FINE
     request = msgspec.structs.replace(read_request(requested), cancels=True, signatures={})
     return write_draft(out, request.signed(operator_keys(cluster, (), request.genesis)), as_json=as_json)
 
 
-def _take_back(cluster: ClusterLocation, command: "CancelChange | None", *, as_json: bool) -> int:
-    """Take a change back with a signed command, or the pending one with the keys in the cluster's folder."""
+async def _cancel(request: "RequestFile", cluster: ClusterLocation) -> Printed:
+    command = request.cancellation()
+    async with cluster.operator() as operator:
+        await operator.take_back(command)
+    return TAKEN_BACK
 
-    async def take_back() -> None:
-        async with cluster.operator() as operator:
-            await operator.take_back(command)
 
-    with explain_interruption("the change may still be taken back"):
-        anyio.run(take_back)
-    emit({"cancelled": True}, "taken back: the cluster stays as it is", as_json=as_json)
-    return FINE
+async def _take_back(cluster: ClusterLocation, operator: "Operator") -> Printed:
+    """Take the pending change back with the keys in the cluster's folder."""
+    if means_all_groups(cluster) and not await operator.is_changing():
+        return {"cancelled": False}, "no change is under way"
+    await operator.take_back()
+    return TAKEN_BACK

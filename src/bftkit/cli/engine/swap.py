@@ -59,6 +59,8 @@ def swap_engine(
 
     The change is signed with the operator's key in the cluster's folder. The state, clients and pending commands are
     kept. If several operators must sign, --out writes a request for `engine sign` and `engine submit`.
+
+    The groups of a sharded cluster change in turn, up to the first that fails; those that run ENGINE are skipped.
     """
     from bftkit.admin.operator import next_engine
     from bftkit.client.reconfigure import SwapRequest

@@ -30,6 +30,7 @@ _ALWAYS_SERVED = (
     admin_messages.GetMachine,
     admin_messages.GetExplanation,
     admin_messages.GetEpochs,
+    admin_messages.OfferEpochs,
 )
 """What a node still answers when it is frozen or stops."""
 
@@ -137,6 +138,8 @@ class AdminHandler:
             case admin_messages.SubmitChange():
                 node.changes.order(operation.command, asker)
                 return b""
+            case admin_messages.OfferEpochs():
+                return node.changes.take_offer(operation, asker)
             case admin_messages.TryChange():
                 delays = node.driver.finality_delays_ms
                 return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))

@@ -11,6 +11,7 @@ from anyio.abc import TaskStatus
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.clock import Clock
 from bftkit.config.node_schema import MAX_CLIENTS
+from bftkit.errors import Rejected
 from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.authenticator import Authenticator, HelloFactory
 from bftkit.network.connection import FramedConnection, NetworkTuning
@@ -75,6 +76,11 @@ class ClientConnection:
     def is_backlogged(self) -> bool:
         """Whether the client must read replies before the node does more for it."""
         return self._connection.outbox.waiting_bytes >= CLIENT_BACKLOG_BYTES
+
+    def require_operator(self) -> None:
+        """Raise Rejected unless the connection is an operator's."""
+        if self.role != "admin":
+            raise Rejected(f"that takes an operator's certificate, and {self.name} has shown a client's")
 
     async def wait_for_reader(self) -> None:
         """Wait until the client is not backlogged. The connection ends if it reads nothing for `write_timeout_ms`."""

@@ -1,16 +1,227 @@
-"""Wait until a group is placed on this machine."""
+"""A machine's place in one group: it stands by until the group moves to it, and again after the group has moved away.
+
+While it stands by, the machine listens at the group's port for clients. It gives them the chain of epochs, so that they
+find the present members, and takes longer chains from operators. Its chain only grows, and covers every epoch in which
+it has run. So a chain that names it again does so in an epoch in which it has never voted, and an empty log is safe.
+"""
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
 
 import anyio
 
-from bftkit.config.loader import NodeConfig
+from bftkit.client.admin_messages import (
+    ADMIN_REQUESTS,
+    AVAILABILITY,
+    EPOCH_HISTORIES,
+    AdminOperation,
+    AdminResponse,
+    EpochHistory,
+    GetEpochs,
+    Listen,
+    OfferEpochs,
+)
+from bftkit.clock import SystemClock
+from bftkit.config.addresses import own_addresses
+from bftkit.config.chain_file import CHAIN_FILE, ChainFile, first_genesis_problem, read_proved_chain
+from bftkit.config.loader import NodeConfig, first_genesis
+from bftkit.core.epoch import Genesis
+from bftkit.errors import ConfigurationError, NotReady, Rejected
+from bftkit.execution.requests import Reason
+from bftkit.network.addresses.book import AddressBook
+from bftkit.network.addresses.exchange import ADDRESSES_FILE, AddressExchange
+from bftkit.network.certificate_watch import CertificateWatch
+from bftkit.node.from_files import ABSENT_FILE, checked_credentials, hello_of, is_placed, key_listed_in, own_keys
+from bftkit.node.frontend.client_listener import ClientConnection, ClientListener, reply_frame
+from bftkit.node.monitoring.certificate_events import watch_certificate
+from bftkit.node.reconfig.epoch_history import links_after
+from bftkit.node.safety.data_folder import open_data_folder
+from bftkit.observability.log_lines import log_event
+from bftkit.plugins import load_engine
+from bftkit.reconfig.change import keys_of
+from bftkit.reconfig.epoch_chain import BrokenChain, verify_epoch_chain
+from bftkit.replica.replica import Replica
+from bftkit.storage.files import DIRECTORY_MODE, sync_directory
+from bftkit.storage.plain_file import write_json
+from bftkit.wire.auth import verify
+from bftkit.wire.framing import Frame, FrameType
+
+__all__ = ["LEFT_FOLDER", "GroupPlace", "is_placed"]
+
+LEFT_FOLDER = "left"
+"""In a machine's data folder: the data of groups that have moved away. Operators may delete it."""
+ABSENT = "the group is not on this machine"
+MOST_CLIENTS = 64
+"""Connections of clients to a machine that stands by; they stay only until they have the chain."""
+
+_LOGGER = logging.getLogger("bftkit.node")
 
 
-def is_placed(config: NodeConfig) -> bool:
-    """Return whether this machine is in the group of `config`, as far as its files show."""
-    return bool(config.node.chain) or any(member.name == config.node.name for member in config.genesis.members)
+class GroupPlace:
+    """One turn of a machine in a group: `wait_until_placed`, then a node with `dismisses`, then `on_stopped`."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        """Read what the machine knows about the group of `config`; raises ConfigurationError for a damaged file."""
+        self._config, self._data = config, Path(config.node.data)
+        genesis, absent = config.genesis, self._data / ABSENT_FILE
+        self.chain: ChainFile = (
+            read_proved_chain(absent, Path(config.node.genesis), genesis.cluster.group)
+            if absent.is_file()
+            else ChainFile(first_genesis(genesis, load_engine(genesis.cluster.engine)), ())
+        )
+        """The longest verified chain."""
+
+    async def wait_until_placed(self, on_standby: Callable[[], object] = lambda: None) -> None:
+        """Stand by until this machine can start a node in the group; call `on_standby` if it has to wait."""
+        if not is_placed(self._config):
+            self._put_away()
+            await _Standby(self._config, self).run(on_standby)
+
+    def admits(self, offer: OfferEpochs) -> bool:
+        """Take an offer while no node runs; return whether one can start now. Raises Rejected."""
+        self._extend(offer)
+        config, name = _newest(self.chain).config, self._config.node.name
+        if not offer.is_last:
+            return False
+        if name not in config.names():
+            write_json(self._data / ABSENT_FILE, self.chain)
+            return False
+        if name in keys_of(config.members):
+            raise Rejected(f"{name} is a member, but has lost the group's data: move the group to another machine")
+        if key_listed_in(config, self._config) is None:
+            raise Rejected(f"the group knows {name} by a key that this machine does not have")
+        write_json(self._data / CHAIN_FILE, self.chain)
+        (self._data / ABSENT_FILE).unlink(missing_ok=True)
+        sync_directory(str(self._data))  # before any vote: with that file, a restart would put the new log away
+        log_event(_LOGGER, logging.INFO, name, "group_arrived", f"the group moves here in epoch {config.epoch}")
+        return True
+
+    def dismisses(self, offer: OfferEpochs, epoch: int) -> bool:
+        """Take an offer while a node runs in an epoch; return whether it has missed its removal. Raises Rejected."""
+        self._extend(offer)
+        return offer.is_last and self._has_left(epoch)
+
+    def on_stopped(self, first: Genesis, replica: Replica) -> None:
+        """Record durably that the node has left the group, if that is why it has stopped."""
+        if replica.halted and replica.next_epoch.removal:
+            self.chain = ChainFile(first, (*replica.transitions, *replica.next_epoch.removal))
+        if self._has_left(replica.settings.epoch):
+            write_json(self._data / ABSENT_FILE, self.chain)
+
+    def _has_left(self, epoch: int) -> bool:
+        config = _newest(self.chain).config
+        return config.epoch > epoch and self._config.node.name not in config.names()
+
+    def _extend(self, offer: OfferEpochs) -> None:
+        chain = self.chain
+        links = tuple(link for link in offer.links if link.config.epoch > len(chain.links))
+        if links and not chain.links:
+            # The genesis file may name a later engine by now, so it does not give the first epoch exactly.
+            file, group = Path(self._config.node.genesis), chain.genesis.config.group
+            if problem := first_genesis_problem(offer.genesis, file, group):
+                raise Rejected(problem)
+            chain = ChainFile(offer.genesis, ())
+        try:
+            verify_epoch_chain(_newest(chain), links, verify)
+        except BrokenChain as broken:
+            raise Rejected(str(broken)) from broken
+        self.chain = ChainFile(chain.genesis, chain.links + links, addresses=offer.addresses)
+
+    def _put_away(self) -> None:
+        """Move the data of the last node out of the group's folder; after a crash, this continues."""
+        old = [path for path in self._data.glob("*") if path.name not in (ABSENT_FILE, ADDRESSES_FILE)]
+        if not (self._data / ABSENT_FILE).is_file():
+            if any(path.is_dir() for path in old):
+                raise ConfigurationError(
+                    f"{self._data} has data, but no {CHAIN_FILE}: `engine history --export` has it"
+                )
+        elif old:
+            away = self._data.parent / LEFT_FOLDER / f"{self._data.name}-epoch-{len(self.chain.links)}"
+            away.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
+            for path in old:
+                path.replace(away / path.name)
+            sync_directory(str(self._data))
+            text = f"the group has moved away; its data are in {away}, and may be deleted"
+            log_event(_LOGGER, logging.INFO, self._config.node.name, "group_left", text)
 
 
-async def wait_until_placed(config: NodeConfig, *, has_left: bool) -> None:
-    """Return once this machine can start a node in the group of `config`; `has_left` if its last one was removed."""
-    if has_left or not is_placed(config):
-        await anyio.sleep_forever()
+def _newest(chain: ChainFile) -> Genesis:
+    return chain.links[-1].genesis() if chain.links else chain.genesis
+
+
+class _Standby:
+    """The port for clients of a group that is on other machines; a `ClientHandler`."""
+
+    def __init__(self, config: NodeConfig, place: GroupPlace) -> None:
+        self._name, self._place = config.node.name, place
+        first, own, clock = place.chain.genesis, own_addresses(config.node, config.genesis), SystemClock()
+        # Clients with old files expect the key that this machine had last.
+        listed = (key_listed_in(link.config, config) for link in reversed(place.chain.links))
+        self._key = next(filter(None, listed), own_keys(config)[0])
+        self._hello = hello_of(config, first, self._key)
+        book, storage = AddressBook(first.cluster_digest()), open_data_folder(Path(config.node.data))
+        self._addresses = AddressExchange(book, self._name, self._key, (own.address, own.client_address), storage)
+        tls = None if config.runtime.insecure else checked_credentials(config, clock.wall_time())
+        self._port = ClientListener(
+            self._hello, own.client_listen, {}, credentials=tls, addresses=self._addresses, max_connections=MOST_CLIENTS
+        )
+        self._certificate = None if tls is None else CertificateWatch(tls, (self._port.use_credentials,), clock)
+        self._domain = config.node.failure_domain
+        self._is_placed = anyio.Event()
+
+    async def run(self, on_standby: Callable[[], object]) -> None:
+        self._follow()
+        self._addresses.open()
+        self._port.announce(AdminResponse(AVAILABILITY, refusal=Reason.unavailable(ABSENT)))
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._addresses.run)
+            tasks.start_soon(watch_certificate, self._certificate, lambda event: None)  # the machine's nodes log these
+            await tasks.start(self._port.run, self, lambda address, reason: None)  # the client gets the reason
+            on_standby()
+            await self._is_placed.wait()
+            tasks.cancel_scope.cancel()
+
+    def _follow(self) -> None:
+        config = _newest(self._place.chain).config
+        self._hello.enter(config, self._key)
+        self._addresses.change_members(keys_of(config.members + config.learners))
+        self._port.close_revoked()
+
+    def connect(self, connection: ClientConnection) -> None:
+        """Keep nothing for a connection."""
+
+    def disconnect(self, connection: ClientConnection) -> None:
+        """Keep nothing for a connection."""
+
+    def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
+        """Answer admin requests. Commands are dropped: their client repeats them at the members."""
+        for ask in (ADMIN_REQUESTS.decode(frame.payload) for frame in frames if frame.type is FrameType.ADMIN):
+            if connection.is_backlogged:
+                connection.close("answers are not read quickly enough")
+                return
+            try:
+                answer = AdminResponse(ask.id, self._perform(ask.operation, connection))
+            except NotReady as error:
+                answer = AdminResponse(ask.id, refusal=Reason.unavailable(str(error)))
+            except Rejected as error:
+                answer = AdminResponse(ask.id, refusal=Reason.invalid(str(error)))
+            if not isinstance(ask.operation, Listen):
+                connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)])
+
+    def _perform(self, operation: AdminOperation, asker: ClientConnection) -> bytes:
+        links = self._place.chain.links
+        # Only with news: a client would count any other answer as that of a member in its epoch.
+        if isinstance(operation, GetEpochs) and operation.after < len(links):
+            return EPOCH_HISTORIES.encode(
+                EpochHistory(len(links), 0, None, b"", 0, links_after(links, operation.after))
+            )
+        if not isinstance(operation, OfferEpochs) or self._is_placed.is_set():
+            raise NotReady(ABSENT)
+        asker.require_operator()
+        if self._place.admits(operation):
+            self._is_placed.set()
+            raise NotReady("its node is starting")
+        self._follow()
+        self._addresses.on_records(self._name, operation.records)
+        return self._domain.encode()

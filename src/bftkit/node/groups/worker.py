@@ -18,10 +18,12 @@ from queue import SimpleQueue
 import anyio
 import msgspec
 
+from bftkit.client.admin_messages import OfferEpochs
 from bftkit.clock import SystemClock
 from bftkit.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.errors import NotReady
 from bftkit.node.from_files import parts_of
-from bftkit.node.groups.arrival import wait_until_placed
+from bftkit.node.groups.arrival import GroupPlace
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
 from bftkit.node.groups.supervisor import RestartPause
 from bftkit.node.lane_process import with_length
@@ -109,16 +111,15 @@ class _Worker:
     async def _keep_group(self, group: int) -> None:
         """Run a node whenever this machine is in the group, and start it again when it fails."""
         _group.set(group)
-        pause, has_left = RestartPause(), False
+        pause = RestartPause()
         while True:
             try:
-                await wait_until_placed(group_config(self._machine, group), has_left=has_left)
-                has_left = False
+                place = GroupPlace(group_config(self._machine, group))
+                await place.wait_until_placed(lambda: self._failures.pop(group, None))
                 await anyio.lowlevel.checkpoint_if_cancelled()
                 with anyio.CancelScope(shield=True):  # `run` stops the node, which then hands over its leadership
-                    await self._run_node(group)
+                    await self._run_node(group, place)
                 await anyio.lowlevel.checkpoint()
-                has_left = True
             except Exception as error:
                 while isinstance(error, ExceptionGroup):
                     error = error.exceptions[0]
@@ -129,23 +130,31 @@ class _Worker:
                 )
                 await anyio.sleep(pause_s)
 
-    async def _run_node(self, group: int) -> None:
+    async def _run_node(self, group: int, place: GroupPlace) -> None:
+        def on_offer(offer: OfferEpochs) -> None:
+            if place.dismisses(offer, node.runtime.settings.epoch):
+                node.stop()
+                raise NotReady("its node is stopping")
+
         config, sharing = group_config(self._machine, group), len(self._groups)
         # The clients of one group must not use up the file descriptors of the others.
         clients = max(1, room_for_clients(sharing * config.runtime.max_clients) // sharing)
         config = msgspec.structs.replace(config, runtime=msgspec.structs.replace(config.runtime, max_clients=clients))
         # Groups that share the event loop run their commands and syncs in threads: one that hangs stops no other.
-        parts = msgspec.structs.replace(parts_of(config, SystemClock()), may_block=sharing == 1)
+        parts = msgspec.structs.replace(parts_of(config, SystemClock()), may_block=sharing == 1, on_offer=on_offer)
         node = Node(self._arm(parts), load_application(config.genesis.cluster.application, Path(config.node.data)))
-        self._nodes[group] = node
+        self._nodes[group], has_run = node, False
         try:
             async with node, anyio.create_task_group() as tasks:
                 self._failures.pop(group, None)
+                has_run = True
                 propose_changes(tasks, node, config)
                 await node.run_until_stopped()
                 tasks.cancel_scope.cancel()
         finally:
             del self._nodes[group]
+            if has_run:
+                place.on_stopped(parts.first_genesis, node.runtime.replica)
 
     async def _report(self) -> None:
         with suppress(ConnectionError):

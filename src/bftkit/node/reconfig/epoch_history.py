@@ -25,9 +25,14 @@ def epoch_history(changes: Changes, height: int, after: int) -> EpochHistory:
         phase=changes.phase(),
         change=pending.change.digest() if pending is not None else b"",
         ends_at=pending.ends_at if pending is not None else 0,
-        links=tuple(_fitting(replica.transitions[after : after + MAX_LINKS])),
+        links=links_after(replica.transitions, after),
         pauses_ms=changes.pauses(after),
     )
+
+
+def links_after(links: Sequence[EpochTransition], after: int) -> tuple[EpochTransition, ...]:
+    """Return the transitions of a chain after an epoch, as many as fit into one message."""
+    return tuple(_fitting(links[after : after + MAX_LINKS]))
 
 
 def _fitting(links: Sequence[EpochTransition]) -> Iterator[EpochTransition]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import anyio
 import anyio.to_thread
 
-from bftkit.client.admin_messages import ChangePhase, ChangeStep, OperatorsCommand
+from bftkit.client.admin_messages import ChangePhase, ChangeStep, OfferEpochs, OperatorsCommand
 from bftkit.client.reconfigure import (
     PAUSE_KNOWN_S,
     ChangePending,
@@ -143,6 +143,13 @@ class Changes:
         self._require_effect(command, asker)
         self._audit.asked(command, None, asker)
         self._handle(OrderControlCommand(self._parts.clock.now_ms(), command))
+
+    def take_offer(self, offer: OfferEpochs, asker: ClientConnection | None) -> bytes:
+        """Pass an operator's chain to the worker that runs this node; return the body of the response."""
+        if asker is not None:
+            asker.require_operator()
+        self._parts.on_offer(offer)
+        return self._parts.failure_domain.encode()
 
     def _require_effect(self, command: OperatorsCommand, asker: ClientConnection | None = None) -> None:
         problem = self.problem(command)

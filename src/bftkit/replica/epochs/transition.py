@@ -95,6 +95,11 @@ class NextEpoch:
         self._removed_since: int | None = None
         """Time at which this replica learned that the group continues without it."""
 
+    @property
+    def removal(self) -> tuple[EpochTransition, ...]:
+        """Return the certified transitions after this epoch if they remove this replica, and else none."""
+        return () if self._removed_since is None else self._proven
+
     def on_timer(self) -> None:
         """Send the votes of the current phase again: messages may have been lost."""
         self._context.disarm(EPOCH_TIMER)

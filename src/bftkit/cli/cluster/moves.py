@@ -1,0 +1,64 @@
+"""`bftkit cluster rebalance`, and what `cluster add`, `remove` and `replace` do in a sharded cluster."""
+
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import anyio
+import rich_click as click
+
+from bftkit.cli.main import FINE
+from bftkit.cli.options import Integer, emit, print_progress
+from bftkit.cli.reconfiguration import ChangeOptions, EpochChange, changes_the_cluster, write_draft
+from bftkit.cli.signals import explain_interruption
+
+if TYPE_CHECKING:
+    from bftkit.admin.groups.moves import MoveReport
+
+
+@click.command("rebalance")
+@click.option("--replication", default=None, type=Integer(1), help="Another number of members for each group.")
+@changes_the_cluster
+def rebalance(replication: int | None) -> EpochChange:
+    """Spread the groups of a sharded cluster and their leaders evenly, such as after restarts."""
+    return _Rebalancing(replication or 0)
+
+
+class _Rebalancing(EpochChange):
+    def __init__(self, replication: int) -> None:
+        self._replication = replication
+
+    def run(self, options: ChangeOptions) -> int:
+        return move_groups(options, replication=self._replication)
+
+
+def move_groups(options: ChangeOptions, **wish: Any) -> int:
+    """Call `ShardedOperator.move` with these arguments, and print the outcome."""
+    import msgspec
+
+    from bftkit.admin.groups.moves import move_text
+    from bftkit.admin.groups.operator import ShardedOperator
+
+    cluster = options.cluster
+    operator = ShardedOperator(cluster.folder, address=cluster.address, group=cluster.group, progress=print_progress)
+    move = partial(operator.move, conditions=options.conditions, timeout=options.timeout, **wish)
+    with explain_interruption("repeat the command to continue"):
+        report = anyio.run(partial(move, dry_run=options.dry_run, drafts=options.out is not None))
+    if options.out is not None and report.request is not None:
+        print_progress("repeat this command once the request is submitted")
+        return write_draft(options.out, report.request, as_json=options.as_json)
+    lines = [*map(move_text, report.moves if options.dry_run else ()), *_loads(report)]
+    if report.to_start is not None:
+        lines = [f"next: bftkit node run {report.to_start}", "then repeat this command, which moves groups there"]
+    elif options.dry_run:
+        lines.append("nothing was changed")
+    elif wish.get("remove") and cluster.group is None:
+        lines.append(f"{wish['remove']} has no group any more: stop it")
+    emit({"dry_run": options.dry_run, **msgspec.to_builtins(report)}, "\n".join(lines), as_json=options.as_json)
+    return FINE
+
+
+def _loads(report: "MoveReport") -> list[str]:
+    held = Counter(name for members in report.members for name in members)
+    total = len(report.members)
+    return [f"{name}: in {held[name]} of {total} groups, leads {report.leaders.count(name)}" for name in sorted(held)]

@@ -1,0 +1,90 @@
+"""The planner spreads groups over failure domains and machines, and their leaders, with few moves."""
+
+from collections import Counter
+from itertools import combinations, product
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from bftkit.admin.placement import GroupMove, Seats, choose_leaders, moves_to, place_groups
+
+
+def machines(count: int) -> dict[str, str]:
+    return {f"n{number}": "" for number in range(count)}
+
+
+def seated(placed) -> list[Seats]:
+    return [Seats(len(members), tuple(members)) for members in placed]
+
+
+def spread(placed, names) -> int:
+    loads = [sum(name in members for members in placed) for name in names]
+    return max(loads) - min(loads)
+
+
+def all_moves(seats, placed, domains) -> list[GroupMove]:
+    return [move for group, each in enumerate(seats) for move in moves_to(group, each, placed[group], domains)]
+
+
+def squares(values) -> int:
+    return sum(count**2 for count in Counter(values).values())
+
+
+shapes = given(groups=st.integers(2, 24), size=st.integers(1, 5), spare=st.integers(0, 6))
+
+
+@shapes
+def test_a_new_machine_takes_its_share_and_nothing_else_moves(groups, size, spare):
+    few, more = machines(size + spare), machines(size + spare + 1)
+    before = place_groups([Seats(size)] * groups, few)
+    after = place_groups(seated(before), more)
+    leaders = choose_leaders(before)
+    for placed, names, led in ((before, few, leaders), (after, more, choose_leaders(after, leaders))):
+        assert spread(placed, names) <= 1
+        assert spread([[name] for name in led], names) <= 1
+        assert all(name in members for name, members in zip(led, placed, strict=True))
+        assert choose_leaders(placed, led) == led
+    assert [move.new for move in all_moves(seated(before), after, more)] == [*more][-1:] * (groups * size // len(more))
+
+
+@shapes
+def test_the_groups_of_a_removed_machine_move_and_hardly_another(groups, size, spare):
+    few = machines(size + spare)
+    before = seated(place_groups([Seats(size)] * groups, machines(size + spare + 1)))
+    after = place_groups(before, few)
+    assert spread(after, few) <= 1
+    assert all(len(few.keys() & set(members)) == size for members in after)
+    assert sum(move.old in few for move in all_moves(before, after, few)) <= 1
+
+
+@given(st.data(), st.lists(st.sampled_from("abc"), min_size=3, max_size=5), st.integers(1, 3))
+def test_no_placement_is_better_spread_whatever_the_start(data, zones, size):
+    domains = dict(zip(machines(len(zones)), zones, strict=True))
+    start = st.lists(st.sampled_from([*domains, "gone"]), unique=True, max_size=4)
+    placed = place_groups([Seats(size, tuple(data.draw(start))) for _ in range(3)], domains)
+
+    def crowding(members) -> int:
+        return squares(domains[name] for name in members)
+
+    choices = list(combinations(domains, size))
+    best = [members for members in choices if crowding(members) == min(map(crowding, choices))]
+    assert all(members in best for members in placed)
+    assert squares(sum(placed, ())) == min(squares(sum(other, ())) for other in product(best, repeat=3))
+    assert place_groups(seated(placed), domains) == placed
+
+
+@given(groups=st.integers(2, 10), size=st.integers(1, 4), spare=st.integers(0, 3))
+def test_planning_anew_after_every_step_takes_no_more_moves(groups, size, spare):
+    seats, more = seated(place_groups([Seats(size)] * groups, machines(size + spare))), machines(size + spare + 1)
+    for _ in range(2 * len(all_moves(seats, place_groups(seats, more), more))):
+        move = all_moves(seats, place_groups(seats, more), more)[0]
+        members = seats[move.group].members
+        moved = Seats(size, tuple(move.new if name == move.old else name for name in members))
+        seats[move.group] = moved if move.new in seats[move.group].learners else Seats(size, members, (move.new,))
+    assert not all_moves(seats, place_groups(seats, more), more)
+
+
+def test_no_failure_domain_is_crowded_between_two_moves():
+    domains = {"n0": "a", "n1": "b", "n2": "b", "n3": "a"}
+    moves = moves_to(0, Seats(2, ("n0", "n1")), ("n2", "n3"), domains)
+    assert {(move.old, move.new) for move in moves} == {("n0", "n3"), ("n1", "n2")}
