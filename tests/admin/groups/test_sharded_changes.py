@@ -10,13 +10,13 @@ from pathlib import Path
 import anyio
 import anyio.to_thread
 import pytest
-from tests.node.groups.test_supervisor import PATIENCE_S, edit
 
 from bftkit import Client, NodeStatus, NotReady, ShardedNode
 from bftkit.admin import NewMachine, Operator, ShardedOperator, SwapRequest
 from bftkit.admin.groups.moves import Mover
 from bftkit.cli.main import run
 from bftkit.core.epoch import EpochConfig
+from tests.node.groups.test_supervisor import PATIENCE_S, edit
 
 pytestmark = [pytest.mark.anyio, pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -100,6 +100,7 @@ async def net(tmp_path: Path, capsys) -> AsyncIterator[Machines]:
         await machines.stop(name)
 
 
+@pytest.mark.slow
 async def test_groups_move_to_a_new_machine_and_back_to_those_that_they_left(net: Machines):
     await net.create("--replicas 3 --groups 3 --engine raft")
     await net.until_leaders_differ()

@@ -123,6 +123,8 @@ class Mover:
         # A replacement may stand on the same machine.
         others = [each for each in self._keys if each != name and not (each == old and new.address)]
         taken = [address for each in others for address in self._addresses.get(each, ())]
+        if name in self._keys:  # a learner, whose folder may be gone from here: it must not get another key
+            new = msgspec.structs.replace(new, public_key=self._keys[name])
         self._keys[name] = folder.new_machine(name, new.address, new.client_address, new.public_key, taken)
         self._addresses[name], here = folder.planned[name], folder.node_folder(name)
         self._domains[name] = read_node_file(here).node.failure_domain if here else new.failure_domain

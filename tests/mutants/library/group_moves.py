@@ -1,0 +1,44 @@
+"""The arrival of a group on a machine, and its departure, broken on purpose."""
+
+from tests.mutants.runner import Mutant, fails, rewriting
+from tests.node.groups import test_arrival as arrival
+
+_PLACE = "bftkit.node.groups.arrival:GroupPlace."
+
+MUTANTS = (
+    Mutant(
+        "moves: a machine forgets that it has left",
+        "An old chain starts it with an empty log in an epoch in which it has voted.",
+        _PLACE + "__init__",
+        rewriting("absent.is_file()", "False"),
+        fails(arrival.test_an_old_chain_does_not_bring_back_a_machine_that_has_left),
+    ),
+    Mutant(
+        "moves: a member arrives like a learner",
+        "A member that has lost its disk starts with an empty log.",
+        _PLACE + "admits",
+        rewriting("name in keys_of(config.members)", "False"),
+        fails(arrival.test_a_member_without_its_data_is_not_started),
+    ),
+    Mutant(
+        "moves: an earlier removal counts",
+        "An old chain makes a member put its votes away.",
+        _PLACE + "_has_left",
+        rewriting("config.epoch > epoch and ", ""),
+        fails(arrival.test_an_old_chain_does_not_take_the_log_of_a_machine_that_has_returned),
+    ),
+    Mutant(
+        "moves: an offered chain is not verified",
+        "An operator's certificate alone removes a member.",
+        _PLACE + "_extend",
+        rewriting("verify_epoch_chain(_newest(chain), links, verify)", "pass"),
+        fails(arrival.test_a_forged_chain_and_that_of_another_group_are_refused),
+    ),
+    Mutant(
+        "moves: the chain of any group counts",
+        "A machine that leaves one group puts away its votes in another.",
+        _PLACE + "_extend",
+        rewriting("offer.genesis, file, group", "offer.genesis, file"),
+        fails(arrival.test_a_forged_chain_and_that_of_another_group_are_refused),
+    ),
+)

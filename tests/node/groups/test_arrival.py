@@ -1,0 +1,138 @@
+"""A machine starts with an empty log only in an epoch in which it has never voted."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import anyio
+import pytest
+from msgspec.structs import replace
+
+from bftkit import ConfigurationError, Rejected
+from bftkit.admin.groups.offer import offer_epochs
+from bftkit.admin.member_changes import with_learner, with_member, with_weight, without_member
+from bftkit.admin.operator import Operator
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.client.admin_messages import OfferEpochs
+from bftkit.client.config import client_parts
+from bftkit.config.addresses import own_addresses
+from bftkit.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.core.membership import Member
+from bftkit.network.authenticator import Authenticator
+from bftkit.network.credentials import write_signing_key
+from bftkit.node.from_files import is_placed, node_parts
+from bftkit.node.groups.arrival import GroupPlace
+from bftkit.plugins import load_engines
+from bftkit.replica.messages import MAX_LINKS
+from tests.replica.epochs.changes import OPERATOR, change_of, link_from
+from tests.replica.parts import KEYS
+
+N3 = Member("n3", KEYS[3].public_key)
+LEARNS, VOTES, LEFT, LEARNS_AGAIN = 1, 2, 3, 4
+
+
+class Story:
+    """The machine n3, and the epochs of group 0, which begins without it."""
+
+    def __init__(self, where: Path) -> None:
+        genesis = write_testnet(where, NewCluster(groups=2, replication=3, engine="raft", base_port=0))
+        text = (where / "genesis.toml").read_text().replace(genesis.operators.keys[0], OPERATOR.public_key.hex())
+        for member, key in zip(genesis.members, KEYS, strict=False):
+            text = text.replace(member.public_key, key.public_key.hex())
+        for file in where.rglob("genesis.toml"):
+            file.write_text(text)
+        self.where, self.folder = where, where / "n3"
+        (self.folder / "keys/consensus.key").unlink()
+        write_signing_key(self.folder / "keys/consensus.key", KEYS[3])
+        self.data = self.folder / "data/group-0"
+        self.data.mkdir()
+        self.first = self.newest = self.place().chain.genesis
+        self.links = ()
+        for change, whom in ((with_learner, N3), (with_member, N3), (without_member, "n3"), (with_learner, N3)):
+            self.append(change(self.newest.config, whom))
+
+    def append(self, config) -> None:
+        self.links += (link_from(self.newest, change_of(self.newest, config, expires=10**6)),)
+        self.newest = self.links[-1].genesis()
+
+    def config(self, group: int = 0) -> NodeConfig:
+        return group_config(load_node_config(self.folder, load_engines()), group)
+
+    def place(self, group: int = 0) -> GroupPlace:
+        """Return what the machine knows after a restart."""
+        return GroupPlace(self.config(group))
+
+    def offer(self, epoch: int) -> OfferEpochs:
+        return OfferEpochs(self.first, self.links[:epoch], is_last=True, addresses={}, records=())
+
+
+@contextmanager
+def told() -> Iterator[Story]:
+    with TemporaryDirectory() as folder:
+        yield Story(Path(folder))
+
+
+def test_an_old_chain_does_not_bring_back_a_machine_that_has_left():
+    with told() as story:
+        assert story.place().admits(story.offer(LEARNS))
+        assert not story.place().admits(story.offer(LEFT))
+        assert not story.place().admits(story.offer(LEARNS))
+        assert not is_placed(story.config())
+        with pytest.raises(ConfigurationError, match="on other machines"):
+            node_parts(story.folder, group=0)
+        assert story.place().admits(story.offer(LEARNS_AGAIN))
+        assert node_parts(story.folder, group=0).settings.epoch == LEARNS_AGAIN
+
+
+def test_a_member_without_its_data_is_not_started():
+    with told() as story, pytest.raises(Rejected, match="has lost the group's data"):
+        story.place().admits(story.offer(VOTES))
+
+
+def test_an_old_chain_does_not_take_the_log_of_a_machine_that_has_returned():
+    with told() as story:
+        assert story.place().dismisses(story.offer(LEFT), VOTES)
+        assert not story.place().dismisses(story.offer(LEFT), LEARNS_AGAIN)
+        assert not story.place().dismisses(story.offer(VOTES), LEARNS)
+
+
+def test_a_forged_chain_and_that_of_another_group_are_refused():
+    with told() as story:
+        forged = replace(story.links[0], certificate=story.links[1].certificate)
+        with pytest.raises(Rejected):
+            story.place().admits(replace(story.offer(LEARNS), links=(forged,)))
+        with pytest.raises(Rejected, match="of group 0, not of group 1"):
+            story.place(1).dismisses(story.offer(LEFT), 0)
+
+
+@pytest.mark.anyio
+async def test_a_long_chain_arrives_in_parts_and_only_from_an_operator(tmp_path: Path):
+    story, listens = Story(tmp_path), anyio.Event()
+    story.place().admits(story.offer(LEFT))
+    (story.data / "log").mkdir()
+    for number in range(MAX_LINKS):
+        story.append(with_weight(story.newest.config, "n0", 2 + number % 2))
+    operator, config = Operator(None, story.first), story.config()
+    operator.genesis, operator.links = story.newest, story.links
+
+    async def offer(as_operator: bool) -> None:
+        dial = client_parts(tmp_path, as_operator=as_operator, group=0)["connector"].dial
+        endpoint = Authenticator(lambda: dial.identity, {}, credentials=dial.credentials, checks_members=False)
+        await offer_epochs(operator, endpoint, "n3", own_addresses(config.node, config.genesis).client_address, 100)
+
+    async def offer_twice() -> None:
+        await listens.wait()
+        with pytest.raises(Rejected, match="an operator's certificate"):
+            await offer(as_operator=False)
+        refused.append(True)
+        await offer(as_operator=True)
+
+    refused = []
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(offer_twice)
+        await story.place().wait_until_placed(listens.set)
+        tasks.cancel_scope.cancel()
+    assert refused
+    assert node_parts(story.folder, group=0).chain == story.links
+    assert [*story.folder.rglob("log")] == [story.folder / "data/left/group-0-epoch-3/log"]
