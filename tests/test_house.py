@@ -38,7 +38,7 @@ CODE_LINES = {
     "bftkit.admin": 4_400,
     "bftkit.audit": 700,
     "bftkit.batteries": 500,
-    "bftkit.bench": 3_100,
+    "bftkit.bench": 3_200,
     "bftkit.blocking": 300,
     "bftkit.cli": 4_650,
     "bftkit.client": 3_400,

@@ -12,7 +12,8 @@ from bftkit.batteries.store import Store
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.execution.state_machine import application_class
-from bftkit.typed.machine import TypedMachine
+from bftkit.node.load_application import load_application
+from bftkit.typed.machine import TypedMachine, group_of_call
 from bftkit.typed.procedures import encode_call
 from bftkit.wire.sanitize import printable
 
@@ -41,6 +42,22 @@ class UserLoad(msgspec.Struct, frozen=True):
     def payload_bytes(self) -> int:
         """The mean length of a command."""
         return round(sum(map(len, self.commands)) / len(self.commands))
+
+    def owners(self, commands: Sequence[bytes], groups: int) -> list[int | None]:
+        """Return the group of each command's key; None for a command without a key."""
+        machine = load_application(self.application)
+        return [group_of_call(machine, command, groups) for command in commands]
+
+    def by_group(self, commands: Sequence[bytes], groups: int, only: int | None) -> dict[int | None, Sequence[bytes]]:
+        """Return the commands of each group that has any, or of `only` one; each gets those without a key."""
+        if groups == 1:
+            return {None: commands}
+        owned = list(zip(commands, self.owners(commands, groups), strict=True))
+        return {
+            group: share
+            for group in (range(groups) if only is None else [only])
+            if (share := [command for command, owner in owned if owner in (group, None)])
+        }
 
     def settings(self) -> dict[str, str]:
         """Return what must be equal for two runs to be comparable."""

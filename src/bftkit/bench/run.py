@@ -21,7 +21,7 @@ from bftkit.bench.network_limit import datapath_limit
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, latency_of, run_figures, share_of
 from bftkit.core.genesis_arguments import encode_arguments
-from bftkit.errors import NotReady
+from bftkit.errors import ConfigurationError, NotReady
 from bftkit.plugins import load_engine
 
 WARM_UP_S = 1.5
@@ -45,6 +45,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The most commands that a client signs together."""
     callers: int | None = None
     """So many clients share the commands in flight, each with its own connections; None: one client."""
+    groups: int = 1
+    """Each has `replicas` members, and an even share of `outstanding`."""
     processes: int = 0
     """How many processes share the nodes; 0: as many as suit this machine."""
     load: UserLoad | None = None
@@ -80,13 +82,21 @@ class ClusterSetup:
         return host(folders)
 
 
-def load_config(plan: RunPlan, client: str | InMemory, folder: Path) -> LoadConfig:
-    """Return the load generator's settings for a plan; `folder` takes a file that it reads."""
+def load_config(plan: RunPlan, client: str | InMemory, folder: Path, only: int | None = None) -> LoadConfig:
+    """Return the load generator's settings for a plan; `folder` takes a file that it reads.
+
+    With `only`, the load goes to that group alone; ConfigurationError if none of the commands belongs to it.
+    """
     file = folder / "commands.msgpack"
+    groups: tuple[int | None, ...] = tuple(range(plan.groups)) if plan.groups > 1 else (None,)
     if plan.load is not None:
-        write_commands(file, plan.load.commands)
+        shares = plan.load.by_group(plan.load.commands, plan.groups, only)
+        if not (groups := tuple(shares)):
+            raise ConfigurationError(f"no command has a key of group {only}: use more --keys, or other commands")
+        write_commands(file, [*shares.values()])
     return LoadConfig(
         client=client,
+        groups=groups,
         commands_file="" if plan.load is None else str(file),
         payload_bytes=plan.payload_bytes,
         submit=plan.submit,
@@ -115,13 +125,16 @@ def run_once(
     """
     bytes_per_s = datapath_limit(plan.replicas)  # before any node uses the processor
     processes = min(plan.processes, plan.replicas) or process_count(plan.replicas)
+    if plan.groups > 1:
+        processes = plan.replicas  # each is the supervisor of a machine's workers
     setup = setup or ClusterSetup()
-    spec, is_shared = load_engine(plan.engine), processes < plan.replicas
+    spec, is_shared = load_engine(plan.engine), processes < plan.replicas * plan.groups
     with tempfile.TemporaryDirectory(prefix="bftkit-bench-", dir=directory) as folder:
         net = Path(folder) / "net"
         options = long_timeouts(spec) if is_shared else {}
         cluster = NewCluster(
             replicas=plan.replicas,
+            groups=plan.groups,
             engine=plan.engine,
             base_port=0,
             application=plan.application,

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from importlib.util import find_spec
-from itertools import chain
+from itertools import chain, cycle
 from math import ceil
 from pathlib import Path
 from typing import Any, Literal, Protocol
@@ -29,7 +29,7 @@ from bftkit.bench.load.arrivals import DueTimes, sleep_until
 from bftkit.bench.load.cluster import cpu_seconds
 from bftkit.bench.load.in_process import InMemory, in_process_client
 from bftkit.bench.load.own_commands import TIMEOUT_S, OwnCommands
-from bftkit.bench.load.verdict import Replicas, compare_states, judge
+from bftkit.bench.load.verdict import Replicas, compare_states, joint_verdict, judge
 from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Lane, make_lanes
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
@@ -56,6 +56,8 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The folder of a client or a testnet, or a cluster to run in this process."""
     address: str = ""
     """That of `Client.open`."""
+    groups: tuple[int | None, ...] = (None,)
+    """The groups of a sharded cluster that share the commands in flight evenly."""
     commands_file: str = ""
     """The commands of an application other than `Tally`, see `own_commands`; `payload_bytes` is their mean length."""
     payload_bytes: int = 128
@@ -77,6 +79,7 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     status_s: float = 10.0
     """Timeout for a replica's status, before and after the measurement."""
     sessions: int = 4
+    """In each group."""
     callers: int | None = None
     """So many clients with default settings and connections of their own share the lanes; None: one client."""
     pids: tuple[int, ...] = ()
@@ -131,10 +134,15 @@ class LoadGenerator:
         self.config = config
         single = config.submit == "single"
         fitting = max(1, SessionPolicy().run_bytes // config.payload_bytes)
-        self.envelope: int = 1 if single else min(config.envelope_commands, fitting, config.outstanding)
+        groups = self._groups = len(config.groups)
+        share = max(1, config.outstanding // groups)
+        self.envelope: int = 1 if single else min(config.envelope_commands, fitting, share)
+        self._senders = max(1, config.outstanding // self.envelope)
+        """Envelopes in flight. If there are fewer than groups, each sender serves several lanes in turn."""
         self._own = OwnCommands(Path(config.commands_file)) if config.commands_file else None
         payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # the lanes' are not sent then
-        self.lanes: list[Lane] = make_lanes(max(1, config.outstanding // self.envelope), payload_bytes, self.envelope)
+        self.lanes: list[Lane] = make_lanes(max(groups, self._senders), payload_bytes, self.envelope)
+        """They belong to the groups in turn."""
         self.unknown: set[int] = set()
         self.acknowledged: int = 0
         self.replies_ms: list[int] = []
@@ -146,8 +154,6 @@ class LoadGenerator:
         self._total: Window | None = None
         self._second = Window()
         self._ending = False
-        self._idle: set[int] = set()
-        """Lanes without an envelope in flight."""
         self._due_times = DueTimes(self.envelope / config.rate) if config.rate is not None else None
         self._in_flight: dict[int, float] = {}
         """When the envelope in flight of each lane was due."""
@@ -161,62 +167,66 @@ class LoadGenerator:
         """Apply the load, measure it, check the replicas' state, and report all events."""
         config = self.config
         async with AsyncExitStack() as stack:
-            clients = [await stack.enter_async_context(self._target()) for _ in range(config.callers or 1)]
-            client = clients[0]
-            self.report("open", status=await client.admin.status(timeout=config.status_s) if self._own else None)
+            callers = [
+                [await stack.enter_async_context(self._target(group)) for group in config.groups]
+                for _ in range(config.callers or 1)
+            ]
+            clients = callers[0]
+            self.report("open", status=await _status(clients, config.status_s) if self._own else None)
             # Otherwise the garbage collector would walk through all lanes during the measurement.
             gc.collect()
             gc.freeze()
-            first, *others = self.lanes
-            # Members may still be connecting and electing a leader. The load starts after the first reply.
-            await self._submit(client, first, time.monotonic())
+            # Members may still be connecting and electing a leader. The load starts after each group's first reply.
+            for lane in self.lanes[: self._groups]:
+                await self._submit(clients, lane, time.monotonic())
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._drive, client, first)
+                tasks.start_soon(self._drive, clients, 0)
                 if config.alone_s:
                     await self._measure_alone()
-                for lane in others:
-                    tasks.start_soon(self._drive, clients[lane.number % len(clients)], lane)
+                for sender in range(1, self._senders):
+                    tasks.start_soon(self._drive, callers[sender % len(callers)], sender)
                 if config.watch:
-                    tasks.start_soon(self._watch, client)
+                    tasks.start_soon(self._watch, clients)
                 enough = await tasks.start(self._wait_for_signal) if config.hold_s else None
                 await self._warm_up()
-                await self._measure(client)
+                await self._measure(clients)
                 if enough is not None:
                     await self._hold(enough)
                 self._ending = True
                 # Lanes that still wait for a reply after this have envelopes of unknown outcome.
                 with anyio.move_on_after(config.settle_s):
-                    while len(self._idle) < len(self.lanes):
+                    while self._in_flight:
                         await anyio.sleep(0.01)
                 tasks.cancel_scope.cancel()
-            self.unknown = {lane.number for lane in self.lanes} - self._idle
+            self.unknown = set(self._in_flight)
+            verdicts = [await self._verdict(each, self.lanes[at :: self._groups]) for at, each in enumerate(clients)]
             self.report(
                 "done",
-                verdict=await self._verdict(client),
+                verdict=joint_verdict(verdicts),
+                verdicts=[{"group": group, **each} for group, each in zip(config.groups, verdicts, strict=True)],
                 acknowledged=self.acknowledged,
                 replies_ms=self.replies_ms,
                 acknowledged_by=self.acknowledged_by,
-                status=await client.admin.status(timeout=config.status_s),
+                status=await _status(clients, config.status_s),
             )
 
-    async def _verdict(self, client: Target) -> dict[str, Any]:
-        settle_s = self.config.settle_s
+    async def _verdict(self, client: Target, lanes: Sequence[Lane]) -> dict[str, Any]:
+        settle_s, unknown = self.config.settle_s, self.unknown & {lane.number for lane in lanes}
         if self._own is None:
-            return msgspec.structs.asdict(await judge(client, self.lanes, self.unknown, settle_s))
+            return msgspec.structs.asdict(await judge(client, lanes, unknown, settle_s))
         # Only the state of `Tally` shows how often each command was executed.
-        equal, unknown = await compare_states(client, settle_s), len(self.unknown) * self.envelope
-        return {"lost": None, "duplicated": None, "equal_state": equal, "unknown": unknown}
+        equal = await compare_states(client, settle_s)
+        return {"lost": None, "duplicated": None, "equal_state": equal, "unknown": len(unknown) * self.envelope}
 
-    def _target(self) -> AbstractAsyncContextManager[Target]:
+    def _target(self, group: int | None) -> AbstractAsyncContextManager[Target]:
         config = self.config
         if isinstance(config.client, InMemory):
             return in_process_client(config.client)
+        open_client = partial(Client.open, config.client, address=config.address, group=group, open_timeout_s=OPEN_S)
         if config.callers:
-            return Client.open(config.client, address=config.address, open_timeout_s=OPEN_S)
+            return open_client()
         policy = SessionPolicy(run_commands=config.envelope_commands)
-        return Client.open(
-            config.client, address=config.address, sessions=config.sessions, policy=policy, open_timeout_s=OPEN_S
-        )
+        return open_client(sessions=config.sessions, policy=policy)
 
     async def _warm_up(self) -> None:
         """Let the load run until it is steady: one round of replies, then `warm_up_s`.
@@ -224,7 +234,7 @@ class LoadGenerator:
         Members of a large group may still be connecting to each other. In a closed loop, all lanes start at once, and
         so the first replies arrive at once.
         """
-        first_round = self.envelope * (len(self.lanes) if self._due_times is None else 1)
+        first_round = self.envelope * (self._senders if self._due_times is None else 1)
         enough = self.acknowledged + first_round if self.config.warm_up_s else 0
         while self.acknowledged < enough:
             await anyio.sleep(0.01)
@@ -252,8 +262,8 @@ class LoadGenerator:
         self._total = None
         self.report("alone", **alone.summary(time.monotonic()))
 
-    async def _measure(self, client: Target) -> None:
-        status = await client.admin.status(timeout=self.config.status_s)
+    async def _measure(self, clients: Sequence[Target]) -> None:
+        status = await _status(clients, self.config.status_s)
         cpu, own = self._cpu(), time.process_time()
         total = self._total = Window()
         self._second = Window()
@@ -278,18 +288,18 @@ class LoadGenerator:
             generator_cpu_share=own / summary["seconds"],
             cpu_s=sum(used) if used and len(used) == len(cpu) else None,
             before=status,
-            after=await client.admin.status(timeout=self.config.status_s),
+            after=await _status(clients, self.config.status_s),
         )
 
     def _next_second(self) -> None:
         second, self._second = self._second, Window()
         self.report("progress", acknowledged=self.acknowledged, **second.summary(time.monotonic()))
 
-    async def _watch(self, client: Target) -> None:
+    async def _watch(self, clients: Sequence[Target]) -> None:
         while True:
             self._check_status = anyio.Event()
             asked_at = time.monotonic()
-            status = await client.admin.status(timeout=WATCH_S)
+            status = await _status(clients, WATCH_S)
             self.report("replicas", status=status, asked_at=asked_at, acknowledged=self.acknowledged)
             with anyio.move_on_after(WATCH_S):
                 await self._check_status.wait()
@@ -300,23 +310,18 @@ class LoadGenerator:
 
     # -- lanes ------------------------------------------------------------------------------------
 
-    async def _drive(self, client: Target, lane: Lane) -> None:
-        while (due := await self._next_due(lane)) is not None:
-            await self._submit(client, lane, due)
-
-    async def _next_due(self, lane: Lane) -> float | None:
-        """Wait until the lane's next envelope is due and return that time; None once the load has ended."""
-        self._idle.add(lane.number)
-        self._in_flight.pop(lane.number, None)
-        due = time.monotonic()
-        if self._due_times is not None:
-            due = self._due_times.take(due)
-            await sleep_until(due)
-        if self._ending:
-            return None
-        self._idle.discard(lane.number)
-        self._in_flight[lane.number] = due
-        return due
+    async def _drive(self, clients: Sequence[Target], sender: int) -> None:
+        """Submit one envelope after the other, each when it is due, until the load ends."""
+        for lane in cycle(self.lanes[sender :: self._senders]):
+            due = time.monotonic()
+            if self._due_times is not None:
+                due = self._due_times.take(due)
+                await sleep_until(due)
+            if self._ending:
+                return
+            self._in_flight[lane.number] = due
+            await self._submit(clients, lane, due)
+            del self._in_flight[lane.number]
 
     def _note_overdue(self, window: Window, ended: float) -> None:
         """In an open loop, count due envelopes without a reply as if it arrived at the end of the measurement.
@@ -328,10 +333,12 @@ class LoadGenerator:
             for due, envelopes in chain(in_flight, self._due_times.missed(ended)):
                 window.latency_us.record(int((ended - due) * 1_000_000), envelopes * self.envelope)
 
-    async def _submit(self, client: Target, lane: Lane, due: float) -> None:
-        """Submit the lane's next envelope until there is a reply."""
+    async def _submit(self, clients: Sequence[Target], lane: Lane, due: float) -> None:
+        """Submit the lane's next envelope until there is a reply; `clients` has one for each group."""
+        place = lane.number % self._groups
+        client = clients[place]
         if self._own is not None:
-            refused = await self._own.execute(partial(client.submit_many, timeout=TIMEOUT_S), self.envelope)
+            refused = await self._own.execute(partial(client.submit_many, timeout=TIMEOUT_S), self.envelope, place)
             self._on_reply(lane, due, refused)
             return
         commands = lane.commands
@@ -378,6 +385,19 @@ class LoadGenerator:
             window.commands += count
             window.refused += refused
             window.latency_us.record(latency_us, count)
+
+
+async def _status(clients: Sequence[Target], timeout: float) -> list[dict[str, Any]]:
+    """Return the status of all members of all groups; `client` is the place of the group's client."""
+    found: list[list[dict[str, Any]]] = [[] for _ in clients]
+
+    async def ask(place: int) -> None:
+        found[place] = msgspec.to_builtins(await clients[place].admin.status(timeout=timeout))
+
+    async with anyio.create_task_group() as tasks:
+        for place in range(len(clients)):
+            tasks.start_soon(ask, place)
+    return [status | {"client": place} for place, members in enumerate(found) for status in members]
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -18,8 +18,8 @@ MOST_REASONS = 100
 SubmitMany = Callable[[Sequence[bytes]], Awaitable[object]]
 
 
-def write_commands(file: Path, commands: Sequence[bytes]) -> None:
-    """Write commands for `OwnCommands` in the load generator's process."""
+def write_commands(file: Path, commands: Sequence[Sequence[bytes]]) -> None:
+    """Write the commands of each group for `OwnCommands` in the load generator's process."""
     file.write_bytes(msgspec.msgpack.encode(commands))
 
 
@@ -27,16 +27,16 @@ class OwnCommands:
     """Submits the commands of a file in turn, and counts why they are refused."""
 
     def __init__(self, file: Path) -> None:
-        self._commands = cycle(msgspec.msgpack.decode(file.read_bytes(), type=list[bytes]))
+        self._commands = [*map(cycle, msgspec.msgpack.decode(file.read_bytes(), type=list[list[bytes]]))]
         self.reasons: Counter[str] = Counter()
         """How often commands were refused, by reason."""
 
-    async def execute(self, submit_many: SubmitMany, count: int) -> int:
-        """Submit the next commands until each has a result; return how many were refused or have raised.
+    async def execute(self, submit_many: SubmitMany, count: int, share: int) -> int:
+        """Submit a group's next commands until each has a result; return how many were refused or have raised.
 
-        Raises NotReady if one gets no result.
+        `share` is the place of the group in the file. Raises NotReady if one gets no result.
         """
-        commands, refused = list(islice(self._commands, count)), 0
+        commands, refused = list(islice(self._commands[share], count)), 0
         while commands:
             try:
                 await submit_many(commands)

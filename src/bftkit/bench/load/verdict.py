@@ -5,7 +5,7 @@ command.
 """
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import anyio
 import msgspec
@@ -79,6 +79,14 @@ async def judge(client: Replicas, lanes: Sequence[Lane], unknown: set[int], sett
         return Verdict(0, 0, equal, 0, agreeing)
     lost, duplicated = await _count(client, lanes, unknown, settle_s)
     return Verdict(lost, duplicated, equal, len(unknown) * envelope, agreeing)
+
+
+def joint_verdict(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the verdict on several groups or runs, which hides no violation in any; None stands for not known."""
+    counts = [name for name in ("lost", "duplicated", "unknown", "agreeing") if name in parts[0]]
+    sums = {name: None if parts[0][name] is None else sum(part[name] for part in parts) for name in counts}
+    equal = {part["equal_state"] for part in parts}
+    return sums | {"equal_state": next(each for each in (False, None, True) if each in equal)}
 
 
 async def compare_states(client: Replicas, settle_s: float) -> bool | None:

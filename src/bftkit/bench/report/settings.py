@@ -14,6 +14,7 @@ WORDS = {
     "commands_digest": "commands {}",
     "engine": "{}",
     "replicas": "{} replicas",
+    "groups": "{} groups",
     "payload_bytes": "{:,} bytes",
     "submit": "{}",
     "outstanding": "{:,} outstanding",
@@ -23,7 +24,7 @@ WORDS = {
     "envelope_commands": "{:,} signed together",
 }
 """Each setting in words."""
-EARLIER_DEFAULTS = {"envelope_commands": ENVELOPE_COMMANDS}
+EARLIER_DEFAULTS = {"envelope_commands": ENVELOPE_COMMANDS, "groups": 1}
 """Values of settings that documents of earlier versions do not contain."""
 SETTINGS = ("mode", *PLAN_SETTINGS, "application", "commands_digest", *GUARANTEES)
 
@@ -55,6 +56,6 @@ def combination_words(run: Mapping[str, Any], without: Collection[str] = ()) -> 
 def _is_default(name: str, run: Mapping[str, Any]) -> bool:
     if name == "processes":
         return bool(run[name] == run.get("replicas"))
-    if name == "envelope_commands":
-        return bool(run[name] == ENVELOPE_COMMANDS)
+    if name in EARLIER_DEFAULTS:
+        return bool(run[name] == EARLIER_DEFAULTS[name])
     return name == "mode" and run[name] == "clients"

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.bench.load.verdict import joint_verdict
 from bftkit.bench.report.statistics import spread_of
 
 MILLISECONDS = 1000
@@ -29,6 +30,7 @@ def run_figures(
         "duplicated": verdict["duplicated"],
         "equal_state": verdict["equal_state"],
         "unknown": verdict["unknown"],
+        **({"verdicts": [_without_agreeing(each) for each in done["verdicts"]]} if plan.get("groups", 1) > 1 else {}),
         "cpu_s_per_1000_tx": cpu_s / commands * 1000 if cpu_s is not None and commands else None,
         **_per_block(measured["before"], measured["after"]),
         "generator_cpu_share": measured["generator_cpu_share"],
@@ -39,6 +41,10 @@ def run_figures(
         "limit_tx_s": None,
         "share_of_limit": None,
     }
+
+
+def _without_agreeing(verdict: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in verdict.items() if name != "agreeing"}
 
 
 def share_of(limit_tx_s: float, throughput_tx_s: float) -> dict[str, float]:
@@ -64,8 +70,11 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
         known = [late - early for early, late in pairs if early is not None and late is not None]
         return known if len(known) == len(pairs) and known else None
 
-    # Slow replicas may have committed fewer blocks in the same time.
-    blocks = max(growth("blocks") or [0])
+    def of_groups(counts: list[int]) -> int:
+        """Add up the highest count of each group: slow replicas may have committed less in the same time."""
+        return sum(dict(sorted(zip((each.get("client", 0) for each in after), counts, strict=False))).values())
+
+    blocks = of_groups(growth("blocks") or [])
 
     def per_block(name: str, combine: Any) -> float | None:
         counts = growth(name)
@@ -76,7 +85,7 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
         "signatures_per_block": per_block("signatures", sum),
         "fsyncs_per_block": per_block("fsyncs", sum),
         # Every replica executes the same commands.
-        "commands_per_block": per_block("commands", max),
+        "commands_per_block": per_block("commands", of_groups),
     }
 
 
@@ -89,10 +98,10 @@ def median_run(
     """
     middle = dict(sorted(repeats, key=of)[(len(repeats) - 1) // 2])
     throughputs = [run["throughput_tx_s"] for run in repeats]
-    for name in ("lost", "duplicated", "unknown"):
-        middle[name] = None if middle[name] is None else sum(run[name] for run in repeats)
-    equal = {run["equal_state"] for run in repeats}
-    middle["equal_state"] = next(each for each in (False, None, True) if each in equal)
+    middle |= joint_verdict(repeats)
+    if "verdicts" in middle:
+        by_group = zip(*(run["verdicts"] for run in repeats), strict=True)
+        middle["verdicts"] = [each[0] | joint_verdict(each) for each in by_group]
     middle["repeats"] = len(repeats)
     middle["throughput_spread_tx_s"] = [min(throughputs), max(throughputs)]
     middle["spread"] = msgspec.to_builtins(spread_of(repeats))

@@ -39,16 +39,18 @@ def number(value: float | None, digits: int = 1) -> str:
 
 
 def _load_cells(run: dict[str, Any]) -> tuple[str, ...]:
-    return run["engine"], str(run["replicas"]), str(run["payload_bytes"]), f"{run['outstanding']:,}"
+    size = f"{run['groups']}x{run['replicas']}" if run.get("groups", 1) > 1 else str(run["replicas"])
+    return run["engine"], size, str(run["payload_bytes"]), f"{run['outstanding']:,}"
 
 
 LOAD_COLUMNS = ("engine", "n", "bytes", "in flight")
 
 
 def runs_table(runs: Sequence[dict[str, Any]]) -> Table:
-    """Return one row per run. With callers, the members' processor time for a command replaces the messages."""
+    """Return one row per run. With callers or groups, the processor time for a command replaces the messages."""
     has_callers = bool(runs[0].get("callers"))
-    cost = "cpu ms/ cmd" if has_callers else "msgs/ block"
+    has_cpu = has_callers or any(run.get("groups", 1) > 1 for run in runs)
+    cost, digits = "cpu ms/ cmd" if has_cpu else "msgs/ block", 2 if has_callers else 3
     columns = ("tx/s", "p50 ms", "p99 ms", "p99.9 ms", "cmds/ block", cost, "safe")
     rows = [
         (
@@ -56,7 +58,7 @@ def runs_table(runs: Sequence[dict[str, Any]]) -> Table:
             number(run["throughput_tx_s"], 0),
             *(number(run["latency_ms"][quantile]) for quantile in ("p50", "p99", "p999")),
             number(run["commands_per_block"], 0),
-            number(run["cpu_s_per_1000_tx"], 2) if has_callers else number(run["messages_per_block"]),
+            number(run["cpu_s_per_1000_tx"], digits) if has_cpu else number(run["messages_per_block"]),
             "NO" if not is_safe(run) else "-" if run["lost"] is None else "yes",
         )
         for run in runs

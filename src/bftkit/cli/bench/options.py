@@ -25,18 +25,25 @@ def numbers(_: click.Context, __: click.Parameter, value: str) -> list[int]:
 
 def positive_numbers(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
     """Parse positive integers separated by commas; a callback for click."""
-    found = numbers(context, parameter, value)
-    if min(found) < 1 or max(found) > MOST_OUTSTANDING:
-        raise click.BadParameter(f"each number must be at least 1, and at most {MOST_OUTSTANDING:,}")
+    return _from_one_to(MOST_OUTSTANDING, numbers(context, parameter, value))
+
+
+def groups_of(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
+    """Parse numbers of groups separated by commas; a callback for click."""
+    from bftkit.config.groups import MOST_GROUPS
+
+    return _from_one_to(MOST_GROUPS, numbers(context, parameter, value))
+
+
+def _from_one_to(most: int, found: list[int]) -> list[int]:
+    if not all(1 <= each <= most for each in found):
+        raise click.BadParameter(f"each number must be at least 1, and at most {most:,}")
     return found
 
 
 def callers_of(context: click.Context, parameter: click.Parameter, value: str | None) -> list[int]:
     """Parse numbers of callers separated by commas, if there are any; a callback for click."""
-    found = [] if value is None else numbers(context, parameter, value)
-    if not all(1 <= each <= MOST_CALLERS for each in found):
-        raise click.BadParameter(f"each number must be at least 1, and at most {MOST_CALLERS:,}")
-    return found
+    return [] if value is None else _from_one_to(MOST_CALLERS, numbers(context, parameter, value))
 
 
 def payload_of(_: click.Context, __: click.Parameter, value: int) -> int:

@@ -10,6 +10,7 @@ import rich_click as click
 from bftkit.cli.bench.options import (
     callers_of,
     directory_option,
+    groups_of,
     numbers,
     payloads_of,
     positive_numbers,
@@ -31,13 +32,29 @@ if TYPE_CHECKING:
     from bftkit.bench.sweep import Measurement
     from bftkit.testing.campaign.dask_executor import DaskExecutor
 
-FOR_NEW_CLUSTERS = ("--engine", "--replicas", "--mode", "--processes", "--dir", "--dask", "--genesis-argument")
+FOR_NEW_CLUSTERS = (
+    "--engine",
+    "--replicas",
+    "--groups",
+    "--mode",
+    "--processes",
+    "--dir",
+    "--dask",
+    "--genesis-argument",
+)
 FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
 
 
 @click.command("run")
 @click.option("--engine", "engines", default="pbft", show_default=True, help="Engines, separated by commas.")
 @click.option("--replicas", default="4", show_default=True, callback=numbers, help="Numbers of nodes, with commas.")
+@click.option(
+    "--groups",
+    default="1",
+    show_default=True,
+    callback=groups_of,
+    help="Numbers of groups, with commas. Each node runs all of them, and they share the commands in flight.",
+)
 @click.option(
     "--payload",
     "payloads",
@@ -115,6 +132,7 @@ def run(
     *,
     engines: str,
     replicas: list[int],
+    groups: list[int],
     payloads: list[int],
     loads: list[int],
     callers: list[int],
@@ -149,19 +167,19 @@ def run(
         refuse_options(FOR_ONE_CLIENT, "does not apply with --callers: each caller sends one command at a time")
         shapes = [{"outstanding": each, "callers": each, "submit": "single"} for each in callers]
     if cluster is None:
-        if mode == "in-process" and (settings["processes"] or directory or callers):
-            raise click.UsageError("--processes, --dir and --callers need node processes: use them with --mode clients")
-        (groups, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
+        _check_new_cluster(mode, max(groups), settings["processes"], needs_processes=bool(directory or callers))
+        (kinds, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
     else:
         refuse_options(FOR_NEW_CLUSTERS, "describes a new cluster, and does not apply with --cluster")
-        running = RunningCluster(cluster.folder, cluster.address)
+        running = RunningCluster(cluster.folder, cluster.address, cluster.group)
         status, members = running.look()
-        groups, left_out = [(printable(status.engine), members)], []
+        kinds, groups, left_out = [(printable(status.engine), members)], [running.groups], []
         own = choice.for_running_cluster(cluster.folder, status.application)
+        running.require_keys(own[0])
     sizes = [(each.payload_bytes, each) for each in own] if own else [(each, None) for each in payloads]
     plans = [
-        RunPlan(engine=engine, replicas=count, payload_bytes=size, load=load, **settings | shape)
-        for (engine, count), (size, load), shape in itertools.product(groups, sizes, shapes)
+        RunPlan(engine=engine, replicas=count, groups=shards, payload_bytes=size, load=load, **settings | shape)
+        for (engine, count), shards, (size, load), shape in itertools.product(kinds, groups, sizes, shapes)
     ]
     if own:
         print_progress("\n".join(wrapped(_announcement(own[0], choice, cluster))))
@@ -179,6 +197,14 @@ def run(
     if html is not None:
         html.write_text(run_page(document), encoding="utf-8")
     return FINE if all(map(is_safe, runs)) else UNSAFE
+
+
+def _check_new_cluster(mode: str, groups: int, processes: int, *, needs_processes: bool) -> None:
+    refuse_options(("--group",), "needs --cluster; the groups of a new cluster are --groups")
+    if mode == "in-process" and (processes or needs_processes):
+        raise click.UsageError("--processes, --dir and --callers need node processes: use them with --mode clients")
+    if groups > 1 and (mode == "in-process" or processes):
+        raise click.UsageError("--groups runs each node's own workers: leave out --processes and --mode")
 
 
 def _announcement(load: "UserLoad", choice: LoadChoice, cluster: ClusterLocation | None) -> list[str]:
@@ -228,6 +254,7 @@ def _measure(
         print_progress(
             f"{plan.engine}, {plan.replicas} replicas, {plan.payload_bytes} bytes, {plan.submit}, "
             f"{plan.outstanding} {'callers' if plan.callers else 'outstanding'}"
+            + (f", {plan.groups} groups" if plan.groups > 1 else "")
         )
         if on_workers is None:
             yield measurement.of(plan, _show)
@@ -245,7 +272,7 @@ def _show(event: dict[str, Any]) -> None:
 
 def _notes(runs: list[dict[str, Any]]) -> list[str]:
     """Return what limits the value of the figures."""
-    from bftkit.bench.report.summary import is_too_short
+    from bftkit.bench.report.summary import is_safe, is_too_short
     from bftkit.bench.report.text import own_load_notes
 
     sizes = {run["replicas"]: run["processes"] for run in runs if run["mode"] == "clients"}
@@ -253,6 +280,9 @@ def _notes(runs: list[dict[str, Any]]) -> list[str]:
     for run in runs:
         name = f"{run['engine']} with {run['replicas']} nodes and {run['outstanding']:,} outstanding"
         notes += [f"{name}: {note}" if len(runs) > 1 else note for note in own_load_notes(run)]
+        if verdicts := run.get("verdicts"):
+            notes.append(f"{name}: {len(verdicts)} of {run['groups']} groups shared the load")
+            notes += [f"{name}: group {each['group']} is NOT SAFE" for each in verdicts if not is_safe(each)]
         if run["unknown"]:
             notes.append(f"{name}: {run['unknown']:,} commands of unknown outcome")
         if is_too_short(run):

@@ -1,0 +1,124 @@
+"""What groups cost, and what workers gain: ``uv run python -m benchmarks.groups [cost | workers]``.
+
+`cost` compares the members' processor time for a command of the bulk load in 8 groups with that in one. It does so
+with the same commands in flight in all, and with the same in each group. `workers` compares the throughput of one
+machine with two workers and with one, for commands that compute for 1 ms; it needs two idle cores.
+
+Each variant runs five times, in turns with the others, and the median counts. The exit code is 1 if a target is missed.
+Run nothing else meanwhile: once replies take two seconds, clients retransmit, and the costs are those of an overload.
+"""
+
+import argparse
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from msgspec.structs import replace
+
+from benchmarks.variants import Variant
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench import run as bench
+from bftkit.bench.load.tally import Tally
+from bftkit.bench.report.summary import is_safe
+from bftkit.bench.run import ClusterSetup, RunPlan, run_once
+
+BULK = RunPlan(engine="pbft", replicas=4, payload_bytes=128, submit="batch", outstanding=6_400, rate=None, seconds=2.0)
+"""The default load of `bftkit bench run`, but shorter."""
+GROUPS = 8
+MOST_COST = 1.3
+LEAST_GAIN = 1.7
+COMMAND_S = 0.001
+COLUMNS = {
+    "commands/s": lambda run: run["throughput_tx_s"],
+    "CPU µs/cmd": lambda run: 1000 * run["cpu_s_per_1000_tx"],
+    "p50 ms": lambda run: run["latency_ms"]["p50"],
+    "cmds/block": lambda run: run["commands_per_block"],
+    "msgs/1000": lambda run: 1000 * run["messages_per_block"] / run["commands_per_block"],
+    "syncs/1000": lambda run: 1000 * run["fsyncs_per_block"] / run["commands_per_block"],
+}
+
+
+class BusyTally(Tally):
+    """Uses `COMMAND_S` of processor time for each command, and holds the interpreter's lock meanwhile."""
+
+    def apply(self, command: bytes) -> bytes:
+        end = time.thread_time() + COMMAND_S
+        while time.thread_time() < end:
+            pass
+        return super().apply(command)
+
+
+class BusyWorkers(ClusterSetup):
+    """Machines that run `BusyTally` in so many workers."""
+
+    def __init__(self, workers: int) -> None:
+        self._settings = Variant(description="", settings={"workers": str(workers)})
+
+    def write(self, net: Path, cluster: NewCluster, plan: RunPlan) -> None:
+        write_testnet(net, replace(cluster, application="benchmarks.groups:BusyTally"))
+        self._settings.write_settings(net)
+
+
+def checked(run: dict[str, Any]) -> dict[str, Any]:
+    """Return the figures of a run; end the program if it was not safe, or has measured nothing."""
+    if not is_safe(run) or not run["throughput_tx_s"]:
+        raise SystemExit(f"a run has failed: {run}")
+    return run
+
+
+def in_turns(variants: Mapping[str, tuple[RunPlan, ClusterSetup]], repeat: int) -> list[dict[str, float]]:
+    """Run and print the variants, and return the medians of each by column."""
+    runs: dict[str, list[dict[str, Any]]] = {name: [] for name in variants}
+    for _ in range(repeat):
+        for name, (plan, setup) in variants.items():
+            runs[name].append(checked(run_once(plan, lambda event: None, setup=setup)))
+    medians = []
+    for name, (plan, _) in variants.items():
+        print(f"{name}: {plan.outstanding:,} commands in flight, {plan.outstanding // plan.groups:,} in each group")
+        values = {column: [*map(read, runs[name])] for column, read in COLUMNS.items()}
+        for column, each in values.items():
+            print(f"  {column:<10} {median(each):>10,.1f}  ({min(each):,.1f} to {max(each):,.1f})")
+        medians.append({column: median(each) for column, each in values.items()})
+    return medians
+
+
+def cost(engine: str, repeat: int) -> bool:
+    """Compare 8 groups with one, and return whether both loads meet the target."""
+    one = replace(BULK, engine=engine)
+    plans = {
+        "one group": one,
+        f"{GROUPS} groups, same load in all": replace(one, groups=GROUPS),
+        f"{GROUPS} groups, same load in each": replace(one, groups=GROUPS, outstanding=GROUPS * one.outstanding),
+    }
+    plain, *sharded = in_turns({name: (plan, ClusterSetup()) for name, plan in plans.items()}, repeat)
+    factors = [each["CPU µs/cmd"] / plain["CPU µs/cmd"] for each in sharded]
+    for name, factor in zip(list(plans)[1:], factors, strict=True):
+        print(f"{name}: {factor:.2f} times the processor time of one group; the target is at most {MOST_COST}")
+    return max(factors) <= MOST_COST
+
+
+def workers(repeat: int) -> bool:
+    """Compare two workers with one, on one machine with two groups, and return whether they meet the target."""
+    plan = replace(BULK, engine="raft", replicas=1, groups=2, outstanding=120, envelope_commands=20, seconds=1.5)
+    one, two = in_turns({"one worker": (plan, BusyWorkers(1)), "two workers": (plan, BusyWorkers(2))}, repeat)
+    factor = two["commands/s"] / one["commands/s"]
+    print(f"two workers: {factor:.2f} times the throughput of one; the target is at least {LEAST_GAIN}")
+    return factor >= LEAST_GAIN
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("only", nargs="?", choices=["cost", "workers"])
+    parser.add_argument("--engine", default=BULK.engine, help="for `cost`")
+    parser.add_argument("--repeat", type=int, default=5)
+    options = parser.parse_args()
+    bench.WARM_UP_S = 0.5  # after a first round of replies; it keeps the series short
+    is_cheap = options.only == "workers" or cost(options.engine, options.repeat)
+    is_faster = options.only == "cost" or workers(options.repeat)
+    return 0 if is_cheap and is_faster else 1
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
