@@ -1,0 +1,71 @@
+"""`python -m benchmarks.idle_groups`: what an idle group costs in a shared worker, and as a node of its own; Linux.
+
+Three clusters run at the same time, so that they see the same machine: one without groups, and two with one worker for
+each member. The CPU of a group is its share of the larger one, with the supervisor. Its memory is what it adds.
+"""
+
+import argparse
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench.load.cluster import NodeProcess, stop_nodes
+
+FEW, MANY, MEMBERS, RUNS = 2, 8, 4, 5
+
+
+def start(stack: ExitStack, engine: str, groups: int) -> list[Path]:
+    """Start a cluster, and return the folders of its processes in /proc once it is ready."""
+    folder = Path(stack.enter_context(TemporaryDirectory()))
+    write_testnet(folder, NewCluster(replicas=MEMBERS, engine=engine, groups=groups, base_port=0))
+    nodes = [NodeProcess(file.parent) for file in folder.glob("*/bftkit.toml")]
+    stack.callback(stop_nodes, nodes)
+    for node in nodes:
+        file = node.folder / "bftkit.toml"
+        file.write_text(file.read_text().replace('workers = "auto"', f"workers = {int(groups > 1)}"))
+        node.start()
+    while not all('"event": "ready"' in (node.folder / "node.log").read_text() for node in nodes):
+        if not all(node.is_running for node in nodes):
+            raise SystemExit("a node has ended")
+        time.sleep(0.2)
+    own = [Path(f"/proc/{node.pid}") for node in nodes]
+    return own + [
+        Path("/proc", pid) for each in own for pid in (each / "task" / each.name / "children").read_text().split()
+    ]
+
+
+def cpu_s(processes: list[Path]) -> float:
+    """Return the CPU seconds so far, from the processes' own clocks: ticks would miss most short wakeups."""
+    return sum(time.clock_gettime(~int(each.name) << 3 | 2) for each in processes)  # as clock_getcpuclockid(3)
+
+
+def resident_mb(processes: list[Path]) -> float:
+    """Return the resident memory."""
+    return sum(int((each / "status").read_text().split("VmRSS:")[1].split()[0]) for each in processes) * 1024 / 1e6
+
+
+def main() -> None:
+    """Print the medians of five periods."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--engine", default="pbft")
+    parser.add_argument("--seconds", default=3.0, type=float)
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        alone, few, many = (start(stack, options.engine, groups) for groups in (1, FEW, MANY))
+        time.sleep(options.seconds)
+        periods = []
+        for _ in range(RUNS):
+            before = cpu_s(alone), cpu_s(many)
+            time.sleep(options.seconds)
+            periods.append((cpu_s(alone) - before[0], (cpu_s(many) - before[1]) / MANY))
+        node, group = (median(each) / MEMBERS / options.seconds for each in zip(*periods, strict=True))
+        added = (resident_mb(many) - resident_mb(few)) / (MANY - FEW) / MEMBERS
+        print(f"a node of its own: {node:.2%} of a core, {resident_mb(alone) / MEMBERS:.1f} MB")
+        print(f"one of {MANY} groups: {group:.2%} of a core ({group / node:.2f} times), {added:.1f} MB")
+
+
+if __name__ == "__main__":
+    main()
