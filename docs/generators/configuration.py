@@ -32,7 +32,14 @@ def file_keys(name: str) -> str:
             continue
         header, _, text = (table.__doc__ or "").partition(": ")
         tables += [f"### {header}\n", *_paragraphs(text[0].upper() + text[1:], end="\n")]
-        tables += [_key(table, each) for each in msgspec.structs.fields(table)]
+        for each in msgspec.structs.fields(table):
+            if inner := _table_of(each.type):
+                tables += [
+                    f"### `[{field.name}.{each.name}]`\n",
+                    *(_key(inner, one) for one in msgspec.structs.fields(inner)),
+                ]
+            else:
+                tables.append(_key(table, each))
     return "\n".join(keys + tables)
 
 
@@ -66,10 +73,6 @@ def _paragraphs(text: str, end: str = "") -> list[str]:
 
 
 def _key(table: type[msgspec.Struct], field: msgspec.structs.FieldInfo, *bounds: str, applies: str = "") -> str:
-    if _table_of(field.type):
-        return definition(
-            f"`{field.name}` (optional)", attribute_docstrings(table.__module__, table.__name__)[field.name]
-        )
     if meta := meta_of(field.type):
         text, applies = meta.description or "", (meta.extra or {})["applies"]
     else:

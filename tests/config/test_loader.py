@@ -273,7 +273,7 @@ def test_unknown_tables_are_refused(folder):
         ("node = 3", "[node] must be a table"),
         ('[node]\nname = "n0"\ngenesis = ["x"]', "genesis must be a text, not an array"),
         ('[node]\nname = "n0"\n[runtime]\nworkers = true', 'workers must be a whole number or "auto"'),
-        ('[node]\nname = "n0"\n[runtime]\nworkers = 17', 'a node has from 0 to 16 workers, or "auto"'),
+        ('[node]\nname = "n0"\n[runtime]\nworkers = 257', 'a node has from 0 to 256 workers, or "auto"'),
         (
             '[node]\nname = "n0"\nlog_level = "warnning_"',
             'log_level must be one of "debug", "info", "warning", "error"',

@@ -10,8 +10,8 @@ from bftkit.core.log import LEAST_LOG_BYTES
 from bftkit.core.membership import name_problem
 
 DATA_FOLDER: Final = "data"
-MOST_WORKERS: Final = 16
-"""Worker processes of one node; its event loop can keep about four of them busy."""
+MOST_WORKERS: Final = 256
+"""Worker processes of one machine: one for each group. A single group can keep about four of them busy."""
 MAX_CLIENTS: Final = 2_000
 """Default of `runtime.max_clients`: 1,000 workers, and as many that replace them."""
 _PLACE = re.compile(r"((0|[1-9][0-9]{0,2}):)?[0-9]{1,18}/-?[0-9]{1,9}")

@@ -8,7 +8,7 @@ MUTANTS = (
         "genesis: the digest leaves out the arguments",
         "Members with different arguments have different domains.",
         "bftkit.core.epoch:Genesis.digest",
-        rewriting(", *arguments))", "))"),
+        rewriting(", *optional))", "))"),
         fails(test_first_state.test_the_digest_covers_the_arguments_and_is_unchanged_without_any),
     ),
     Mutant(

@@ -148,7 +148,9 @@ class _Worker:
             async with node, anyio.create_task_group() as tasks:
                 self._failures.pop(group, None)
                 has_run = True
-                propose_changes(tasks, node, config)
+                # Without an operator's key these tasks only warn of edits in a file that all groups share.
+                if config.keys.operator or group == next(iter(self._nodes)):
+                    propose_changes(tasks, node, config)
                 await node.run_until_stopped()
                 tasks.cancel_scope.cancel()
         finally:
