@@ -20,11 +20,18 @@ class ProcessCluster:
     """Writes a test network into a folder and runs its nodes; leaves no process behind."""
 
     def __init__(
-        self, folder: Path, *, replicas: int = 4, engine: str = "pbft", application: str = STORE, **options: object
+        self,
+        folder: Path,
+        *,
+        replicas: int = 4,
+        engine: str = "pbft",
+        application: str = STORE,
+        groups: int = 1,
+        **options: object,
     ) -> None:
         self.folder = folder / "net"
         cluster = NewCluster(
-            replicas=replicas, engine=engine, base_port=0, application=application, options=dict(options)
+            replicas=replicas, engine=engine, base_port=0, application=application, groups=groups, options=dict(options)
         )
         write_testnet(self.folder, cluster)
         self.names = sorted(path.parent.name for path in self.folder.glob("*/bftkit.toml"))
