@@ -61,6 +61,8 @@ if TYPE_CHECKING:
     from bftkit.node.groups.supervisor import ShardedNode
     from bftkit.node.monitoring.event_stream import EventStream
     from bftkit.node.node import Node
+    from bftkit.node.observing.node import ObserverNode
+    from bftkit.node.observing.status import ObserverStatus
     from bftkit.node.setup import NodeSetup
     from bftkit.observability.node_status import NodeStatus
     from bftkit.plugins import hookimpl, installed_engines, load_engine, load_engines
@@ -126,6 +128,8 @@ __all__ = [
     "NodeStatus",
     "NotProved",
     "NotReady",
+    "ObserverNode",
+    "ObserverStatus",
     "OutcomeUnknown",
     "Overloaded",
     "PeerDown",

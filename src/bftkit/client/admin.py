@@ -1,6 +1,6 @@
 """What tools ask the replicas of a cluster, outside its log: their status, explanations and proofs."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from typing import TypeVar
 
@@ -17,7 +17,7 @@ from bftkit.client.admin_messages import (
 from bftkit.client.admin_queries import LAST_REPLIES_S, RETRY_S, AdminQueries, SendQuery
 from bftkit.client.connector import NO_ANSWER, Reachability
 from bftkit.client.epoch_tracker import EpochTracker
-from bftkit.client.ordered_reads import ClientReads
+from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt
 from bftkit.errors import NotReady
@@ -52,7 +52,7 @@ class ClientAdmin:
         reachability: Reachability,
         epochs: EpochTracker,
         proofs: ClientProofs,
-        reads: ClientReads,
+        barrier: Callable[[float], Awaitable[QueryResult]],
         require_open: Callable[[], None],
     ) -> None:
         self._queries = queries
@@ -60,7 +60,7 @@ class ClientAdmin:
         self._reachability = reachability
         self._epochs = epochs
         self._proofs = proofs
-        self._reads = reads
+        self._barrier = barrier
         self._require_open = require_open
 
     @property
@@ -134,12 +134,12 @@ class ClientAdmin:
         Raises NotReady if it is not decided within `timeout` seconds.
         """
         self._require_open()
-        return (await self._reads.read(None, timeout)).height or 0
+        return (await self._barrier(timeout)).height or 0
 
     async def changed_height(self, *, timeout: float = 10.0) -> int:
         """Order a barrier; return the last height before it at which a command may have changed the state."""
         self._require_open()
-        return int((await self._reads.read(None, timeout)).answer)
+        return int((await self._barrier(timeout)).answer)
 
     async def ask_one(self, name: str, operation: AdminOperation, *, timeout: float) -> AdminResponse | None:
         """Send an `AdminRequest` to one replica; return None if it does not respond within `timeout` seconds."""

@@ -171,6 +171,10 @@ class OfferEpochs(_Operation, frozen=True, tag=20):
     records: tuple[AddressRecord, ...]
 
 
+class GetChangedHeight(_Operation, frozen=True, tag=16):
+    """Return what a barrier would, in the state of an observer: see `ReadRequest`."""
+
+
 Subscription = GetBlocks | AwaitChange
 """The operations that wait. After some time the node refuses them as unavailable, and the client repeats them."""
 
@@ -187,6 +191,7 @@ NodeOperation = (
     | GetSnapshot
     | GetBodies
     | OfferEpochs
+    | GetChangedHeight
 )
 """The operations that do not query the application."""
 

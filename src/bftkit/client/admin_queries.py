@@ -243,7 +243,11 @@ class AdminQueries:
         return None
 
     async def first_reply(
-        self, operation: AnyQuery, send: SendQuery, on_refusal: Callable[[Reason], None], is_valid: Callable[[], bool]
+        self,
+        operation: AdminOperation,
+        send: SendQuery,
+        on_refusal: Callable[[Reason], None],
+        is_valid: Callable[[], bool],
     ) -> AdminResponse | None:
         """Return the first answer or final refusal of any replica; query one at a time, and the next when it is silent.
 

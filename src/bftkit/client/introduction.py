@@ -47,7 +47,7 @@ async def introduce(
     answers there: the user may mean another cluster than the one that the known addresses lead to.
     """
     try:
-        connection = await _connect(endpoint, addresses)
+        connection = await connect_to_first(endpoint, addresses)
         # The address that a member announces may be out of reach from here, as behind a forwarded port.
         book.peers[connection.peer.name] = connection.address
         failure = await _listen(connection, book, epoch, sink)
@@ -57,14 +57,14 @@ async def introduce(
         raise NotReady(f"{addresses[-1]}: {failure}") from failure
 
 
-async def _connect(endpoint: Authenticator, addresses: Sequence[str]) -> FramedConnection:
+async def connect_to_first(endpoint: Authenticator, addresses: Sequence[str]) -> FramedConnection:
     """Connect to the first address that works; raise the failure of the last."""
     address, *others = addresses
     try:
         return await _dial_until_room(endpoint, address)
     except HandshakeRefused as error:
         if others:
-            return await _connect(endpoint, others)
+            return await connect_to_first(endpoint, others)
         if error.key != OTHER_ROLE:
             raise
     try:

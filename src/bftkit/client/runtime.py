@@ -18,6 +18,7 @@ from bftkit.client.admin_messages import (
     AdminRequest,
     AdminResponse,
     AnyQuery,
+    GetChangedHeight,
     LinearizableQuery,
     Listen,
     StaleQuery,
@@ -92,7 +93,7 @@ class ClientRuntime:
         )
         self._proofs = proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
         self.admin: ClientAdmin = ClientAdmin(
-            self._queries, self._send_query, self._replicas, self._epochs, proofs, self._reads, self.require_open
+            self._queries, self._send_query, self._replicas, self._epochs, proofs, self._barrier, self.require_open
         )
         """Sends the requests of tools."""
         self.feed: Feed = Feed(self._queries, self._send_query, self.require_open)
@@ -293,7 +294,7 @@ class ClientRuntime:
     ) -> AdminResponse | None:
         epochs, queries, send = self._epochs, self._queries, self._send_query
         if self._observer is not None:
-            return await self._ask_observer(request, on_refusal)
+            return await self._ask_observer(StaleQuery(request), on_refusal)
         while True:
             await epochs.settle()
             epoch = epochs.epoch
@@ -311,12 +312,24 @@ class ClientRuntime:
             if answer is not None or epochs.is_in(epoch):
                 return answer
 
-    async def _ask_observer(self, request: bytes, on_refusal: Callable[[Reason], None]) -> AdminResponse | None:
+    async def _barrier(self, timeout: float) -> QueryResult:
+        """Order a read without a query. An observer answers from its own state instead."""
+        if self._observer is None:
+            return await self._reads.read(None, timeout)
+        refusals = deque[Reason](maxlen=1)
+        with anyio.move_on_after(timeout):
+            answer = await self._ask_observer(GetChangedHeight(), refusals.append)
+            if answer is not None and answer.body.isdigit():
+                return QueryResult(answer.body, answer.height)
+        self.require_open()
+        raise NotReady(f"no answer of the observer: {(refusals[0] if refusals else self._replicas.problem_of(0)).text}")
+
+    async def _ask_observer(
+        self, operation: StaleQuery | GetChangedHeight, on_refusal: Callable[[Reason], None]
+    ) -> AdminResponse | None:
         """Return the observer's answer from a state that is no older than any that this client has seen."""
         least = self._seen_height
-        while answer := await self._queries.first_reply(
-            StaleQuery(request), self._send_query, on_refusal, lambda: True
-        ):
+        while answer := await self._queries.first_reply(operation, self._send_query, on_refusal, lambda: True):
             if answer.refusal is not None or answer.height >= least:
                 self._seen_height = max(self._seen_height, answer.height)
                 break
@@ -366,9 +379,7 @@ class ClientRuntime:
         now = self._clock.now_ms()
         for payload in payloads:
             reply = decode_reply(payload)
-            if self._observer is not None and isinstance(reply, ReplyHead | ReadReply):
-                if isinstance(reply, ReadReply) and reply.height < self._seen_height:
-                    continue  # the read is repeated
+            if self._observer is not None and isinstance(reply, ReplyHead):
                 self._seen_height = max(self._seen_height, reply.height)
             if isinstance(reply, Busy) and reply.reason.code is RefusalCode.TOO_LONG:
                 # This client has checked the length, so the replica is in an earlier epoch. Others may execute it.

@@ -81,6 +81,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Whether a typed application executes the log behind the stable checkpoint again, and may get other results."""
     history_bytes: int | None = 0
     """How much of the history of blocks the node keeps in its storage; None for all. The newest are in memory."""
+    max_observers: int = 1
+    """Observers that the node serves at a time."""
     workers: int = 0
     """Number of processes that verify signatures ahead of the event loop; each is a lane."""
     uses_tls: bool | None = None

@@ -1,4 +1,4 @@
-"""Drive a member with sockets, threads and files: one turn for each pass of the event loop.
+"""Drive a member or an observer with sockets, threads and files: one turn for each pass of the event loop.
 
 Connections only queue what they have read, and the turn comes after the last of them. It performs the member's effects,
 and ends with one write to each peer. A sync or commands that are known to be short then run in place, and their results
@@ -9,14 +9,18 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from time import perf_counter_ns
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import anyio
 import msgspec
 
+from bftkit.clock import Clock
 from bftkit.embedding.scheduled_call import ScheduledCall
+from bftkit.execution.checks import check_requests
+from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.member import effects
 from bftkit.member.codec import Encoded, body_frame
+from bftkit.member.gossip.effects import GossipChunkRead, ReadGossipChunk
 from bftkit.member.member import MemberMachine
 from bftkit.member.reads import Read
 from bftkit.node.apply_loop import ApplyLoop
@@ -25,9 +29,12 @@ from bftkit.node.disk import ReplicaDisk
 from bftkit.node.inline_work import BlockingWorker, JobQueue
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
 from bftkit.observability.histograms import Histogram
+from bftkit.observer.machine import ObserverMachine
 from bftkit.replica import outputs
 from bftkit.replica.replica import Replica
 from bftkit.wire.framing import Frame
+
+M = TypeVar("M", bound=MemberMachine | ObserverMachine)
 
 LITTLE_BYTES = 32 * 1024
 """Most bytes that are written and synced in place."""
@@ -54,28 +61,30 @@ class DriverCounters(msgspec.Struct):
     turn_us: int = 0
 
 
-class MemberDriver:
-    """Runs the turns of one member on the event loop, and performs what they ask of peers, disk and application."""
+class MachineDriver(Generic[M]):
+    """Runs the turns of a member or an observer on the event loop, and performs what they ask of disk and application."""
 
     def __init__(
         self,
-        member: MemberMachine,
-        parts: NodeComponents,
+        member: M,
+        clock: Clock,
         disk: ReplicaDisk,
         application: ApplyLoop,
         on_report: Callable[[Any], None],
         on_failure: Callable[[BaseException], None],
+        *,
+        may_block: bool,
     ) -> None:
         """Prepare; `on_report` gets the reports, and `on_failure` the error after which there is no further turn."""
-        self.member = member
-        self.replica: Replica = member.replica
+        self.member: M = member
         self.counters: DriverCounters = DriverCounters()
-        self.finality_delays_ms: Histogram = Histogram(FINALITY_BUCKETS_MS)
-        """From the creation of each own batch to its decision."""
         self.sync_times_us: Histogram = Histogram(SYNC_BUCKETS_US)
         self.running_sync: int | None = None
         """A number that tells the sync in progress from others; any thread may read it."""
-        self._transport, self._clock, self._hit = parts.transport, parts.clock, parts.hit
+        self._clock = clock
+        self._hit: Hit = pass_by
+        self._flush: Callable[[], None] = lambda: None
+        """Writes what a turn has queued for other members."""
         self._disk, self._application = disk, application
         self._on_report: Callable[[Any], Any] = on_report
         self._on_failure = on_failure
@@ -84,21 +93,15 @@ class MemberDriver:
         """Have a turn follow this pass of the event loop; call it after passing anything to the member."""
         self._wakes_at = 0
         self._is_turning = self._has_results = False
-        self._syncer = BlockingWorker(may_block=parts.may_block, pauses=True)
+        self._syncer = BlockingWorker(may_block=may_block, pauses=True)
         self._syncs, self._chunks = JobQueue(self._syncer), JobQueue(BlockingWorker())
         self._wanted_sync: effects.Sync | None = None
-        self._made: OrderedDict[bytes, int] = OrderedDict()
-        """Creation times of own batches."""
         self.performers: dict[type[Any], Callable[[Any], Any]] = {
-            effects.TransmitFrame: self._transmit,
-            effects.TransmitBody: self._transmit_body,
-            effects.PausePeer: self._pause_peer,
-            effects.TraceReceived: lambda effect: None,
             effects.Sync: partial(setattr, self, "_wanted_sync"),
-            effects.ReadChunk: self._read_chunk,
-            outputs.Append: self._append,
+            ReadGossipChunk: self._read_for_observer,
+            outputs.Append: disk.append,
             outputs.DeleteBodies: lambda output: disk.bodies.forget(output.digests),
-            outputs.Execute: self._execute,
+            outputs.Execute: application.enqueue,
             outputs.SaveSnapshot: application.enqueue,
             outputs.StoreChunk: self._store_chunk,
             outputs.InstallSnapshot: self._install,
@@ -114,23 +117,6 @@ class MemberDriver:
                 tasks.start_soon(run)
 
     # -- inputs -----------------------------------------------------------------------------------
-
-    def on_frames(self, peer: str, frames: list[Frame]) -> None:
-        """Take the frames of one read from a peer."""
-        self.member.ingress.receive(peer, frames)
-        self._next_turn.schedule()
-
-    def on_link(self, peer: str, *, is_up: bool) -> None:
-        """Take note that a connection has begun or ended, after the frames that came before that."""
-        if not is_up:  # else that turn could pause the new connection for the frames of the old one
-            self.turn()
-        self.member.link(peer, is_up=is_up)
-        self.handle()
-
-    def read(self, read: Read) -> None:
-        """Take a read that is not ordered in the log."""
-        self.member.read(read)
-        self._next_turn.schedule()
 
     def done(self, result: Any) -> None:
         """Pass a result to the member, in the present turn or else after this pass of the event loop."""
@@ -169,7 +155,7 @@ class MemberDriver:
                 performers.get(type(effect), self._on_report)(effect)
             only_results = True
             self._hit("shard.before_flush")
-            self._transport.flush()
+            self._flush()
             if self._wanted_sync is not None:
                 self._begin_sync(self._wanted_sync)
             # Last, because this may execute batches in place: votes must leave before.
@@ -185,35 +171,7 @@ class MemberDriver:
             self._wakes_at = min(deadline, now + LONGEST_SLEEP_MS)
             self._next_turn.schedule_after((self._wakes_at - now) / 1_000)
 
-    # -- peers ------------------------------------------------------------------------------------
-
-    def _transmit(self, effect: effects.TransmitFrame) -> None:
-        for peer in effect.peers:
-            self._send(peer, effect.encoded)
-
-    def _transmit_body(self, effect: effects.TransmitBody) -> None:
-        if (body := self._disk.bodies.get(effect.body.ref.digest)) is not None:
-            self._send(effect.peer, body_frame(*body))
-
-    def _send(self, peer: str, encoded: Encoded) -> None:
-        self._hit("shard.before_send")
-        if self._transport.send(peer, encoded.priority, encoded.buffers):
-            self.counters.messages_sent += 1
-        else:
-            self.counters.dropped += 1
-
-    def _pause_peer(self, effect: effects.PausePeer) -> None:
-        (self._transport.pause_reading if effect.is_paused else self._transport.resume_reading)(effect.peer)
-
     # -- the log ----------------------------------------------------------------------------------
-
-    def _append(self, output: outputs.Append) -> None:
-        self._disk.append(output)
-        # An old body that is written once more is no new batch.
-        if output.ref is not None and output.payload and output.ref.origin == self.member.context.settings.own:
-            self._made[output.ref.digest] = self.member.context.now
-            if len(self._made) > OWN_BATCHES_TIMED:
-                self._made.popitem(last=False)
 
     def _begin_sync(self, job: effects.Sync) -> None:
         """Sync in place if there is little to write and the disk is fast: a thread would cost more."""
@@ -241,19 +199,14 @@ class MemberDriver:
 
     # -- the state --------------------------------------------------------------------------------
 
-    def _execute(self, output: outputs.Execute) -> None:
-        if output.refs and output.position > self.member.health.replays_to:
-            self.counters.blocks += 1
-            self.counters.batches += len(output.refs)
-        for ref in output.refs + output.reads:
-            made = self._made.pop(ref.digest, None)
-            if made is not None:
-                self.finality_delays_ms.record(self.member.context.now - made)
-        self._application.enqueue(output)
+    async def run_checks(self, job: effects.RunChecks) -> None:
+        """Run the checks of the application in its thread, and pass their results to the machine."""
+        loop = self._application
+        self.done(effects.Checked(await loop.call(check_requests, loop.executor, job.requests)))
 
-    def _read_chunk(self, job: effects.ReadChunk) -> None:
+    def _read_for_observer(self, job: ReadGossipChunk) -> None:
         read = partial(served_chunk, self._disk.state, job.snapshot, job.request)
-        self._chunks.put(read, lambda chunk: self.done(effects.ChunkRead(job, chunk)))
+        self._chunks.put(read, lambda chunk: self.done(GossipChunkRead(job, chunk)))
 
     def _store_chunk(self, output: outputs.StoreChunk) -> None:
         keep = partial(keep_chunk, self._disk.state.snapshots, output, self.member.context.now)
@@ -267,3 +220,91 @@ class MemberDriver:
             self._next_turn.schedule()
 
         self._chunks.put(lambda: output, enqueue)
+
+
+class MemberDriver(MachineDriver[MemberMachine]):
+    """Adds what only a member has: its peers, its reads, and the times of its batches."""
+
+    def __init__(
+        self,
+        member: MemberMachine,
+        parts: NodeComponents,
+        disk: ReplicaDisk,
+        application: ApplyLoop,
+        on_report: Callable[[Any], None],
+        on_failure: Callable[[BaseException], None],
+    ) -> None:
+        """Prepare; `on_report` gets the reports, and `on_failure` the error after which there is no further turn."""
+        super().__init__(member, parts.clock, disk, application, on_report, on_failure, may_block=parts.may_block)
+        self._transport, self._flush, self._hit = parts.transport, parts.transport.flush, parts.hit
+        self.replica: Replica = member.replica
+        self.finality_delays_ms: Histogram = Histogram(FINALITY_BUCKETS_MS)
+        """From the creation of each own batch to its decision."""
+        self._made: OrderedDict[bytes, int] = OrderedDict()
+        """Creation times of own batches."""
+        self.performers |= {
+            effects.TransmitFrame: self._transmit,
+            effects.TransmitBody: self._transmit_body,
+            effects.PausePeer: self._pause_peer,
+            effects.TraceReceived: lambda effect: None,
+            effects.ReadChunk: self._read_chunk,
+            outputs.Append: self._append,
+            outputs.Execute: self._execute,
+        }
+
+    def on_frames(self, peer: str, frames: list[Frame]) -> None:
+        """Take the frames of one read from a peer."""
+        self.member.ingress.receive(peer, frames)
+        self._next_turn.schedule()
+
+    def on_link(self, peer: str, *, is_up: bool) -> None:
+        """Take note that a connection has begun or ended, after the frames that came before that."""
+        if not is_up:  # else that turn could pause the new connection for the frames of the old one
+            self.turn()
+        self.member.link(peer, is_up=is_up)
+        self.handle()
+
+    def read(self, read: Read) -> None:
+        """Take a read that is not ordered in the log."""
+        self.member.read(read)
+        self._next_turn.schedule()
+
+    def _transmit(self, effect: effects.TransmitFrame) -> None:
+        for peer in effect.peers:
+            self._send(peer, effect.encoded)
+
+    def _transmit_body(self, effect: effects.TransmitBody) -> None:
+        if (body := self._disk.bodies.get(effect.body.ref.digest)) is not None:
+            self._send(effect.peer, body_frame(*body))
+
+    def _send(self, peer: str, encoded: Encoded) -> None:
+        self._hit("shard.before_send")
+        if self._transport.send(peer, encoded.priority, encoded.buffers):
+            self.counters.messages_sent += 1
+        else:
+            self.counters.dropped += 1
+
+    def _pause_peer(self, effect: effects.PausePeer) -> None:
+        (self._transport.pause_reading if effect.is_paused else self._transport.resume_reading)(effect.peer)
+
+    def _append(self, output: outputs.Append) -> None:
+        self._disk.append(output)
+        # An old body that is written once more is no new batch.
+        if output.ref is not None and output.payload and output.ref.origin == self.member.context.settings.own:
+            self._made[output.ref.digest] = self.member.context.now
+            if len(self._made) > OWN_BATCHES_TIMED:
+                self._made.popitem(last=False)
+
+    def _execute(self, output: outputs.Execute) -> None:
+        if output.refs and output.position > self.member.health.replays_to:
+            self.counters.blocks += 1
+            self.counters.batches += len(output.refs)
+        for ref in output.refs + output.reads:
+            made = self._made.pop(ref.digest, None)
+            if made is not None:
+                self.finality_delays_ms.record(self.member.context.now - made)
+        self._application.enqueue(output)
+
+    def _read_chunk(self, job: effects.ReadChunk) -> None:
+        read = partial(served_chunk, self._disk.state, job.snapshot, job.request)
+        self._chunks.put(read, lambda chunk: self.done(effects.ChunkRead(job, chunk)))

@@ -5,6 +5,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
+import anyio
+
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.receipt import CommandId, Receipt
@@ -149,7 +151,8 @@ class Node(Openable, TypedCalls, RowProofs, Subscriptions):
         return own_feed([self.name], lambda name: self._runtime, self._runtime.parts)
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
-        return await self.runtime.parts().prover.own_proof(self._first_genesis, row, timeout)
+        parts, deadline = self.runtime.parts(), anyio.current_time() + timeout
+        return await parts.prover.own_proof(self._first_genesis, row, await parts.local.barrier(timeout), deadline)
 
     async def status(self) -> NodeStatus:
         """Return the state of this node; `mode` is "frozen" for a frozen one."""

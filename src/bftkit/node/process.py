@@ -13,6 +13,7 @@ import platform
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -22,11 +23,13 @@ import anyio.abc
 import msgspec
 
 from bftkit.clock import Clock
-from bftkit.config.loader import NodeConfig, load_node_config
+from bftkit.config.loader import NodeConfig, load_genesis, load_node_config
+from bftkit.config.observer_file import is_observer, load_observer_file
 from bftkit.errors import (
     ConfigurationError,
     CorruptLog,
     DiskRolledBack,
+    NotReady,
     StateDiverged,
     StorageError,
     StorageFull,
@@ -45,7 +48,7 @@ from bftkit.node.node import Node
 from bftkit.node.reconfig.config_watch import watch_genesis_file
 from bftkit.node.reconfig.proposer import Proposer, keep_policy
 from bftkit.node.reconfig.schedule import keep_schedule
-from bftkit.node.safety.data_folder import raise_open_files
+from bftkit.node.safety.data_folder import prepare_data_folder, raise_open_files
 from bftkit.observability.log_lines import JsonLines, defect_in, log_event, log_to_stderr
 from bftkit.plugins import load_engines, load_policy
 from bftkit.storage.existing import check_folder
@@ -75,6 +78,10 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     `adapt` and `clock` are those of `Node.open`. Failpoints from the environment wrap the adapted components.
     """
     parse_failpoints(os.environ.get(VARIABLE, ""))  # for its error, also where only workers use them
+    if is_observer(Path(path)):
+        if adapt is not None or clock is not None:
+            raise ConfigurationError("`adapt` and `clock` are for members, and this is an observer")
+        return _run_observer(Path(path))
     config = load_node_config(path, load_engines())
     if config.genesis.groups:
         if adapt is not None or clock is not None:
@@ -113,10 +120,14 @@ def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
 
 def tune_process(config: NodeConfig, nodes: int = 1) -> None:
     """Set up the interpreter, the limit of open files and the log level, before the nodes of this process are made."""
+    _tune(nodes * config.runtime.max_clients, config.node.log_level)
+
+
+def _tune(clients: int, log_level: str) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     _use_one_heap()
-    raise_open_files(nodes * config.runtime.max_clients)
-    logging.getLogger().setLevel(config.node.log_level.upper())
+    raise_open_files(clients)
+    logging.getLogger().setLevel(log_level.upper())
 
 
 def freeze_heap() -> None:
@@ -160,6 +171,39 @@ async def _supervise(config: NodeConfig) -> None:
             tasks.cancel_scope.cancel()
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
+
+
+def _run_observer(path: Path) -> int:
+    own = load_observer_file(path).observer
+    prepare_data_folder(Path(own.data))
+    application = load_application(load_genesis(own.genesis, load_engines()).cluster.application, Path(own.data))
+    _tune(own.max_clients, own.log_level)
+    options = {"use_uvloop": importlib.util.find_spec("uvloop") is not None}
+    return run_near_fixed_depth(lambda: anyio.run(_observe, path, application, backend_options=options))
+
+
+async def _observe(path: Path, application: StateMachine) -> int:
+    """Run an observer until a signal, and return the exit code; raises the reason if it cannot start."""
+    from bftkit.node.observing.node import ObserverNode
+
+    node, has_started = ObserverNode(path, application, may_block=True), False
+    try:
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(_watch_signals, node.name, node.stop)
+            async with node:
+                has_started, text = True, f"listens for clients and observers at {node.address}"
+                freeze_heap()
+                log_event(_LOGGER, logging.INFO, node.name, "listening", text, pid=os.getpid(), clients=node.address)
+                with suppress(NotReady):  # it has stopped, and logs why
+                    await node.ready()
+                    report_ready(node.name)
+                await node.run_until_stopped()
+            tasks.cancel_scope.cancel()
+    except ExceptionGroup as errors:
+        if not has_started:
+            raise _refusal(errors.exceptions[0]) from None
+        return exit_code(errors.exceptions[0])
+    return 0
 
 
 def _use_one_heap() -> None:

@@ -6,6 +6,7 @@ certified: see `bftkit.node.safety.freeze`.
 
 import random
 import secrets
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
@@ -17,8 +18,9 @@ from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse, AnyQuery
 from bftkit.client.reconfigure import milliseconds
+from bftkit.clock import Clock
+from bftkit.core.ids import canonical
 from bftkit.errors import Activity, ActivityCode, ApplicationError, NotReady
-from bftkit.execution.checks import check_requests
 from bftkit.execution.executor import Executor
 from bftkit.execution.first_state import begin
 from bftkit.execution.requests import Reason
@@ -40,6 +42,7 @@ from bftkit.node.events import DiskDamaged, Frozen, PeerDown, PeerUp, Started
 from bftkit.node.frontend.admin_handler import AdminHandler, status_of
 from bftkit.node.frontend.client_frames import ClientFrames, Reply
 from bftkit.node.frontend.client_listener import ClientConnection
+from bftkit.node.frontend.gossip_frames import GossipFrames, gossip_performers
 from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
@@ -84,27 +87,19 @@ from bftkit.wire.framing import Frame
 LOG_DIRECTORY = "log"
 
 
-class NodeRuntime:
-    """Assembles and runs one node. Programs use `bftkit.Node`, which runs this in a task of its own."""
+class NodeTasks(ABC):
+    """The tasks of a running member or observer: the failure of one ends all."""
 
-    def __init__(self, application: StateMachine, parts: NodeComponents) -> None:
-        self.name: str = parts.settings.name
+    def __init__(self, name: str, clock: Clock) -> None:
+        self.name: str = name
         self.failure: BaseException | None = None
         """Why the node has stopped by itself, or has frozen."""
-        self.damage: str = ""
-        """Damage that was found on the disk at the start, and how it is repaired; empty if there was none."""
-        self._application = application
-        parts.present_program(partial(describe_commands, application, shard=Shard.of(parts.first_genesis)))
-        self._parts = parts
         self._events = NodeEvents(self.name)
-        self._reports = ReportEvents(parts.clock)
-        self.metrics: MetricsSource = MetricsSource(parts.settings)
+        self._reports = ReportEvents(clock)
         self._tasks: TaskGroup | None = None
-        self._state: StateKeeper | None = None
         self._asked: dict[object, tuple[int, Reply]] = {}
         """The requests of `ask` that have no response yet."""
-        self._stopped, self._handed_over = anyio.Event(), anyio.Event()
-        self._has_begun = False
+        self._stopped = anyio.Event()
         self._reason = "its program has stopped it"
         """Why the node stops, unless it fails."""
         self.ended: anyio.Event = anyio.Event()
@@ -112,7 +107,17 @@ class NodeRuntime:
         self.is_running: bool = False
         """Whether the node is started and not stopped."""
 
-    # -- start and stop ---------------------------------------------------------------------------
+    @abstractmethod
+    async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
+        """Open the disk, run all tasks until the node stops, and close it."""
+
+    @abstractmethod
+    def _refuse_work(self, reason: str) -> None:
+        """Refuse all waiting and all later requests."""
+
+    @abstractmethod
+    async def take_admin(self, ask: AdminRequest, reply: Reply) -> None:
+        """Handle a request of the node's own program."""
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Run the node until `stop` is called; it has started once it has executed its log again.
@@ -125,11 +130,84 @@ class NodeRuntime:
             self._stopped.set()
             for number, reply in list(self._asked.values()):
                 reply(AdminResponse(number, refusal=Reason.unavailable("the node is not running")))
-            self.metrics.close()
             self._events.stopped(str(self.failure or self._reason), self.failure)
             self.ended.set()
         if self.failure is not None:
             raise self.failure
+
+    def _start_task(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
+        if self._tasks is not None:
+            self._tasks.start_soon(self._guarded, function, *arguments)
+
+    async def _guarded(self, function: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> None:
+        """Run a task whose failure ends the node."""
+        try:
+            await function(*arguments, **options)
+        except anyio.get_cancelled_exc_class():
+            raise
+        except BaseException as error:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        """End all tasks because of an error; `run` raises it."""
+        if self.failure is None:
+            # Callers expect the error itself, not the task groups around it.
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            self.failure = error
+        if self.is_running:
+            self._refuse_work(f"the node has stopped: {self.failure}")
+        if self._tasks is not None:
+            self._tasks.cancel_scope.cancel()
+
+    def events(self) -> EventStream:
+        """Return the events from now on, for ``async for``; the last one is `Stopped`."""
+        return self._events.listen()
+
+    def ask(self, request: AdminRequest, reply: Reply) -> bool:
+        """Begin a request of the node's own program, whose response comes later; return False if it does not run."""
+        if not self.is_running or self._tasks is None:
+            return False
+        key = object()
+
+        def respond(response: AdminResponse) -> None:
+            if self._asked.pop(key, None) is not None:
+                reply(response)
+
+        self._asked[key] = request.id, respond
+        self._start_task(self.take_admin, request, respond)
+        return True
+
+    def _report_refusal(self, address: str, reason: str) -> None:
+        if (event := self._reports.refusal(address, reason)) is not None:
+            self._events.publish(event)
+
+    def _report_fault(self, name: str, reason: str) -> None:
+        if (event := self._reports.misbehaviour(name, reason)) is not None:
+            self._events.publish(event)
+
+
+class NodeRuntime(NodeTasks):
+    """Assembles and runs one node. Programs use `bftkit.Node`, which runs this in a task of its own."""
+
+    def __init__(self, application: StateMachine, parts: NodeComponents) -> None:
+        super().__init__(parts.settings.name, parts.clock)
+        self.damage: str = ""
+        """Damage that was found on the disk at the start, and how it is repaired; empty if there was none."""
+        self._application = application
+        parts.present_program(partial(describe_commands, application, shard=Shard.of(parts.first_genesis)))
+        self._parts = parts
+        self.metrics: MetricsSource = MetricsSource(parts.settings)
+        self._state: StateKeeper | None = None
+        self._handed_over = anyio.Event()
+        self._has_begun = False
+
+    # -- start and stop ---------------------------------------------------------------------------
+
+    async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
+        """Run the node as `NodeTasks.run` does."""
+        with closing(self.metrics):
+            await super().run(task_status=task_status)
 
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
         # A log binds its folder to the genesis file. So the first start builds the first state before the log, and a
@@ -246,11 +324,13 @@ class NodeRuntime:
         )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
         """Takes the frames of a member."""
+        self.member.observers.places = parts.max_observers
+        driver.performers |= gossip_performers(disk.bodies, self._report_fault)
         driver.performers |= self.clients.performers() | {
             effects.RunQueries: self.reads.on_due,
             effects.RefuseRead: self.reads.on_refused,
             effects.StillReading: self.reads.on_still_reading,
-            effects.RunChecks: partial(self._start_task, self._run_checks),
+            effects.RunChecks: partial(self._start_task, driver.run_checks),
             effects.Verify: self.workers.verify,
             effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
             effects.AnnounceLead: lambda effect: self._announce(LEADERSHIP, "" if effect.leads else "it does not lead"),
@@ -261,7 +341,7 @@ class NodeRuntime:
         if self.traces is not None:
             self.traces.observe(driver)
         fields = () if (typed := typed_machine_in(self._application)) is None else typed.interface.fields
-        self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local, fields)
+        self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local.barrier, fields)
         self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view)
         self.metrics.open(self._view)
@@ -336,7 +416,8 @@ class NodeRuntime:
         parts.hit("node.before_listen")
         await tasks.start(self._guarded, self._run_transport)
         if parts.port is not None:
-            await tasks.start(self._guarded, parts.port.run, self.clients, self.on_refused)
+            observers = GossipFrames(self.member.observers, self._on_observer, self.driver.wake)
+            await tasks.start(self._guarded, parts.port.run, self.clients, self.on_refused, observers)
         parts.hit("node.after_listen")
         self.is_running = True
         if not self._stopped.is_set():
@@ -367,39 +448,14 @@ class NodeRuntime:
             await self.freezer.begun.wait()
             tasks.cancel_scope.cancel()  # A frozen node disconnects from its peers.
 
-    async def _run_checks(self, job: effects.RunChecks) -> None:
-        loop = self.apply_loop
-        self.driver.done(effects.Checked(await loop.call(check_requests, loop.executor, job.requests)))
-
     def client_of(self, key: SigningKey) -> LocalClient:
         """Return a client in this process whose commands a key signs; raises NotReady unless the node runs."""
         return self.parts().local.signed_by(key, self._start_task)
 
-    def _start_task(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
-        if self._tasks is not None:
-            self._tasks.start_soon(self._guarded, function, *arguments)
-
-    async def _guarded(self, function: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> None:
-        """Run a task whose failure ends the node."""
-        try:
-            await function(*arguments, **options)
-        except anyio.get_cancelled_exc_class():
-            raise
-        except BaseException as error:
-            self._fail(error)
-
     def _fail(self, error: BaseException) -> None:
-        """End all tasks because of an error; `run` raises it."""
-        if self.failure is None:
-            # Callers expect the error itself, not the task groups around it.
-            while isinstance(error, BaseExceptionGroup):
-                error = error.exceptions[0]
-            self.failure = error
+        super()._fail(error)
         if self.is_running:
-            self._refuse_work(f"the node has stopped: {self.failure}")
             self._end_lead()
-        if self._tasks is not None:
-            self._tasks.cancel_scope.cancel()
 
     def stop(self) -> None:
         """Let `run` end the node in order."""
@@ -454,8 +510,11 @@ class NodeRuntime:
     def on_refused(self, address: str, reason: str) -> None:
         """Record a refused connection with a member or a client."""
         self.audit.refused(address, reason)
-        if (event := self._reports.refusal(address, reason)) is not None:
-            self._events.publish(event)
+        self._report_refusal(address, reason)
+
+    def _on_observer(self, connection: ClientConnection) -> None:
+        records = self._parts.addresses.records if self._parts.addresses else ()
+        self.member.observers.connect(connection, tuple(map(canonical, records)))
 
     def _announce(self, subject: int, problem: str) -> None:
         if self._parts.port is not None:
@@ -508,10 +567,6 @@ class NodeRuntime:
             self._refuse_work(f"the node is frozen: {report.detail}")
             self.local.end()
 
-    def events(self) -> EventStream:
-        """Return the events from now on, for ``async for``; the last one is `Stopped`."""
-        return self._events.listen()
-
     async def status(self) -> NodeStatus:
         """Return the state of this node; `mode` is "frozen" for a frozen one."""
         if not self.is_running:
@@ -521,20 +576,6 @@ class NodeRuntime:
     def read(self, number: int, query: AnyQuery, reply: Reply, asker: ClientConnection) -> None:
         """Begin a read; see `AdminHandler.read`."""
         self._admin.read(number, query, reply, asker)
-
-    def ask(self, request: AdminRequest, reply: Reply) -> bool:
-        """Begin a request of the node's own program, whose response comes later; return False if it does not run."""
-        if not self.is_running or self._tasks is None:
-            return False
-        key = object()
-
-        def respond(response: AdminResponse) -> None:
-            if self._asked.pop(key, None) is not None:
-                reply(response)
-
-        self._asked[key] = request.id, respond
-        self._start_task(self.take_admin, request, respond)
-        return True
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle an administrative request; see `AdminHandler.take`."""

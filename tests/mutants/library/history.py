@@ -94,7 +94,7 @@ MUTANTS = (
     _mutant(
         "every client is a reader",
         "A client reads the data of the others.",
-        "node.frontend.admin_handler:_require_reader",
+        "node.frontend.admin_handler:require_reader",
         doing_nothing,
         test_remote.test_only_a_reader_gets_blocks_and_proofs_also_after_a_renewal,
     ),

@@ -81,6 +81,11 @@ class AddressExchange:
         newest = self.book.newest(self._members)
         return {name: address for name, (address, _) in newest.items() if address and name != self.name}
 
+    @property
+    def records(self) -> tuple[AddressRecord, ...]:
+        """The newest records of this node and the other members."""
+        return self._records
+
     def greet(self, connection: FramedConnection) -> None:
         """Send the records to a member or client that has just connected, and later changes while it stays."""
         # Not as control messages: `Outbox.drop_backlog` would drop them, and they are not repeated.

@@ -66,7 +66,7 @@ class AdminHandler:
         if node.member.requests.closed:
             raise NotReady(node.member.requests.closed)
         if isinstance(operation, admin_messages.GetBlocks):
-            _require_reader(asker)
+            require_reader(asker)
             await node.blocks.list_after(operation.after, waiter)
         elif node.apply_loop.is_replaying:
             raise NotReady(REPLAYING)
@@ -130,10 +130,10 @@ class AdminHandler:
             case admin_messages.GetEpochs():
                 return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
             case admin_messages.ProveBatch():
-                _require_reader(asker)
+                require_reader(asker)
                 return admin_messages.PROOFS.encode(node.prover.prove(operation.height))
             case admin_messages.ProveRow():
-                _require_reader(asker)
+                require_reader(asker)
                 return admin_messages.ROW_ANSWERS.encode(await node.prover.prove_row(operation))
             case admin_messages.SubmitChange():
                 node.changes.order(operation.command, asker)
@@ -146,13 +146,15 @@ class AdminHandler:
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
             case admin_messages.GetBodies():
-                _require_reader(asker)
+                require_reader(asker)
                 return await node.blocks.bodies(operation)
+            case admin_messages.GetChangedHeight():
+                raise Rejected("only observers answer that: members order a barrier")
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
 
 
-def _require_reader(asker: ClientConnection | None) -> None:
+def require_reader(asker: ClientConnection | None) -> None:
     """Raise Rejected unless a client may read blocks and proofs, which show the data of other clients."""
     if asker is not None and not asker.is_reader:
         raise Rejected(f"{asker.name} may not read blocks and proofs: `bftkit clients add --reader` grants that")

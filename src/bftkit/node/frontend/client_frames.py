@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, AnyQuery, Listen
 from bftkit.execution.requests import OVERLOADED
 from bftkit.member.effects import Connection, Disconnect, PauseClient, Respond
-from bftkit.member.requests import Requests
+from bftkit.member.requests import ClientRequests
 from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
 from bftkit.node.monitoring.traces import MemberTraces
 from bftkit.wire.framing import Frame, FrameType
@@ -34,7 +34,7 @@ class ClientFrames:
 
     def __init__(
         self,
-        requests: Requests,
+        requests: ClientRequests,
         wake: Callable[[], None],
         admin: Administration,
         start_task: Callable[..., None],

@@ -23,10 +23,12 @@ from bftkit.wire.handshake import REVOKED, revocation_problem
 from bftkit.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 from bftkit.wire.priority_channel import CLIENTS
 
-CLIENT_ROLES: Final = frozenset({"client", "admin"})
+CLIENT_ROLES: Final = frozenset({"client", "admin", "observer"})
 """Roles in a certificate that may connect to this port."""
 MAX_OPERATOR_CONNECTIONS: Final = 64
 """Limit of connections in the name of one operator, which do not count as those of clients."""
+MAX_OBSERVER_CONNECTIONS: Final = 4
+"""The same for one observer. Its old connection may not have ended yet when it dials again."""
 CLIENT_BACKLOG_BYTES: Final = 16 * 1024 * 1024
 """While a client has this many unread bytes, the node reads no further requests of it."""
 CLIENT_UNREAD_BYTES: Final = 64 * 1024 * 1024
@@ -53,7 +55,7 @@ class ClientConnection:
     def __init__(self, connection: FramedConnection) -> None:
         self._connection = connection
         self.role: str = connection.peer.role
-        """"client" or "admin"."""
+        """"client", "admin" or "observer"; "peer" for a member that an observer has dialled."""
         self.name: str = connection.peer.name
         """The name in the certificate; on an insecure port, only what the client claims."""
         self.holder: bytes = self.name.encode()
@@ -190,22 +192,30 @@ class ClientListener:
         return self._listener
 
     async def run(
-        self, handler: ClientHandler, on_refused: OnRefused, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED
+        self,
+        handler: ClientHandler,
+        on_refused: OnRefused,
+        observers: ClientHandler | None = None,
+        *,
+        task_status: TaskStatus[None] = TASK_STATUS_IGNORED,
     ) -> None:
         """Serve until cancelled; calls `task_status.started()` once clients can connect.
+
+        `observers` handles the connections of observers; without it they are refused.
 
         Raises:
             ConfigurationError: the address is in use.
         """
         await self._listener.open()
         task_status.started()
-        await self._listener.run(partial(self._serve, handler, on_refused), on_refused)
+        await self._listener.run(partial(self._serve, handler, observers, on_refused), on_refused)
 
     def broadcast(self, news: AdminResponse) -> None:
         """Send a response to all connections that did not request it, such as a new epoch."""
         frame = reply_frame(FrameType.ADMIN_REPLY, news)
         for connection in self.connections:
-            connection.notify(frame)
+            if connection.role != "observer":
+                connection.notify(frame)
 
     def announce(self, news: AdminResponse) -> None:
         """Send a response to all connections, and to each new one until the next call with the same id."""
@@ -223,10 +233,18 @@ class ClientListener:
             if (problem := revocation_problem(local, client.name, client.certificate_digest)) is not None:
                 client.close(problem, REVOKED)
 
-    async def _serve(self, handler: ClientHandler, on_refused: OnRefused, connection: FramedConnection) -> None:
+    async def _serve(
+        self,
+        handler: ClientHandler,
+        observers: ClientHandler | None,
+        on_refused: OnRefused,
+        connection: FramedConnection,
+    ) -> None:
         client = ClientConnection(connection)
         # Another epoch may have begun since the handshake did.
         fault = revocation_problem(self._endpoint.hello(), client.name, client.certificate_digest)
+        if is_observer := client.role == "observer":
+            handler, fault = (handler, "this node serves no observers") if observers is None else (observers, fault)
         fault = fault or self._make_room(client)
         if fault is not None:
             host = host_and_port(connection.address)[0]
@@ -236,13 +254,13 @@ class ClientListener:
             connection.close(fault, tell=True)
             await connection.run()
             return
-        if self._addresses is not None:
+        if self._addresses is not None and not is_observer:
             self._addresses.greet(connection)
         self.connections.append(client)
         self._by_name[client.role].setdefault(client.name, []).append(client)
         self._counts[client.role] += 1
         handler.connect(client)
-        if self._announcements:
+        if self._announcements and not is_observer:
             client.send(list(self._announcements.values()))
         try:
             await connection.run(partial(handler.take_frames, client))
@@ -263,8 +281,9 @@ class ClientListener:
         """Return why a connection is refused, or None. On a full port, the name with the most gives way to others."""
         by_name = self._by_name[client.role]
         own = len(by_name.get(client.name, ()))
-        if client.role == "admin":
-            return f"{client.name} has {own} connections already" if own >= MAX_OPERATOR_CONNECTIONS else None
+        if client.role != "client":
+            limit = MAX_OPERATOR_CONNECTIONS if client.role == "admin" else MAX_OBSERVER_CONNECTIONS
+            return f"{client.name} has {own} connections already" if own >= limit else None
         if self._counts[client.role] < self._max_connections:
             return None
         problem = f"more than {self._max_connections} clients, which {self._limit} allows"

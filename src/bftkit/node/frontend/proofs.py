@@ -1,6 +1,6 @@
 """Proofs for light clients, which hold neither log nor state: of one batch and its height, or of one row."""
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 import anyio
@@ -15,8 +15,8 @@ from bftkit.core.limits import excess, longest_reply
 from bftkit.errors import ClientError, NotReady, Rejected, StorageError
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
-from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.state.in_database import StateInDatabase
+from bftkit.observer.chain import ObservedChain
 from bftkit.reconfig.inclusion_proof import InclusionProof
 from bftkit.replica.replica import Replica
 from bftkit.typed.row_proof import RowEvidence
@@ -36,9 +36,17 @@ class Prover:
     """Proves what one node has in its log and in its state."""
 
     def __init__(
-        self, replica: Replica, payloads: BodyCache, apply_loop: ApplyLoop, local: LocalClient, fields: Iterable[str]
+        self,
+        replica: Replica | ObservedChain,
+        payloads: BodyCache,
+        apply_loop: ApplyLoop,
+        barrier: Callable[[float], Awaitable[object]],
+        fields: Iterable[str],
     ) -> None:
-        """Prepare; `fields` are the names of the application's fields, with those of its parts."""
+        """Prepare; `fields` are the names of the application's fields, with those of its parts.
+
+        `barrier` has the group decide a further position within so many seconds, or raises ClientError.
+        """
         names = list(fields)
         self._in_parts = {
             name.split(".", depth)[-1].encode(): name for name in names for depth in range(1, name.count(".") + 1)
@@ -49,7 +57,7 @@ class Prover:
         self._replica = replica
         self._payloads = payloads
         self._apply_loop = apply_loop
-        self._local = local
+        self._barrier = barrier
         self._wanted_height = 0
         self._wanted = anyio.Event()
         """Set when a proof of a row waits for a checkpoint."""
@@ -110,10 +118,9 @@ class Prover:
         if size + CERTIFICATE_BYTES > longest_reply(limits):
             raise Rejected(excess(what, size, limits, "max_answer_bytes"))
 
-    async def own_proof(self, first: Genesis, row: bytes, timeout: float) -> RowEvidence:
-        """Return the evidence for a row, for the node's own program; raises as `Node.prove`."""
-        deadline = anyio.current_time() + timeout
-        request = ProveRow(row, await self._local.barrier(timeout))
+    async def own_proof(self, first: Genesis, row: bytes, height: int, deadline: float) -> RowEvidence:
+        """Return the evidence for a row at a height or later, for the node's own program; raises as `Node.prove`."""
+        request = ProveRow(row, height)
         while True:
             try:
                 answer = await self.prove_row(request)
@@ -125,14 +132,14 @@ class Prover:
 
     async def run(self) -> None:
         """Move the log to its next checkpoint whenever a proof waits for one, until cancelled."""
-        commits = self._replica.commits
         while True:
             await self._wanted.wait()
+            commits = self._replica.commits
             last = commits.position - commits.position % commits.interval
             height, *_ = commits.roots_at(last) or (0,)
             if not last or max(height, self._replica.checkpoints.stable.checkpoint.height) < self._wanted_height:
                 with suppress(ClientError):  # the client of the proof asks again, and learns why there is none
-                    while commits.position < last + commits.interval:
-                        await self._local.barrier(BARRIER_S)
+                    while self._replica.commits.position < last + commits.interval:
+                        await self._barrier(BARRIER_S)
                 await anyio.sleep(CHECKPOINT_PAUSE_S)
             self._wanted = anyio.Event()

@@ -7,12 +7,10 @@ from bftkit.client.admin_messages import AdminRequest
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.following.feed import Feed
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.node.runtime import NodeRuntime
+from bftkit.node.runtime import NodeTasks
 
 
-def own_feed(
-    names: Sequence[str], find: Callable[[str], NodeRuntime | None], require_open: Callable[[], object]
-) -> Feed:
+def own_feed(names: Sequence[str], find: Callable[[str], NodeTasks | None], require_open: Callable[[], object]) -> Feed:
     """Return a feed from the nodes with these names; `find` returns None for one that is not there."""
     queries = AdminQueries(Quorum.of(FaultModel.CRASH, len(names)), names)
 

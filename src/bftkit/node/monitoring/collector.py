@@ -115,6 +115,18 @@ class _Collected(Collector):
         return self._families
 
 
+def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]]) -> bytes:
+    """Return the page of an observer and its process, from the name, meaning and value of each metric."""
+    families = list(ProcessCollector(registry=None).collect())
+    for name, text, value in values:
+        family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
+            name, text, labels=list(labels)
+        )
+        family.add_metric(list(labels.values()), float(value))
+        families.append(family)
+    return generate_latest(_Collected(families))
+
+
 def page_of_groups(nodes: dict[_Labels, MetricValues], workers: dict[int, int]) -> bytes:
     """Return the page of a machine of a sharded cluster; `workers` has the process id of each by its number."""
     families = {metric.name: family for metric in METRICS if (family := _family(metric, nodes)).samples}

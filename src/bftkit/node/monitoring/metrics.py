@@ -225,6 +225,7 @@ _CONSENSUS = (
 
 _CLIENTS = (
     _gauge("bftkit_clients", "Connected clients.", lambda node: node.member.requests.clients),
+    _gauge("bftkit_observers", "Observers that this member serves.", lambda node: len(node.member.observers.served)),
     _counted("requests", "Requests of clients."),
     _counted("commands", "Commands executed."),
     _counted("reads", "Reads that this node answered without the log."),

@@ -59,9 +59,9 @@ class ReportEvents:
             case reports.UnsignedReport():
                 return events.SignatureWithheld(report.detail)
             case reports.RejectedReport():
-                return self._misbehaviour(_name(membership, report.sender), report.detail)
+                return self.misbehaviour(_name(membership, report.sender), report.detail)
             case reports.AccusedReport(evidence=evidence):
-                return self._misbehaviour(_name(membership, evidence.signer), "it signed two contradicting statements")
+                return self.misbehaviour(_name(membership, evidence.signer), "it signed two contradicting statements")
         return None
 
     def refusal(self, address: str, reason: str) -> events.PeerRefused | None:
@@ -75,7 +75,8 @@ class ReportEvents:
             return events.PeerRefused(address, reason)
         return None
 
-    def _misbehaviour(self, member: str | None, reason: str) -> events.PeerMisbehaved | None:
+    def misbehaviour(self, member: str | None, reason: str) -> events.PeerMisbehaved | None:
+        """Return the event for a faulty member or observer; None if it has caused one lately."""
         return events.PeerMisbehaved(member, reason) if self._is_due(("misbehaved", member)) else None
 
     def _is_due(self, subject: tuple[str, str | None]) -> bool:

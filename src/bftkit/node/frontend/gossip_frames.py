@@ -1,0 +1,72 @@
+"""The connections between observers and their sources: frames become payloads for the machine, and the reverse."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from bftkit.member.effects import Connection
+from bftkit.member.gossip.effects import CloseGossip, SendGossip
+from bftkit.member.gossip.messages import MAX_GOSSIP_BYTES
+from bftkit.node.body_cache import BodyCache
+from bftkit.node.frontend.client_listener import ClientConnection
+from bftkit.wire.framing import Frame, FrameType, message_header
+from bftkit.wire.pieces import PieceJoiner
+
+
+class GossipEnd(Protocol):
+    """The part of a machine that serves observers, or that follows sources."""
+
+    def receive(self, connection: Connection, payloads: Sequence[bytes | memoryview], /) -> None:
+        """Queue encoded messages for the next turn."""
+        ...
+
+    def disconnect(self, connection: Connection, /) -> None:
+        """Forget a connection that has ended."""
+        ...
+
+
+class GossipFrames:
+    """The `ClientHandler` for such connections."""
+
+    def __init__(self, end: GossipEnd, connect: Callable[[ClientConnection], None], wake: Callable[[], None]) -> None:
+        """`connect` gives a new connection to `end`; `wake` has the next turn come."""
+        self._end, self._connect, self._wake = end, connect, wake
+        self._pieces: dict[ClientConnection, PieceJoiner] = {}
+
+    def connect(self, connection: ClientConnection) -> None:
+        """Handle a new, authenticated connection."""
+        self._pieces[connection] = PieceJoiner()
+        self._connect(connection)
+        self._wake()
+
+    def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
+        """Handle the frames of one read; the caller closes the connection on a WireError."""
+        if messages := self._pieces[connection].join(frames, MAX_GOSSIP_BYTES):
+            self._end.receive(connection, [message.payload for message in messages])
+            self._wake()
+
+    def disconnect(self, connection: ClientConnection) -> None:
+        """Handle the end of a connection."""
+        del self._pieces[connection]
+        self._end.disconnect(connection)
+        self._wake()
+
+
+def gossip_performers(
+    bodies: BodyCache, on_fault: Callable[[str, str], None]
+) -> dict[type[Any], Callable[[Any], None]]:
+    """Return what performs the effects on these connections; `on_fault` gets the name of a faulty side, and why."""
+
+    def send(effect: Any) -> None:
+        connection: ClientConnection = effect.connection
+        if connection.is_backlogged:
+            connection.close("messages are not read quickly enough")
+        elif connection.reason is None:
+            payload = effect.payload(bodies.get)
+            connection.send([message_header(FrameType.GOSSIP, len(payload)) + payload])
+
+    def close(effect: Any) -> None:
+        effect.connection.close(effect.reason)
+        if effect.is_fault:
+            on_fault(effect.connection.name, effect.reason)
+
+    return {SendGossip: send, CloseGossip: close}

@@ -1,0 +1,1 @@
+"""An observer as a running node: the sockets, files and clients around `bftkit.observer`."""

@@ -1,0 +1,70 @@
+"""What an observer is assembled from, as its folder describes it."""
+
+from pathlib import Path
+
+import msgspec
+
+from bftkit.clock import Clock, SystemClock
+from bftkit.config.addresses import address_hints
+from bftkit.config.groups import group_address, group_genesis
+from bftkit.config.loader import first_genesis, load_genesis
+from bftkit.config.observer_file import load_observer_file
+from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.errors import ConfigurationError
+from bftkit.network.authenticator import Authenticator
+from bftkit.network.certificate_watch import CertificateWatch
+from bftkit.network.credentials import CredentialFiles, read_credentials, read_signing_key
+from bftkit.node.frontend.client_listener import ClientListener
+from bftkit.node.safety.data_folder import open_data_folder
+from bftkit.plugins import load_engines
+from bftkit.wire.handshake import LocalIdentity
+
+
+class ObserverParts:
+    """The settings, identity, disk and ports of one observer."""
+
+    def __init__(self, path: Path) -> None:
+        """Read a folder, or its `observer.toml`; raises ConfigurationError with the problems of its files."""
+        self.file = load_observer_file(path)
+        self.clock: Clock = SystemClock()
+        own, engines = self.file.observer, load_engines()
+        whole = load_genesis(own.genesis, engines)
+        genesis = group_genesis(whole, own.group)
+        self.first: Genesis = first_genesis(genesis, engines[genesis.cluster.engine])
+        # Users know a machine by the addresses in the genesis file, of which only one is this group's port for clients.
+        shift = genesis.cluster.group if whole.groups else 0
+        ports = {each: group_address(pair[1], shift) for pair in address_hints(whole).values() for each in pair}
+        self.seeds: tuple[str, ...] = tuple(ports.get(seed) or seed for seed in own.seeds)
+        self.members: tuple[str, ...] = tuple(address for _, address in address_hints(genesis).values() if address)
+        key = read_signing_key(Path(own.signing_key))
+        self.identity = LocalIdentity(genesis.cluster.id, "observer", own.name, key, b"", self.first.cluster_digest())
+        credentials = None if own.insecure else self._credentials()
+        self.storage = open_data_folder(Path(own.data))
+        self.port = ClientListener(
+            lambda: self.identity,
+            own.listen or own.address,
+            {},
+            credentials=credentials,
+            max_connections=own.max_clients,
+        )
+        # A source may be a member of an epoch that this observer does not know yet. All that it sends is verified.
+        roles = frozenset({"peer", "observer"})
+        self.dialling = Authenticator(
+            lambda: self.identity, {}, credentials=credentials, accepted_roles=roles, checks_members=False
+        )
+        users = self.port.use_credentials, self.dialling.use_credentials
+        self.certificate = None if credentials is None else CertificateWatch(credentials, users, self.clock)
+
+    def _credentials(self) -> CredentialFiles:
+        files, own = read_credentials(Path(self.file.observer.certificates)), self.identity
+        if (files.cluster_id, files.role, files.name) != (own.cluster, own.role, own.name):
+            raise ConfigurationError(
+                f"{files.certificate} is for {files.role} {files.name} of cluster {files.cluster_id}, "
+                f"not for observer {own.name} of {own.cluster}"
+            )
+        return files
+
+    def enter(self, config: EpochConfig) -> None:
+        """Refuse the certificates that an epoch has revoked, and close the connections that came with them."""
+        self.identity = msgspec.structs.replace(self.identity, epoch=config.epoch, revoked=config.revoked)
+        self.port.close_revoked()

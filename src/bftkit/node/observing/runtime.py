@@ -1,0 +1,211 @@
+"""The parts of one running observer, their start and their end.
+
+An observer stops if its disk fails, its state machine raises, or its state differs from a certified one. It has signed
+nothing, so its data folder may always be deleted.
+"""
+
+import logging
+from contextlib import closing
+from functools import partial
+
+import anyio
+from anyio.abc import TaskGroup, TaskStatus
+
+from bftkit.client.admin_messages import AVAILABILITY, NOTIFICATION, AdminRequest, AdminResponse
+from bftkit.config.node_schema import NodeSection
+from bftkit.errors import ApplicationError, StateDiverged
+from bftkit.execution.executor import Executor
+from bftkit.execution.requests import Reason
+from bftkit.execution.state_machine import StateMachine
+from bftkit.member import effects
+from bftkit.member.gossip.effects import DialSource
+from bftkit.member.handover import STOPPING
+from bftkit.node.apply_loop import ApplyLoop
+from bftkit.node.apply_result import ApplyResult
+from bftkit.node.body_cache import BodyCache
+from bftkit.node.disk import ReplicaDisk
+from bftkit.node.driver import MachineDriver
+from bftkit.node.events import DiskDamaged, Started
+from bftkit.node.frontend.client_frames import ClientFrames, Reply
+from bftkit.node.frontend.gossip_frames import GossipFrames, gossip_performers
+from bftkit.node.history.store import BlockStore
+from bftkit.node.monitoring.certificate_events import watch_certificate
+from bftkit.node.monitoring.failure_log import FailureLog
+from bftkit.node.monitoring.http import MonitoringServer
+from bftkit.node.observing.parts import ObserverParts
+from bftkit.node.observing.service import ObserverService
+from bftkit.node.observing.source_links import SourceLinks, environment_of
+from bftkit.node.observing.status import ObserverStatus, metrics_of
+from bftkit.node.recovery import open_state, recover_observer
+from bftkit.node.runtime import LOG_DIRECTORY, NodeTasks
+from bftkit.node.safety.data_folder import damage_found
+from bftkit.node.safety.first_start import identity_of, open_log
+from bftkit.observability.log_lines import log_event
+from bftkit.observer.machine import ObserverMachine
+from bftkit.plugins import load_engine
+from bftkit.replica import reports
+from bftkit.replica.settings import ReplicaTuning
+from bftkit.wire.auth import SignatureVerifier
+
+LOOK_S = 0.5
+"""Pause between two looks at the sources and the readiness, for the log and for clients."""
+
+_LOGGER = logging.getLogger("bftkit.node")
+
+
+class ObserverRuntime(NodeTasks):
+    """Assembles and runs one observer. Programs use `bftkit.ObserverNode`."""
+
+    def __init__(self, application: StateMachine, parts: ObserverParts, *, may_block: bool = False) -> None:
+        """`may_block` is that of `NodeComponents`."""
+        super().__init__(parts.identity.name, parts.clock)
+        self._application, self.parts, self._may_block = application, parts, may_block
+
+    async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
+        parts, verifier = self.parts, SignatureVerifier()
+        skip = NodeSection(name=self.name, skip=parts.file.observer.skip).skipped_commands()
+        with (
+            closing(open_log(parts.storage, LOG_DIRECTORY, identity_of(parts.first, "an observer"), None)) as log,
+            closing(BlockStore(parts.storage, parts.file.history.limit())) as history,
+        ):
+            report = FailureLog(self.name, parts.clock).note
+            executor = Executor(
+                self._application, parts.first, verifier.verify, skip=skip, report=report, history=history
+            )
+            state = open_state(executor, parts.storage, parts.clock, ReplicaTuning().snapshot_chunk_bytes)
+            try:
+                self._build(executor, ReplicaDisk(log, BodyCache(log), state), history, verifier)
+                async with anyio.create_task_group() as self._tasks:
+                    await self._start(self._tasks)
+                    task_status.started()
+                    await self._stopped.wait()
+                    self._refuse_work(STOPPING)
+                    self._tasks.cancel_scope.cancel()
+            except Exception as error:
+                self._fail(error)
+            finally:
+                self.is_running, self._tasks = False, None
+                state.close(self.failure)
+
+    def _build(self, executor: Executor, disk: ReplicaDisk, history: BlockStore, verifier: SignatureVerifier) -> None:
+        parts, clock = self.parts, self.parts.clock
+        chain = recover_observer(parts.first, executor, disk, verifier.verify, load_engine)
+        world = environment_of(parts, verifier)
+        self.machine = machine = ObserverMachine(chain, executor, world, clock.now_ms(), disk.log.durable_index)
+        machine.observers.places = parts.file.observer.max_observers
+        loop = self.apply_loop = ApplyLoop(
+            executor, disk.bodies, disk.state, clock, self._on_applied, may_block=self._may_block
+        )
+        driver = self.driver = MachineDriver(
+            machine, clock, disk, loop, self._on_report, self._fail, may_block=self._may_block
+        )
+        self.service = ObserverService(machine, loop, disk.bodies, history, driver.wake)
+        self.clients = ClientFrames(machine.requests, driver.wake, self.service, self._start_task, None)
+        self._links = SourceLinks(parts, machine.sources, driver.wake, self._report_refusal)
+        driver.performers |= self.clients.performers() | gossip_performers(disk.bodies, self._report_fault)
+        driver.performers[effects.RunChecks] = partial(self._start_task, driver.run_checks)
+        driver.performers[DialSource] = partial(self._start_task, self._links.dial)
+        parts.enter(chain.newest.config)
+        if damage := damage_found(disk.log, disk.state):
+            self._events.publish(DiskDamaged(damage))
+
+    async def _start(self, tasks: TaskGroup) -> None:
+        """Execute the log again, and then open the port: no client or observer sees a state from before the stop."""
+        parts, loop, service, served = self.parts, self.apply_loop, self.service, self.machine.observers
+        for part in (self.driver, service.prover, service.reads, service.blocks, service.watches):
+            self._start_task(part.run)
+        for run in (loop.save_states, loop.keep_up, service.blocks.waiting.run, service.watches.waiting.run):
+            self._start_task(run)
+        self._start_task(watch_certificate, parts.certificate, self._events.publish)
+        if parts.file.metrics.address:
+            await tasks.start(self._monitoring_server().run)
+        self.driver.turn()
+        await loop.replay()
+        observers = GossipFrames(served, served.connect, self.driver.wake)
+        await tasks.start(self._guarded, parts.port.run, self.clients, self._report_refusal, observers)
+        self.is_running = True
+        for run in (loop.run, self._links.keep_saved, self._report_changes):
+            self._start_task(run)
+        self._events.publish(Started(self.machine.chain.settings.spec.name, loop.executor.height))
+
+    def _monitoring_server(self) -> MonitoringServer:
+        from bftkit.node.monitoring.collector import (
+            page_of_observer,
+        )  # only a node with metrics loads prometheus_client
+
+        config = self.parts.first.config
+        labels = {"cluster_id": config.cluster, "group": str(config.group), "observer": self.name}
+
+        def page() -> bytes:
+            return page_of_observer(labels, metrics_of(self.status()))
+
+        return MonitoringServer(self.parts.file.metrics.address, page, lambda: "", self.why_not_ready, self.name)
+
+    def stop(self) -> None:
+        """Let `run` end the observer."""
+        self._stopped.set()
+
+    def _refuse_work(self, reason: str) -> None:
+        self.service.close(reason)
+
+    def why_not_ready(self) -> str:
+        """Return why the observer does not answer, or may be far behind; empty if neither."""
+        return (self.service.why_no_reads() or self.machine.problem) if self.is_running else "it is starting"
+
+    def status(self) -> ObserverStatus:
+        """Return how far the observer is, and its neighbours."""
+        machine, executor = self.machine, self.apply_loop.executor
+        return ObserverStatus(
+            name=self.name,
+            problem=self.why_not_ready() or None,
+            epoch=machine.chain.newest.config.epoch,
+            height=executor.height,
+            certified_height=machine.chain.checkpoints.stable.checkpoint.height,
+            time_ms=executor.time_ms,
+            sources=tuple(machine.sources.names),
+            served=tuple(machine.observers.served),
+            clients=sum(each.role != "observer" for each in self.parts.port.connections),
+            commands=self.apply_loop.commands,
+            reads=self.service.reads.count,
+        )
+
+    async def _report_changes(self) -> None:
+        sources, problem = list[str](), None
+        while True:
+            if sources != (sources := sorted(self.machine.sources.names)):
+                text = f"follows {', '.join(sources) or 'no source'}"
+                log_event(
+                    _LOGGER, logging.INFO if sources else logging.WARNING, self.name, "sources", text, sources=sources
+                )
+            if problem != (problem := self.why_not_ready()):
+                self.parts.port.announce(
+                    AdminResponse(AVAILABILITY, refusal=Reason.unavailable(problem) if problem else None)
+                )
+            await anyio.sleep(LOOK_S)
+
+    async def take_admin(self, ask: AdminRequest, reply: Reply) -> None:
+        """Handle a request of the observer's own program."""
+        await self.service.take_admin(ask, reply)
+
+    def _on_applied(self, result: ApplyResult) -> None:
+        self.service.blocks.on_applied()
+        self.service.watches.on_applied()
+        self._events.committed(self.apply_loop.executor.height, result.applied)
+        if result.batches or result.events:
+            self.driver.done(effects.Applied(result.batches, result.events))
+
+    def _on_report(self, report: reports.Report) -> None:
+        chain = self.machine.chain
+        if (event := self._reports.event(report, chain.settings.membership, chain.commits.position)) is not None:
+            self._events.publish(event)
+        if isinstance(report, reports.EpochReport):
+            self.parts.enter(chain.newest.config)
+            self._links.close_revoked()
+            self.parts.port.broadcast(
+                AdminResponse(NOTIFICATION, self.service.epochs_after(chain.newest.config.epoch - 1))
+            )
+        elif isinstance(report, reports.DivergedReport):
+            advice = f"give it the program of the members, and delete {self.parts.file.observer.data}"
+            self._fail(StateDiverged(f"{report.detail}: {advice}"))
+        elif isinstance(report, reports.HaltedReport):
+            self._fail(ApplicationError(report.detail))

@@ -1,0 +1,184 @@
+"""What an observer answers from its own state: queries, blocks, watches, proofs and epochs."""
+
+import secrets
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+import anyio
+
+from bftkit.client import admin_messages
+from bftkit.client.admin_messages import AdminRequest, AdminResponse
+from bftkit.core.ids import canonical
+from bftkit.errors import NotReady, Rejected
+from bftkit.execution.requests import OBSERVERS_HOLDER, OVERLOADED, ReadRequest, Reason, read_statement
+from bftkit.execution.sessions import NONCE_BYTES
+from bftkit.member.effects import RunQueries
+from bftkit.member.reads import Read
+from bftkit.node.apply_loop import ApplyLoop
+from bftkit.node.body_cache import BodyCache
+from bftkit.node.frontend import admin_handler
+from bftkit.node.frontend.client_frames import Reply
+from bftkit.node.frontend.client_listener import ClientConnection
+from bftkit.node.frontend.local_reads import REPLAYING, LocalReads, ReadOutcome, RemoteReader
+from bftkit.node.frontend.proofs import Prover
+from bftkit.node.history.block_server import BlockServer
+from bftkit.node.history.store import BlockStore
+from bftkit.node.history.waiting import MAX_WAITING, Waiter
+from bftkit.node.history.watches import Watches
+from bftkit.node.reconfig.epoch_history import links_after
+from bftkit.observer.machine import ObserverMachine
+from bftkit.typed.machine import typed_machine_in
+from bftkit.wire.auth import SigningKey
+
+FIRST_BARRIER_PAUSE_S = 0.005
+"""Pause between two barriers; it doubles while no position arrives."""
+
+
+class _Barriers:
+    """Moves the group's log on, towards the checkpoint that a proof waits for; a `Connection` of the machine."""
+
+    holder = OBSERVERS_HOLDER
+
+    def __init__(self, machine: ObserverMachine, wake: Callable[[], None]) -> None:
+        self._machine, self._wake, self._key = machine, wake, SigningKey.generate()
+        self.public_key = self._key.public_key
+        machine.requests.connect(self)
+
+    def send(self, buffers: Sequence[bytes | memoryview]) -> None:
+        """Drop replies: only the position counts."""
+
+    def pause_reading(self) -> None:
+        """Do nothing: it sends one request at a time."""
+
+    resume_reading = pause_reading
+
+    async def barrier(self, timeout: float) -> None:
+        """Pass on reads without a query until a further position has arrived; NotReady after `timeout` seconds."""
+        chain, requests, pause_s = self._machine.chain, self._machine.requests, FIRST_BARRIER_PAUSE_S
+        position = chain.commits.position
+        with anyio.move_on_after(timeout):
+            while chain.commits.position == position:
+                nonce = secrets.token_bytes(NONCE_BYTES)
+                signature = self._key.sign(read_statement(requests.domain, self.public_key, nonce, None))
+                requests.receive(self, [canonical(ReadRequest(self.public_key, nonce, None, signature))])
+                self._wake()
+                await anyio.sleep(pause_s)
+                pause_s *= 2
+            return
+        raise NotReady("no further position has arrived")
+
+
+class ObserverService:
+    """The `Administration` of one observer. An `asker` is None for the program that it runs in."""
+
+    def __init__(
+        self,
+        machine: ObserverMachine,
+        loop: ApplyLoop,
+        bodies: BodyCache,
+        history: BlockStore,
+        wake: Callable[[], None],
+    ) -> None:
+        self._machine, self._loop, self._executor = machine, loop, loop.executor
+        self.reads = LocalReads(loop, self._on_read, lambda queried: None)
+        self.blocks = BlockServer(history, loop.executor)
+        self.watches = Watches(loop)
+        fields = () if (typed := typed_machine_in(loop.executor.application)) is None else typed.interface.fields
+        self.prover = Prover(machine.chain, bodies, loop, _Barriers(machine, wake).barrier, fields)
+        self._reading = Counter[bytes]()
+        """The weight of the waiting reads, by the name of their client."""
+        self._is_new = not machine.chain.commits.position
+        """Whether it has begun with an empty disk, and has not reached its sources yet."""
+
+    def why_no_reads(self) -> str:
+        """Return why the state must not be shown now; empty if it may, although it may be old."""
+        machine = self._machine
+        self._is_new = self._is_new and bool(machine.problem)
+        if machine.requests.closed or self._loop.is_replaying:
+            return machine.requests.closed or REPLAYING
+        return machine.problem if self._is_new else machine.doubt()
+
+    def close(self, reason: str) -> None:
+        """Refuse all waiting and all later requests."""
+        self._machine.requests.closed = reason
+        self.reads.close(reason)
+        self.blocks.waiting.refuse_all(Reason.unavailable(reason))
+        self.watches.waiting.refuse_all(Reason.unavailable(reason))
+
+    def _on_read(self, read: Read) -> None:
+        self.reads.on_due(RunQueries([read.reader]))
+
+    def read(self, number: int, query: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None) -> None:
+        """Answer a query from the present state, with its height."""
+        client, weight = b"" if asker is None else asker.holder, 1 + len(query.query) // 1024
+        problem = OVERLOADED if self._reading[client] + weight > MAX_WAITING else self._problem_of(query)
+        if problem is not None:
+            reply(AdminResponse(number, refusal=problem))
+            return
+
+        def done(outcome: ReadOutcome) -> None:
+            self._reading[client] -= weight
+            reply(outcome.answer(number))
+
+        self._reading[client] += weight
+        remote = None if asker is None else RemoteReader(lambda: None, lambda: asker.is_backlogged)
+        self.reads.read(query.query, done, remote=remote)
+
+    def _problem_of(self, query: admin_messages.AnyQuery | admin_messages.AwaitChange) -> Reason | None:
+        limits = self._machine.chain.newest.config.limits
+        if isinstance(query, admin_messages.LinearizableQuery):
+            return Reason.invalid("an observer cannot know whether its state is the newest: ask the members")
+        if len(query.query) > limits.max_command_bytes:
+            return Reason.too_long("a query", len(query.query), limits)
+        return Reason.unavailable(why) if (why := self.why_no_reads()) else None
+
+    def epochs_after(self, epoch: int) -> bytes:
+        """Return an encoded `EpochHistory`."""
+        chain = self._machine.chain
+        links = links_after(chain.transitions, epoch)
+        history = admin_messages.EpochHistory(chain.newest.config.epoch, self._executor.height, None, b"", 0, links)
+        return admin_messages.EPOCH_HISTORIES.encode(history)
+
+    async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
+        """Handle a request; the reply to a read or a subscription may come after this has returned."""
+        try:
+            body = await self._perform(ask.operation, Waiter(ask.id, reply, asker.holder if asker else b""), asker)
+        except NotReady as error:
+            reply(AdminResponse(ask.id, refusal=Reason.unavailable(str(error))))
+        except Rejected as error:
+            reply(AdminResponse(ask.id, refusal=Reason.invalid(str(error))))
+        else:
+            if body is not None:
+                reply(AdminResponse(ask.id, body, self._executor.height))
+
+    async def _perform(
+        self, operation: admin_messages.AdminOperation, waiter: Waiter, asker: ClientConnection | None
+    ) -> bytes | None:
+        """Return the body of the response, or None if the waiter gets it; raises Rejected or NotReady."""
+        if isinstance(operation, admin_messages.GetEpochs):
+            return self.epochs_after(operation.after)
+        if why := self.why_no_reads():
+            raise NotReady(why)
+        match operation:
+            case admin_messages.GetChangedHeight():
+                return b"%d" % self._executor.sessions.last_height
+            case admin_messages.AwaitChange():
+                if problem := self._problem_of(operation):
+                    raise NotReady(problem.text)
+                waiter.weight += len(operation.query) // 1024
+                self.watches.add(operation, waiter)
+            case admin_messages.GetBlocks():
+                admin_handler.require_reader(asker)
+                await self.blocks.list_after(operation.after, waiter)
+            case admin_messages.GetBodies():
+                admin_handler.require_reader(asker)
+                return await self.blocks.bodies(operation)
+            case admin_messages.ProveBatch():
+                admin_handler.require_reader(asker)
+                return admin_messages.PROOFS.encode(self.prover.prove(operation.height))
+            case admin_messages.ProveRow():
+                admin_handler.require_reader(asker)
+                return admin_messages.ROW_ANSWERS.encode(await self.prover.prove_row(operation))
+            case _:
+                raise Rejected("this is an observer, and only members answer that")
+        return None

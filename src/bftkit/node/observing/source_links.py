@@ -1,0 +1,134 @@
+"""Dial the sources that an observer's machine asks for, and keep their addresses for the next start."""
+
+import logging
+import random
+from collections.abc import Callable
+from functools import partial
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from bftkit.client.introduction import connect_to_first
+from bftkit.client.reconfigure import milliseconds
+from bftkit.core.ids import canonical
+from bftkit.errors import HandshakeRefused, MalformedMessage, StorageError
+from bftkit.member.context import Verifier
+from bftkit.member.gossip.effects import DialSource
+from bftkit.network.addresses.record import AddressRecord
+from bftkit.network.authenticator import NoHandshake
+from bftkit.node.frontend.client_listener import ClientConnection
+from bftkit.node.frontend.gossip_frames import GossipFrames
+from bftkit.node.observing.parts import ObserverParts
+from bftkit.observability.log_lines import log_event
+from bftkit.observer.sources import ObserverEnvironment, Sources
+from bftkit.storage.atomic_write import replace_file
+from bftkit.wire.codec import Codec
+from bftkit.wire.handshake import REVOKED, revocation_problem
+
+SOURCES_FILE = "sources.json"
+"""In the data folder: the addresses that a restarted observer tries beside its seeds."""
+SAVE_S = 2.0
+"""Least time between two writes of that file."""
+DIAL_S = 10.0
+"""Longest time for one attempt to connect."""
+
+_LOGGER = logging.getLogger("bftkit.node")
+_RECORD: Codec[AddressRecord] = Codec(AddressRecord)
+
+
+def environment_of(parts: ObserverParts, verifier: Verifier) -> ObserverEnvironment:
+    """Return what the machine needs to find its sources, and to be found."""
+    own, key, cluster = parts.file.observer, parts.identity.key, parts.identity.genesis
+
+    def open_record(data: bytes) -> AddressRecord | None:
+        try:
+            record = _RECORD.decode(data)
+        except MalformedMessage:
+            return None
+        return record if record.is_valid(cluster) else None
+
+    # The time orders its records, so that the data folder may be deleted.
+    record = AddressRecord(own.name, key.public_key, milliseconds(parts.clock.wall_time()), "", own.address)
+    return ObserverEnvironment(
+        verifier=verifier,
+        draw=random.randrange,
+        public_key=key.public_key,
+        record=canonical(record.signed(cluster, key)),
+        open_record=open_record,
+        seeds=parts.seeds if own.seeds_only else tuple(dict.fromkeys(parts.seeds + _saved_addresses(parts))),
+        members=parts.members,
+        discovers=not own.seeds_only,
+    )
+
+
+def _saved_addresses(parts: ObserverParts) -> tuple[str, ...]:
+    storage = parts.storage
+    try:
+        if storage.exists(SOURCES_FILE):
+            return msgspec.json.decode(storage.read(SOURCES_FILE, 0, storage.size(SOURCES_FILE)), type=tuple[str, ...])
+    except (StorageError, ValueError, RecursionError) as error:
+        log_event(
+            _LOGGER, logging.WARNING, parts.identity.name, "addresses_lost", f"{SOURCES_FILE} cannot be read: {error}"
+        )
+    return ()
+
+
+class SourceLinks:
+    """The connections that one observer has dialled."""
+
+    def __init__(
+        self, parts: ObserverParts, sources: Sources, wake: Callable[[], None], on_refused: Callable[[str, str], None]
+    ) -> None:
+        """`on_refused` gets address and reason if a handshake is refused, or a seed is unreachable."""
+        self._parts, self._sources, self._on_refused = parts, sources, on_refused
+        self._dialling: set[str] = set()
+        self._open: dict[ClientConnection, str] = {}
+        """Each connection with the address that the machine has named."""
+        self._frames = GossipFrames(sources, lambda link: sources.connect(link, self._open[link]), wake)
+
+    async def dial(self, effect: DialSource) -> None:
+        """Connect to a source, and serve the connection until it ends."""
+        address, connection = effect.address, None
+        if address in self._dialling:
+            return
+        self._dialling.add(address)
+        try:
+            with anyio.move_on_after(DIAL_S):
+                connection = await connect_to_first(self._parts.dialling, [address])
+        except HandshakeRefused as error:
+            if address in self._parts.seeds or not isinstance(error, NoHandshake):  # other observers come and go
+                self._on_refused(address, str(error))
+        finally:
+            self._dialling.discard(address)
+        if connection is None:
+            return
+        link = ClientConnection(connection)
+        self._open[link] = address
+        self._frames.connect(link)
+        self.close_revoked()  # another epoch may have begun since the handshake did
+        try:
+            await connection.run(partial(self._frames.take_frames, link))
+        finally:
+            del self._open[link]
+            self._frames.disconnect(link)
+
+    def close_revoked(self) -> None:
+        """Leave the observers whose certificates are revoked: they must get no further command of a client."""
+        for link in self._open:
+            problem = revocation_problem(self._parts.identity, link.name, link.certificate_digest)
+            if problem is not None and link.role == "observer":
+                link.close(problem, REVOKED)
+
+    async def keep_saved(self) -> None:
+        """Write the known addresses whenever they have changed, until cancelled."""
+        saved: list[str] = []
+        while True:
+            await anyio.sleep(SAVE_S)
+            if self._sources.names and (known := sorted(self._sources.known)) != saved:
+                saved, content = known, msgspec.json.encode(known)
+                try:
+                    await anyio.to_thread.run_sync(replace_file, self._parts.storage, SOURCES_FILE, [content])
+                except StorageError as error:  # the next start still has the seeds
+                    text = f"{SOURCES_FILE} cannot be written: {error}"
+                    log_event(_LOGGER, logging.WARNING, self._parts.identity.name, "addresses_unsaved", text)
