@@ -10,6 +10,7 @@ from bftkit import load_engine
 from bftkit.client.config import ClientFile
 from bftkit.config.genesis_schema import GenesisConfig
 from bftkit.config.node_schema import NodeFile
+from bftkit.config.observer_file import ObserverFile
 from bftkit.config.render import toml_value, type_in_words
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
 from docs.generators.markdown import definition, escaped
@@ -18,6 +19,7 @@ from docs.generators.source import attribute_docstrings
 FILES: dict[str, type[msgspec.Struct]] = {
     "genesis.toml": GenesisConfig,
     "bftkit.toml": NodeFile,
+    "observer.toml": ObserverFile,
     "client.toml": ClientFile,
 }
 

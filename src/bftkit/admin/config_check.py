@@ -18,6 +18,7 @@ from bftkit.config.engines import Engines
 from bftkit.config.errors import Problem
 from bftkit.config.groups import group_folders
 from bftkit.config.loader import GenesisConfig, NodeConfig, check_files, load_genesis
+from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.config.toml_file import ConfigFile
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials, read_signing_key
@@ -40,7 +41,8 @@ def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem
     It reads only. Nodes are compared if they are in one folder, or if `paths` names each of them.
     """
     clients = [file for path in paths for file in _client_files(path)]
-    others = [path for path in paths if path not in clients]
+    others = [path for path in paths if path not in clients and path.name != OBSERVER_FILE]
+    observers = [each for path in paths for each in (path, *sorted(path.glob("*/"))) if is_observer(each)]
     # A client belongs to the nodes beside it; one that is named alone is compared with the nodes that are named.
     is_one_cluster = sum(path.is_dir() and any(path.glob(f"*/{CLIENT_FILE}")) for path in paths) <= 1
 
@@ -50,6 +52,7 @@ def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem
         return _Comparison(nodes, theirs, engines).problems
 
     alone = [problem for file in clients for problem in _Comparison((), [file], engines).problems]
+    alone += [problem for path in observers for problem in _observer_problems(path)]
     return list(dict.fromkeys([*check_files(others, engines, compare), *alone]))
 
 
@@ -62,6 +65,14 @@ def checked_machine(node: NodeConfig) -> GenesisConfig:
     first = next((genesis for config, genesis in started if not config.node.chain), node.genesis)
     cluster = msgspec.structs.replace(node.genesis.cluster, engine=first.cluster.engine)
     return msgspec.structs.replace(node.genesis, cluster=cluster, engine_options=first.engine_options)
+
+
+def _observer_problems(path: Path) -> Sequence[Problem]:
+    try:
+        load_observer_file(path)
+    except ConfigurationError as error:
+        return error.problems or [Problem(file=str(path), message=str(error))]
+    return ()
 
 
 def _client_files(path: Path) -> list[Path]:

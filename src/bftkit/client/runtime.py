@@ -418,6 +418,11 @@ class ClientRuntime:
             self._queries.on_answer(replica, answer)
 
     @property
+    def has_ready_observer(self) -> bool:
+        """Whether the client is connected to an observer, which says that it is ready."""
+        return self._observer is not None and bool(self._replicas.connected) and self._troubles.get(0) is None
+
+    @property
     def links(self) -> Sequence[EpochTransition]:
         """The epoch transitions that the client has verified."""
         return self._epochs.links

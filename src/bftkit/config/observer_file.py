@@ -1,5 +1,6 @@
 """`observer.toml`, the file of an observer: its keys, and how it is loaded."""
 
+import os
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -48,7 +49,7 @@ class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ]
     seeds_only: Annotated[bool, key("Dial no other node than the seeds.", RESTART)] = False
-    group: Annotated[int | None, key("The group that it follows, in a sharded cluster.", RESTART, ge=0)] = None
+    group: Annotated[int | None, key("The group that it follows, in a sharded cluster.", RESTART)] = None
     max_observers: Annotated[int, key("Other observers that it serves at a time.", RESTART, ge=1, le=64)] = 8
     max_clients: Annotated[int, key("Connections of clients.", RESTART, ge=1, le=100_000)] = MAX_CLIENTS
     genesis: Annotated[str, key("Path of the genesis file.", RESTART, file_rule)] = GENESIS_FILE
@@ -72,11 +73,10 @@ class ObserverFile(msgspec.Struct, frozen=True, kw_only=True):
     history: HistorySection = HistorySection()
 
 
-@reading_files()
 def is_observer(path: Path) -> bool:
     """Return whether a path is the file of an observer, or the folder of one that has not become a member."""
-    has_joined = (path / NODE_FILE).is_file() or (path / RETIRED_FILE).is_file()
-    return path.name == OBSERVER_FILE or ((path / OBSERVER_FILE).is_file() and not has_joined)
+    has_joined = os.path.lexists(path / NODE_FILE) or os.path.lexists(path / RETIRED_FILE)
+    return path.name == OBSERVER_FILE or (os.path.lexists(path / OBSERVER_FILE) and not has_joined)
 
 
 @reading_files()

@@ -62,7 +62,7 @@ class DriverCounters(msgspec.Struct):
 
 
 class MachineDriver(Generic[M]):
-    """Runs the turns of a member or an observer on the event loop, and performs what they ask of disk and application."""
+    """Runs the turns of a member or an observer, and performs what they ask of disk and application."""
 
     def __init__(
         self,

@@ -44,6 +44,7 @@ class Gateway:
         owner: ClusterOwner | None = None,
     ) -> None:
         self.settings: GatewaySettings = settings
+        self._client = client
         self._guard = Guard(tokens, settings)
         calls, documents = json_calls_of(interface), BlockDocuments(interface)
         self._calls = CallRoutes(client, interface, calls, documents, settings)
@@ -108,6 +109,8 @@ class Gateway:
 
     async def _readiness(self, _: Request) -> Response:
         """It needs no token, so it names no member, and causes no request to one."""
+        if self._client.groups[0]._runtime.has_ready_observer:
+            return PlainTextResponse("ok\n")
         with suppress(NotReady):
             if any(each.can_decide for each in (await self._page.newest()).values()):
                 return PlainTextResponse("ok\n")

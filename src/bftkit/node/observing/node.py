@@ -54,10 +54,12 @@ class ObserverNode(Openable, TypedCalls, RowProofs, Subscriptions):
         """The name in its certificate."""
         self.address: str = self._runtime.parts.file.observer.address
         """Where clients and other observers reach it, "host:port"."""
+        if (first := self._runtime.parts.first).groups:
+            self._number, self._count = first.config.group, len(first.groups)
         self._home: Home | None = None
         self._task: BackgroundTask | None = None
         self._client: tuple[Client, LocalConnector] | None = None
-        self._opening = anyio.Lock()
+        self._opening = anyio.Lock(fast_acquire=True)
 
     @classmethod
     def open(cls, path: str | Path, machine: Application) -> Self:
@@ -108,9 +110,8 @@ class ObserverNode(Openable, TypedCalls, RowProofs, Subscriptions):
         runtime = self._running()
         limits = runtime.machine.chain.newest.config.limits
         with anyio.move_on_after(timeout) as scope:
-            if self._client is None:
-                async with self._opening:
-                    self._client = self._client or await self._open_client(timeout)
+            async with self._opening:
+                self._client = self._client or await self._open_client(timeout)
             client, connector = self._client
             if connector.sink is not None:
                 connector.sink.use_limits(limits)
@@ -121,7 +122,9 @@ class ObserverNode(Openable, TypedCalls, RowProofs, Subscriptions):
         runtime, key = self._runtime, SigningKey.generate()
         connector = LocalConnector(key.public_key, runtime.clients, OBSERVERS_HOLDER)
         policy = SessionPolicy().fitting(runtime.parts.first.config.limits)
-        settings = ClientSettings(names=(self.name,), holder=OBSERVERS_HOLDER, policy=policy, open_timeout_s=timeout)
+        settings = ClientSettings(
+            names=(self.name,), holder=OBSERVERS_HOLDER, policy=policy, open_timeout_s=timeout, group=self.group_number
+        )
         return await Client(
             key, runtime.machine.requests.domain, Quorum.of(FaultModel.CRASH, 1), connector, settings
         ), connector
@@ -144,7 +147,7 @@ class ObserverNode(Openable, TypedCalls, RowProofs, Subscriptions):
     async def read(self, request: bytes, *, timeout: float = 5.0) -> QueryResult:
         """Query the observer's state, and return the answer with its height.
 
-        Raises Rejected or CommandFailed if the query raises, and NotReady if there is no state within `timeout` seconds.
+        Raises Rejected or CommandFailed if the query raises, and NotReady without a state after `timeout` seconds.
         """
         loop = (await self._readable(timeout)).apply_loop
         check_query(request, loop.executor.limits)

@@ -1,0 +1,51 @@
+"""What an observer and its clients enforce on real connections, broken on purpose."""
+
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
+from tests.node.observing import test_observer_node as tests
+
+
+def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], test: Any) -> Mutant:
+    @wraps(test)
+    async def in_a_folder() -> None:
+        with TemporaryDirectory() as folder:
+            await test(Path(folder))
+
+    return Mutant(f"observer node: {name}", breaks, f"bftkit.{target}", make, fails(in_a_folder))
+
+
+MUTANTS = (
+    _mutant(
+        "a client accepts an older state",
+        "Reads through an observer cover the client's own commands, also after a restart.",
+        "client.runtime:ClientRuntime._ask_observer",
+        rewriting("least = self._seen_height", "least = 0"),
+        tests.test_a_client_never_reads_an_older_state_than_it_has_seen,
+    ),
+    _mutant(
+        "a client accepts another observer",
+        "A client trusts only the observer that it has named.",
+        "client.config:_ObserverDialer.__call__",
+        rewriting("name or None", "None"),
+        tests.test_a_client_trusts_only_the_observer_that_it_has_named,
+    ),
+    _mutant(
+        "every client reads blocks",
+        "Blocks and proofs need a reader's certificate at an observer too.",
+        "node.observing.service:ObserverService._perform",
+        lambda original: lambda self, operation, waiter, asker: original(self, operation, waiter, None),
+        tests.test_rights_and_revocations_hold_at_observers,
+    ),
+    _mutant(
+        "revocations are ignored",
+        "An observer refuses the certificates that its newest epoch has revoked.",
+        "node.observing.parts:ObserverParts.enter",
+        doing_nothing,
+        tests.test_rights_and_revocations_hold_at_observers,
+    ),
+)
