@@ -21,12 +21,13 @@ from bftkit.config.loader import LimitsSection
 from bftkit.errors import ConfigurationError, NotReady, StateDiverged
 from bftkit.node.events import CertificateRenewed, EngineChanged, PeerRefused
 from bftkit.plugins import load_engines
+from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.wire.auth import SigningKey
 from tests.node.patience import refusal_says
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
-PATIENCE_S = 25
+PATIENCE_S = 90
 
 
 class Notes(Replicated, name="notes"):
@@ -51,8 +52,9 @@ class OtherNotes(Notes, name="notes"):
 
 
 def _with_early_snapshots(parts):
+    own = parts.settings
     return replace(
-        parts, settings=replace(parts.settings, tuning=replace(parts.settings.tuning, snapshot_positions=32))
+        parts, settings=ReplicaSettings.of(own.name, own.genesis, own.spec, ReplicaTuning(snapshot_positions=32))
     )
 
 

@@ -74,13 +74,15 @@ class ObserverRuntime(NodeTasks):
             )
             state = open_state(executor, parts.storage, parts.clock, ReplicaTuning().snapshot_chunk_bytes)
             try:
-                self._build(executor, ReplicaDisk(log, BodyCache(log), state), history, verifier)
+                disk = ReplicaDisk(log, BodyCache(log), state)
+                self._build(executor, disk, history, verifier)
                 async with anyio.create_task_group() as self._tasks:
                     await self._start(self._tasks)
                     task_status.started()
                     await self._stopped.wait()
                     self._refuse_work(STOPPING)
                     self._tasks.cancel_scope.cancel()
+                disk.sync(0)  # no block waits for its sync, so the last ones may still be in memory
             except Exception as error:
                 self._fail(error)
             finally:
