@@ -123,7 +123,11 @@ class ObserverNode(Openable, TypedCalls, RowProofs, Subscriptions):
         connector = LocalConnector(key.public_key, runtime.clients, OBSERVERS_HOLDER)
         policy = SessionPolicy().fitting(runtime.parts.first.config.limits)
         settings = ClientSettings(
-            names=(self.name,), holder=OBSERVERS_HOLDER, policy=policy, open_timeout_s=timeout, group=self.group_number
+            names=(self.name,),
+            holder=OBSERVERS_HOLDER,
+            policy=policy,
+            open_timeout_s=timeout,
+            group=self._number if self._count > 1 else None,
         )
         return await Client(
             key, runtime.machine.requests.domain, Quorum.of(FaultModel.CRASH, 1), connector, settings
