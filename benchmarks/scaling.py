@@ -99,7 +99,9 @@ def _read(pid: int, sockets: Sequence[str]) -> dict[str, float]:
     text = " ".join([*own, (PROC / f"{pid}/io").read_text(encoding="ascii")])
     names = ("bytes_acked", "bytes_received", "write_bytes")
     counts = {name: sum(map(int, re.findall(rf"\b{name}: ?(\d+)", text))) for name in names}
-    return counts | {"cpu_us": 1e6 * cpu_seconds(pid), "connections": len(own)}
+    if (cpu_s := cpu_seconds(pid)) is None:
+        raise SystemExit("a member has ended during the measurement")
+    return {**counts, "cpu_us": 1e6 * cpu_s, "connections": len(own)}
 
 
 def measure(plan: RunPlan) -> Cost:
@@ -163,7 +165,7 @@ def tables(costs: dict[str, Cost], hardware: Hardware) -> list[str]:
             clients.append([f"{name}: cores of clients", *(_rounded(r * cost.client_cpu_us / 1e6) for r, _ in lowest)])
     pbft = costs["PBFT, bulk"]
     groups = [groups_for(pbft, count, hardware) for count in MACHINES]
-    counts = {
+    counts: dict[str, Sequence[float]] = {
         "PBFT groups": groups,
         "connections of a machine to others": [
             ceil(each * pbft.members / count) * pbft.connections for each, count in zip(groups, MACHINES, strict=True)
