@@ -111,10 +111,12 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         the client (``async with``) to connect, or await it; this raises `NotReady` if the cluster is not reached in
         time. A sharded cluster is reached once one group is; calls to the others wait within their own timeouts.
         """
-        if group is None and not observer and (count := len(cluster_of(Path(where)).groups)):
-            one = partial(cls.open, where, address=address, as_operator=as_operator, **options)
-            return cls._of_groups([one(group=number) for number in range(count)])
-        parts = client_parts(Path(where), address, as_operator=as_operator, group=group)
+        cluster = cluster_of(Path(where))
+        parts_of = partial(client_parts, Path(where), address, as_operator=as_operator, cluster=cluster)
+        if cluster.groups and group is None and not observer:
+            of_all = (parts_of(group=number) for number in range(len(cluster.groups)))
+            return cls._of_groups([cls._from_parts(each, options, Path(where), as_operator) for each in of_all])
+        parts = parts_of(group=group)
         if observer:
             parts = parts_for_observer(parts, observer)
         return cls._from_parts(parts, options, Path(where), as_operator)

@@ -187,20 +187,26 @@ def cluster_of(where: Path) -> GenesisConfig:
 
 @reading_files()
 def client_parts(
-    where: Path, address: str = "", *, as_operator: bool = False, group: int | None = None
+    where: Path,
+    address: str = "",
+    *,
+    as_operator: bool = False,
+    group: int | None = None,
+    cluster: GenesisConfig | None = None,
 ) -> dict[str, Any]:
     """Return the arguments of `Client` for a client's folder, or a testnet's; raises `ConfigurationError`.
 
     With an `address`, the client asks the replica there for the members and their addresses first. With
     `as_operator` it shows the operator's certificate, if the folder has one: members admit that beyond their limits.
     In a sharded cluster they are those of one `group`, and `address` is that of the machine, so of its group 0.
+    `cluster` is what `cluster_of` has returned, if the caller has that.
     """
     if (problem := optional_address_rule(address)) is not None:
         raise ConfigurationError(f"{address!r}: {problem}")
     path = find_client_file(where)
     file = read_client_file(path)
     engines = load_engines()
-    genesis = group_genesis(load_genesis(path.parent / file.genesis, engines), group)
+    genesis = group_genesis(cluster or load_genesis(path.parent / file.genesis, engines), group)
     shift = genesis.cluster.group if isinstance(genesis, GroupGenesis) else 0
     address = group_address(address, shift)
     peers = {name: group_address(peer, shift) for name, peer in file.peers.items()}

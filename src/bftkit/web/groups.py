@@ -42,4 +42,4 @@ def group_for_call(client: Client, request: HTTPConnection, procedure: Procedure
 
 def at_height(client: Client, height: int | None) -> dict[str, int | None]:
     """Return the members of a response that name a block: each group of a sharded cluster has its own heights."""
-    return {"height": height} if client._count == 1 else {"height": height, "group": client._number}
+    return {"height": height} if client.group_number is None else {"height": height, "group": client.group_number}
