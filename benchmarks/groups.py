@@ -21,7 +21,7 @@ from benchmarks.variants import Variant
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench import run as bench
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.report.summary import is_safe
+from bftkit.bench.report.summary import is_safe, is_too_short
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
 
 BULK = RunPlan(engine="pbft", replicas=4, payload_bytes=128, submit="batch", outstanding=6_400, rate=None, seconds=2.0)
@@ -80,17 +80,21 @@ def in_turns(variants: Mapping[str, tuple[RunPlan, ClusterSetup]], repeat: int) 
         values = {column: [*map(read, runs[name])] for column, read in COLUMNS.items()}
         for column, each in values.items():
             print(f"  {column:<10} {median(each):>10,.1f}  ({min(each):,.1f} to {max(each):,.1f})")
+        if any(map(is_too_short, runs[name])):
+            print("  NOT VALID: replies took longer than a run; use an idle machine, or more --seconds")
         medians.append({column: median(each) for column, each in values.items()})
     return medians
 
 
-def cost(engine: str, repeat: int) -> bool:
+def cost(engine: str, seconds: float, repeat: int) -> bool:
     """Compare 8 groups with one, and return whether both loads meet the target."""
-    one = replace(BULK, engine=engine)
+    one = replace(BULK, engine=engine, seconds=seconds)
     plans = {
         "one group": one,
         f"{GROUPS} groups, same load in all": replace(one, groups=GROUPS),
-        f"{GROUPS} groups, same load in each": replace(one, groups=GROUPS, outstanding=GROUPS * one.outstanding),
+        f"{GROUPS} groups, same load in each": replace(
+            one, groups=GROUPS, outstanding=GROUPS * one.outstanding, seconds=2 * seconds
+        ),
     }
     plain, *sharded = in_turns({name: (plan, ClusterSetup()) for name, plan in plans.items()}, repeat)
     factors = [each["CPU µs/cmd"] / plain["CPU µs/cmd"] for each in sharded]
@@ -112,10 +116,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("only", nargs="?", choices=["cost", "workers"])
     parser.add_argument("--engine", default=BULK.engine, help="for `cost`")
+    parser.add_argument(
+        "--seconds", type=float, default=BULK.seconds, help="for `cost`; the largest load runs twice as long"
+    )
     parser.add_argument("--repeat", type=int, default=5)
     options = parser.parse_args()
     bench.WARM_UP_S = 0.5  # after a first round of replies; it keeps the series short
-    is_cheap = options.only == "workers" or cost(options.engine, options.repeat)
+    is_cheap = options.only == "workers" or cost(options.engine, options.seconds, options.repeat)
     is_faster = options.only == "cost" or workers(options.repeat)
     return 0 if is_cheap and is_faster else 1
 
