@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from bftkit.admin.each_group import hosted_groups
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, read_client_file
-from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain, read_proved_links
+from bftkit.config.chain_file import CHAIN_FILE, read_proved_links
 from bftkit.config.comparison import differing_settings, unusual_values
 from bftkit.config.engines import Engines
 from bftkit.config.errors import Problem
@@ -133,9 +133,7 @@ class _Comparison:
         genesis = load_genesis(genesis_file, engines)
         read_proved_links(path.parent / CHAIN_FILE, genesis_file)
         for group, folder in group_folders(path.parent).items():
-            file = folder / CHAIN_FILE
-            if file.is_file() and read_proved_chain(file, genesis_file).genesis.config.group != group:
-                raise ConfigurationError(f"{file} is the chain of another group")
+            read_proved_links(folder / CHAIN_FILE, genesis_file, group)
         if self._genesis:
             # A client uses only these settings to recognise its cluster.
             both = differing_settings({**self._genesis, name: (str(genesis_file), genesis)})

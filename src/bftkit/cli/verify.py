@@ -53,9 +53,8 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     documents, lines = [], []
     for each in paths:
         content = read_chain(each)
-        verdict, group = verify_chain_file(content, genesis_file or _genesis_beside(each)), content.genesis.config.group
-        if verdict.ok and group_of_folder(each.parent) not in (None, group):
-            verdict = msgspec.structs.replace(verdict, ok=False, problem=f"{each} is the chain of group {group}")
+        verdict = verify_chain_file(content, genesis_file or _genesis_beside(each), group_of_folder(each.parent))
+        group = content.genesis.config.group
         documents.append(msgspec.to_builtins(verdict) | ({"group": group} if content.genesis.groups else {}))
         text = (f"group {group}: " if content.genesis.groups else "") + (
             f"epoch {verdict.epoch}, {verdict.engine}, after height {verdict.height}: "

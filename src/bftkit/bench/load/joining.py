@@ -102,7 +102,7 @@ async def _wait_in(
     for node in nodes:
         if not node.is_running and node.name not in outcome.removed:
             outcome.not_joined[node.name] = node.how_it_ended().removeprefix(f"{node.name} ").partition("\n")[0]
-    if newest is not None and newest.links and group is None:
+    if newest is not None and newest.links:
         folder = ClusterFolder(cluster)
         folder.update_if_possible(newest)
         outcome.problems = folder.problems
