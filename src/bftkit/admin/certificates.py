@@ -144,8 +144,8 @@ def newest_configs(cluster: Path, epochs: Sequence[EpochConfig]) -> list[EpochCo
     """Return the newest among these epochs and those of a folder's chains, for each group that has any there."""
     known = list(epochs)
     if (folder := _genesis_folder(cluster)) is not None:
-        for place in (folder, *group_folders(folder).values()):
-            known += [link.config for link in read_proved_links(place / CHAIN_FILE, folder / GENESIS_FILE)]
+        for group, place in ((None, folder), *group_folders(folder).items()):
+            known += [link.config for link in read_proved_links(place / CHAIN_FILE, folder / GENESIS_FILE, group)]
     return list({each.group: each for each in sorted(known, key=lambda each: each.epoch)}.values())
 
 

@@ -9,7 +9,6 @@ import msgspec
 
 from bftkit.admin.backup.writing import SavedBackup, UnusableSnapshot, scratch_folder, trusts_one_member, writing_backup
 from bftkit.clock import SystemClock
-from bftkit.config.chain_file import read_proved_chain
 from bftkit.config.groups import group_folder, group_folders, group_genesis
 from bftkit.config.loader import NODE_FILE, NodeConfig, first_genesis, group_config, load_genesis, load_node_config
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
@@ -24,7 +23,7 @@ from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.body_cache import BodyCache
-from bftkit.node.from_files import FIRST_GENESIS_FILE, links_until_joined
+from bftkit.node.from_files import FIRST_GENESIS_FILE, links_until_joined, own_chain
 from bftkit.node.load_application import load_application
 from bftkit.node.recovery import open_state, recover_replica
 from bftkit.node.runtime import LOG_DIRECTORY
@@ -222,7 +221,7 @@ def _survivor(folder: Path, config: NodeConfig | None, group: int | None) -> _Su
     if storage is None:
         raise ConfigurationError(f"{folder} is neither the folder nor the data folder of a node that has run")
     if config is not None and config.node.chain:
-        chain = read_proved_chain(Path(config.node.chain), Path(config.node.genesis))
+        chain = own_chain(config)
         links = links_until_joined(chain, config, read_signing_key(Path(config.keys.consensus)))
         return _Survivor(storage, data, chain.genesis, config.genesis.cluster.application, links)
     # Operators may have written the next engine into the genesis file, so the copy from the first start comes first.

@@ -12,8 +12,8 @@ from pathlib import Path
 from bftkit.admin.doctor.findings import CannotCheck, Observation
 from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.config.addresses import address_hints, is_loopback
-from bftkit.config.chain_file import read_chain
 from bftkit.config.loader import split_address
+from bftkit.node.from_files import own_chain
 from bftkit.node.safety.data_folder import WANTED
 
 LEAST_OPEN_FILES = 256
@@ -123,8 +123,7 @@ def peers(node: LocalNode) -> Iterator[Observation]:
         raise CannotCheck("all members are on this machine, see members")
     known = _peer_addresses(node)
     if node.of_group is not None:  # other machines do not serve this group
-        chain = node.config.node.chain
-        links = read_chain(Path(chain)).links if chain else ()
+        links = own_chain(node.config).links if node.config.node.chain else ()
         names = [each.name for each in (links[-1].config.members if links else node.config.genesis.members)]
         known = {name: place for name, place in known.items() if name in names}
     with ThreadPoolExecutor(16) as pool:
