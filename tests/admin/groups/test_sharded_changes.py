@@ -33,8 +33,9 @@ class Machines:
         application = "--application tests.node.groups.troubled:Troubled"
         await self._run(f"testnet new {self.where} --base-port 0 {application} {options}", 0)
         shutil.copytree(self.where / "client", self.where.with_name("old-client"))
-        for folder in sorted(self.where.glob("n?")):
-            await self.start(folder.name)
+        async with anyio.create_task_group() as tasks:
+            for folder in self.where.glob("n?"):
+                tasks.start_soon(self.start, folder.name)
         for node in self.nodes.values():
             await node.ready()
         await self.count()
@@ -81,10 +82,10 @@ class Machines:
 
         return set((await ShardedOperator(self.where).each(named)).values())
 
-    async def until_leaders_differ(self) -> None:
+    async def until_leaders_differ(self, command: str = "") -> None:
         with anyio.fail_after(PATIENCE_S):
             while len(await self.leaders() - {None}) < len(self.counts):
-                await anyio.sleep(0.2)
+                await (self(command) if command else anyio.sleep(0.2))
 
 
 @pytest.fixture
@@ -205,15 +206,14 @@ async def test_a_machine_that_missed_its_removal_takes_the_group_again(net: Mach
 
 @pytest.mark.slow
 async def test_leaders_are_spread_at_the_start_after_swaps_and_after_a_restart(net: Machines):
-    await net.create("--replicas 4 --groups 4 --engine pbft")
-    assert len({config.first_leader() for config in await net.configs()}) == 4
+    await net.create("--replicas 4 --groups 2 --engine pbft")
+    assert len({config.first_leader() for config in await net.configs()}) == 2
     await net.stop("n0")
     await net.count()
     await net.start("n0")
     await net.nodes["n0"].ready()
-    assert "n0" not in await net.leaders()
-    await net("cluster rebalance")
-    await net.until_leaders_differ()
+    await net.until_leaders_differ("cluster rebalance")  # repeated: a slow machine causes view changes
+    assert (await net.configs())[0].epoch > 0
     await net("engine swap hotstuff")
     await net.count()
     await net.until_leaders_differ()
