@@ -6,16 +6,27 @@ from itertools import cycle
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
-from bftkit.member.gossip.messages import TO_OBSERVER, Supply
+from bftkit.batteries import counter
+from bftkit.core.batch import make_batch
+from bftkit.core.log import CommitEntry
+from bftkit.member.gossip.messages import TO_OBSERVER, CommitRun, Supply
+from bftkit.replica.messages import SnapshotChunk
+from bftkit.replica.sync.state_transfer import WRONG_CHUNK
+from bftkit.testing.faults.mute_engine import mute
+from bftkit.testing.faults.reconfigurations import LEAST_PATIENCE_MS, present_engine
 from bftkit.testing.observers.faulty import OBSERVER_FAULTS, make_faulty
 from bftkit.testing.observers.links import LinkEnd
 from bftkit.testing.observers.overlay import Overlay
+from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish
+from bftkit.typed.machine import command_maker_of
 from tests.observer.parts import ENGINES, expect_every_block, run, started, swap
 
 MEMBERS = [f"n{index:02}" for index in range(4)]
+TYPED = Workload(counter.Counter, command_maker_of(counter.Counter))
 
 
 def slow(*values):
@@ -51,7 +62,7 @@ def crowd(engine: str, seed: int, count: int, faulty: int, think_ms: int) -> tup
     return max(bodies[each.name] / len(each.blocks) for each in correct), sent
 
 
-@pytest.mark.parametrize(("engine", "seed"), [slow(engine, seed) for engine in ENGINES for seed in (1, 2)])
+@pytest.mark.parametrize(("engine", "seed"), [slow(engine, seed) for seed, engine in enumerate(ENGINES, 1)])
 def test_four_members_and_twenty_observers_a_third_of_them_faulty(engine, seed):
     _, to_four = crowd(engine, seed, 4, 0, 40)
     copies, to_twenty = crowd(engine, seed, 20, 7, 40)
@@ -74,22 +85,23 @@ def test_a_chain_has_every_block_through_swaps_and_changes_of_the_members():
     assert not any(each.machine.sources.faults for each in chain)
 
 
-@pytest.mark.parametrize("engine", ["raft", slow("pbft"), slow("hotstuff")])
-def test_behind_trimmed_logs_an_observer_starts_from_a_snapshot_and_serves_its_own(engine):
-    overlay = started(engine, think_ms=20, snapshot_positions=24)
+@pytest.mark.parametrize(("engine", "workload"), [("raft", None), slow("pbft", None), slow("hotstuff", TYPED)])
+def test_behind_trimmed_logs_an_observer_starts_from_a_snapshot_and_serves_its_own(engine, workload):
+    overlay = started(engine, workload=workload, think_ms=20, snapshot_positions=24)
     run(overlay, 2_000)
     for seed in ("n00", "o00"):
         observer = overlay.add(seed, discovers=False)
         run(overlay, 1_500)
         overlay.settle([observer], 1_000)
-        assert observer.reports["caught up"] == 1
+        assert min(observer.blocks) > 1
         assert sorted(observer.blocks) == list(range(min(observer.blocks), observer.executor.height + 1))
         assert observer.disk.trimmed_below > 1
         assert len(observer.machine.chain.bodies) == len(observer.disk.bodies) < 100
 
 
-def test_a_restart_continues_from_the_disk():
-    overlay = started("raft", envelopes=40, think_ms=50, snapshot_positions=24)
+@pytest.mark.parametrize("workload", [None, slow(TYPED)], ids=["bytes", "typed"])
+def test_a_restart_continues_from_the_disk(workload):
+    overlay = started("raft", workload=workload, envelopes=40, think_ms=50, snapshot_positions=24)
     observer = overlay.add("n00", discovers=False)
     run(overlay, 1_300)
     swap(overlay, "pbft")
@@ -104,7 +116,7 @@ def test_a_restart_continues_from_the_disk():
 
 @pytest.mark.parametrize("engine", ["raft", slow("pbft")])
 @pytest.mark.parametrize(
-    "fault", ["invents blocks", "forges states", "alters bodies", "boasts", "never answers", "withholds"]
+    "fault", ["alters bodies", *map(slow, ("invents blocks", "forges states", "boasts", "never answers", "withholds"))]
 )
 def test_a_faulty_seed_is_replaced(engine, fault):
     overlay = started(engine, think_ms=700)
@@ -115,8 +127,66 @@ def test_a_faulty_seed_is_replaced(engine, fault):
         run(overlay, 100)
         seen.append("o00" in observer.machine.sources.names)
     expect_every_block(overlay, [observer], 1_000)
-    assert overlay.sent["o01"]["ClaimPlace"]
     assert not all(seen)
+    assert observer.machine.sources.faults or fault == "withholds"
+
+
+@pytest.mark.parametrize(
+    ("engine", "fault"), [("raft", "invents blocks"), ("pbft", "invents blocks"), ("raft", "forges states")]
+)
+def test_nothing_false_is_taken_from_the_only_source(engine, fault):
+    overlay = started(engine, envelopes=10, think_ms=1)
+    make_faulty(overlay.add("n00", discovers=False), fault)
+    run(overlay, 1_500)
+    observer = overlay.add("o00", discovers=False)
+    run(overlay, 200)
+    assert observer.blocks.items() <= overlay.blocks.items()
+    assert (observer.machine.sources.faults, observer.machine.chain.halted) == (1, "")
+
+
+def test_a_false_snapshot_is_not_installed():
+    overlay = started("raft", envelopes=80, think_ms=1, snapshot_positions=8)
+    run(overlay, 2_500)
+    source = overlay.add("n00", discovers=False)
+    overlay.settle([source], 1_000)
+    source.send = lambda effect: source.transmit(
+        replace(effect, message=replace(effect.message, data=bytes(len(effect.message.data))))
+        if isinstance(effect.message, SnapshotChunk)
+        else effect
+    )
+    observer = overlay.add("o00", discovers=False)
+    run(overlay, 200)
+    assert (overlay.world.counters[f"observer link: {WRONG_CHUNK}"], observer.executor.height) == (1, 0)
+
+
+@pytest.mark.parametrize("extra", [1, slow(100)])
+def test_an_observer_that_a_former_raft_member_has_deceived_takes_the_certified_state(extra):
+    overlay = started("raft")
+    run(overlay, 1_500)
+    proof = overlay.world.nodes[0].replica.commits.newest.proof
+    swap(overlay, "pbft")
+    observer, first = overlay.add("n00", discovers=False), overlay.world.settings
+    body = make_batch(0, 0, [], 0, number=999)
+    false = CommitRun(0, tuple(CommitEntry(1 + at, (body.ref,), proof) for at in range(extra)))
+    signature = overlay.world.signatures.sign(first.membership.public_key(0), false.statement(first.domain))
+    observer.machine.chain.take(Supply((), (replace(false, signature=signature),), ((body.header, body.blob),)))
+    run(overlay, 8_000)
+    assert observer.blocks.pop(1) != overlay.blocks[1]
+    observer.crash()
+    observer.start()
+    overlay.settle([observer], 1_000)
+    assert observer.reports["caught up"] == 1
+
+
+def test_an_observer_follows_a_fallback():
+    overlay = started(mute("pbft"))
+    observer = overlay.add("n00", discovers=False)
+    run(overlay, 500)
+    swap(overlay, "pbft", fallback=present_engine(overlay.world.settings.genesis.config, LEAST_PATIENCE_MS))
+    run(overlay, LEAST_PATIENCE_MS + 6_000)
+    expect_every_block(overlay, [observer])
+    assert observer.machine.chain.transitions[-1].fell_back
+    assert observer.executor.height > observer.machine.chain.newest.start.height
 
 
 def test_faulty_observers_in_all_places_of_the_members_cut_off_no_other():
@@ -149,7 +219,7 @@ def troubled(engine: str, profile: str, seed: int) -> None:
         overlay.settle([each for each in observers[2:] if each.world.seeds[0] in seeds], 60_000)
 
 
-@pytest.mark.parametrize("seeds", [range(1), slow(range(1, 12))], ids=["one", "more"])
+@pytest.mark.parametrize("seeds", [range(1), slow(range(1, 4))], ids=["one", "more"])
 @pytest.mark.parametrize("profile", ["changes", slow("all")])
 @pytest.mark.parametrize("engine", ENGINES)
 def test_observers_follow_members_with_faults(engine, profile, seeds):

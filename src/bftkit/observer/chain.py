@@ -16,7 +16,7 @@ from bftkit.core.log import extend_log_root
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import BftkitError, ConfigurationError
-from bftkit.member.gossip.messages import CommitRun, FetchBlocks, Reached, Supply
+from bftkit.member.gossip.messages import CommitRun, FetchSupply, Reached, Supply
 from bftkit.member.gossip.server import has_byzantine_successor
 from bftkit.observer.checkpoints import ComparedCheckpoints
 from bftkit.observer.evidence import KnownEpochs, leads_to
@@ -187,13 +187,13 @@ class ObservedChain:
         position = commits.base - 1 if commits.lacks_state else commits.executing if end is None else end.position - 1
         return Reached(len(self.transitions), position, self.checkpoints.newest)
 
-    def request(self) -> FetchBlocks:
+    def request(self) -> FetchSupply:
         """Return the request for what is needed next. It changes whenever something useful has arrived."""
         if self.commits.lacks_state:
-            return FetchBlocks(self.reached, needs_state=True)
+            return FetchSupply(self.reached, needs_state=True)
         if self._unproven_end() is not None:
-            return FetchBlocks(msgspec.structs.replace(self.reached, position=self.commits.position))
-        return FetchBlocks(self.reached, tuple(ref.digest for ref in islice(self._missing, MAX_LISTED)))
+            return FetchSupply(msgspec.structs.replace(self.reached, position=self.commits.position))
+        return FetchSupply(self.reached, tuple(ref.digest for ref in islice(self._missing, MAX_LISTED)))
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
         """Yield the positions from behind `after` up to `last`. A signed run can only be passed on whole."""

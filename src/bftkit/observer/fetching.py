@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.member.context import MemberContext
-from bftkit.member.gossip.messages import FetchBlocks, Supply
+from bftkit.member.gossip.messages import FetchSupply, Supply
 from bftkit.observer.chain import ObservedChain
 from bftkit.observer.sources import REST_MS, SILENCE_MS, VISIT_MS, Neighbour, Sources
 from bftkit.replica.inputs import ChunksLost, SnapshotInstalled
@@ -59,7 +59,7 @@ class Fetcher:
             if problem is not None:
                 self._sources.drop(source, problem, is_fault=True)
 
-    def _on_supply(self, source: Neighbour, request: FetchBlocks, supply: Supply) -> str | None:
+    def _on_supply(self, source: Neighbour, request: FetchSupply, supply: Supply) -> str | None:
         chain, source.offer = self._chain, None
         before = chain.commits.executing
         if problem := chain.take(supply):
@@ -94,7 +94,7 @@ class Fetcher:
             self._download = self._download_at = None
         if offering := [source for source in placed if source.offer is not None]:
             self._ask_for_chunk(offering)
-        asked_at = [source.requested_at for source in placed if type(source.request) is FetchBlocks]
+        asked_at = [source.requested_at for source in placed if type(source.request) is FetchSupply]
         able = [
             source
             for source in placed
@@ -106,7 +106,7 @@ class Fetcher:
             # Each source gets the same share of the time, so one that trickles cannot keep the others from their turn.
             self._request(min(able, key=lambda source: source.waited_ms), self._chain.request())
 
-    def _request(self, source: Neighbour, request: FetchBlocks | FetchSnapshot) -> None:
+    def _request(self, source: Neighbour, request: FetchSupply | FetchSnapshot) -> None:
         source.request, source.requested_at = request, self._context.now
         self._sources.send(source, request)
 

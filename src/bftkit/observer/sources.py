@@ -20,14 +20,14 @@ from bftkit.member.gossip.effects import CloseGossip, DialSource, SendGossip
 from bftkit.member.gossip.messages import (
     MAX_HOPS,
     TO_OBSERVER,
+    BeginVisit,
     ClaimPlace,
-    FetchBlocks,
+    FetchSupply,
     Have,
     PlaceState,
     Reached,
     Referral,
     Supply,
-    Visit,
 )
 from bftkit.observer.chain import ObservedChain
 from bftkit.replica.messages import FetchSnapshot, SnapshotChunk
@@ -115,7 +115,7 @@ class Neighbour:
     """Requests of clients have taken this connection, and it stays open for them."""
     suspected_until: int = 0
     """It may have dropped requests of clients."""
-    request: FetchBlocks | FetchSnapshot | None = None
+    request: FetchSupply | FetchSnapshot | None = None
     requested_at: int = 0
     answer: Supply | SnapshotChunk | None = None
     """The answer to `request`, until the next turn."""
@@ -205,7 +205,7 @@ class Sources:
             return
         guests = [each for each in self.neighbours.values() if not each.has_place]
         self.neighbours[connection] = added = Neighbour(connection, address)
-        self.send(added, Visit(self._world.record))
+        self.send(added, BeginVisit(self._world.record))
         if len(guests) >= SOURCES:  # never one that waits in line at a member: its turn would not come
             spare = (each for each in (*guests, added) if not (each.has_claimed and self.is_member(each)))
             self.drop(next(spare), "the visit is over")
@@ -312,7 +312,7 @@ class Sources:
             self._pause_ms = min(VISIT_MS, 2 * self._pause_ms)
 
     def _judge(self, neighbour: Neighbour, *, is_busy: bool) -> None:
-        now, have = self._context.now, neighbour.have
+        now, have, reached = self._context.now, neighbour.have, self._chain.reached
         neighbour.waited_ms = neighbour.waited_ms * 7 // 8
         if neighbour.heard_at is None:
             neighbour.heard_at = now
@@ -321,9 +321,9 @@ class Sources:
             self.drop(neighbour, "it does not answer", is_fault=True)
         elif have is None:
             return
-        elif neighbour.has_place and have.reached.position < self._settled:
+        elif neighbour.has_place and have.reached.position < self._settled and not have.reached.exceeds(reached):
             self.drop(neighbour, "it lags, or withholds blocks")
-        elif not neighbour.promised.exceeds(self._chain.reached):
+        elif not neighbour.promised.exceeds(reached):
             neighbour.is_ahead, self.was_in_step = now - neighbour.promised_at > PATIENCE_MS, True
             neighbour.promised, neighbour.promised_at = have.reached, now
             is_needed = now < max(neighbour.needed_until, self._keeps_guests_until) or not self.placed
@@ -363,7 +363,7 @@ class Sources:
             if informants := [each for each in self.neighbours.values() if not each.owes_referral]:
                 informant = informants[world.draw(len(informants))]
                 informant.owes_referral = True
-                self.send(informant, Visit(world.record))
+                self.send(informant, BeginVisit(world.record))
         if lists := list(filter(None, lists)):
             addresses = lists[world.draw(len(lists))]
             address = addresses[world.draw(len(addresses))]

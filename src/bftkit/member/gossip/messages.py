@@ -68,7 +68,7 @@ class CommitRun(GossipMessage, frozen=True):
 # -- to the source --------------------------------------------------------------------------------
 
 
-class Visit(GossipMessage, frozen=True, tag="visit"):
+class BeginVisit(GossipMessage, frozen=True, tag="visit"):
     """The first message of an observer. `Referral` and `Have` follow."""
 
     record: _Record
@@ -79,7 +79,7 @@ class ClaimPlace(GossipMessage, frozen=True, tag="claim"):
     """Take a free place at the source, or wait in line for one."""
 
 
-class FetchBlocks(GossipMessage, frozen=True, tag="fetch-blocks"):
+class FetchSupply(GossipMessage, frozen=True, tag="fetch-supply"):
     """Request what follows, or else the batch bodies with these digests. One `Supply` follows."""
 
     after: Reached
@@ -123,7 +123,7 @@ class Have(GossipMessage, frozen=True, tag="have"):
 
 
 class Supply(GossipMessage, frozen=True, tag="supply"):
-    """The answer to `FetchBlocks`, and to a `FetchSnapshot` whose snapshot is gone."""
+    """The answer to `FetchSupply`, and to a `FetchSnapshot` whose snapshot is gone."""
 
     links: Annotated[tuple[EpochTransition, ...], msgspec.Meta(max_length=MAX_LINKS)] = ()
     runs: tuple[CommitRun, ...] = ()
@@ -134,5 +134,5 @@ class Supply(GossipMessage, frozen=True, tag="supply"):
     """The source's newest snapshot, if its log may not suffice."""
 
 
-TO_SOURCE: Codec[Any] = Codec(Visit | ClaimPlace | FetchBlocks | FetchSnapshot | PassOn)
+TO_SOURCE: Codec[Any] = Codec(BeginVisit | ClaimPlace | FetchSupply | FetchSnapshot | PassOn)
 TO_OBSERVER: Codec[Any] = Codec(Referral | Have | Supply | SnapshotChunk)

@@ -21,16 +21,16 @@ from bftkit.member.gossip.effects import CloseGossip, GossipChunkRead, ReadGossi
 from bftkit.member.gossip.messages import (
     MAX_RECORDS,
     TO_SOURCE,
+    BeginVisit,
     ClaimPlace,
     CommitRun,
-    FetchBlocks,
+    FetchSupply,
     Have,
     PassOn,
     PlaceState,
     Reached,
     Referral,
     Supply,
-    Visit,
 )
 from bftkit.reconfig.epoch_chain import EpochTransition, epoch_at
 from bftkit.replica.messages import MAX_LISTED, FetchSnapshot, first_links
@@ -108,7 +108,7 @@ class _Visitor:
     connection: Connection
     records: Sequence[bytes]
     announced: Have | None = None
-    request: FetchBlocks | FetchSnapshot | None = None
+    request: FetchSupply | FetchSnapshot | None = None
     wants_records: bool = False
     received_bytes: int = 0
     next_answer_at: int = 0
@@ -175,7 +175,7 @@ class GossipServer:
 
     def _take(self, visitor: _Visitor, message: object) -> None:
         match message:
-            case Visit(record):
+            case BeginVisit(record):
                 visitor.wants_records = True
                 self._records.pop(visitor.connection.holder, None)
                 if record:
@@ -184,7 +184,7 @@ class GossipServer:
                     del self._records[next(iter(self._records))]
             case ClaimPlace() if visitor not in self._holders and visitor not in self._claims:
                 self._claims[visitor] = visitor.announced = None
-            case FetchBlocks() | FetchSnapshot():
+            case FetchSupply() | FetchSnapshot():
                 visitor.request = message
             case PassOn(requests):
                 visitor.received_bytes += ITEM_BYTES * len(requests)
@@ -247,19 +247,19 @@ class GossipServer:
         # Only executed positions: a later one may lie behind the end of its epoch, or wait for this member's disk.
         return Reached(len(links), log.commits.executed, stable.position if is_news else 0)
 
-    def _answer(self, visitor: _Visitor, request: FetchBlocks | FetchSnapshot, reached: Reached) -> None:
+    def _answer(self, visitor: _Visitor, request: FetchSupply | FetchSnapshot, reached: Reached) -> None:
         context = self._context
         if visitor.is_reading or context.now < visitor.next_answer_at:
             context.call_later(ROUND_MS, self._round_is_due)
             return
         visitor.request = None
-        if isinstance(request, FetchBlocks):
+        if isinstance(request, FetchSupply):
             size = self._supply(visitor.connection, request, reached)
         else:
             size = self._read_chunk(visitor, request)
         visitor.next_answer_at = context.now + 1_000 * size // context.settings.tuning.snapshot_bytes_per_s
 
-    def _supply(self, connection: Connection, request: FetchBlocks, reached: Reached) -> int:
+    def _supply(self, connection: Connection, request: FetchSupply, reached: Reached) -> int:
         """Send what follows, and return about its size."""
         log, after = self._log, request.after
         links = first_links(log.transitions[after.epoch :])

@@ -1,0 +1,125 @@
+"""What observers verify, and how they and their sources choose each other, broken on purpose (decision 0083)."""
+
+from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
+from tests.observer import test_chain, test_gossip, test_relay, test_server
+
+_EPOCHS = "bftkit.observer.evidence:KnownEpochs."
+_CHAIN = "bftkit.observer.chain:ObservedChain."
+_SERVER = "bftkit.member.gossip.server:GossipServer."
+_END_OF_TRUST = fails(test_chain.test_after_the_end_of_trust_only_the_certified_log_counts)
+_QUORUM = fails(test_chain.test_a_transition_and_a_checkpoint_need_a_quorum)
+_ISLAND = (GroupTest(test_gossip.test_faulty_observers_in_all_places_of_the_members_cut_off_no_other),)
+
+
+def _false_source(engine: str, fault: str) -> tuple[GroupTest]:
+    return (GroupTest(test_gossip.test_nothing_false_is_taken_from_the_only_source, (engine, fault)),)
+
+
+MUTANTS = (
+    Mutant(
+        "observers: a run needs no signature",
+        "In a crash-tolerant epoch only what a member has signed counts.",
+        _EPOCHS + "signature_problem",
+        doing_nothing,
+        _false_source("raft", "invents blocks"),
+    ),
+    Mutant(
+        "observers: a position needs no proof",
+        "In a Byzantine epoch each position has the engine's proof.",
+        _EPOCHS + "proofs_problem",
+        doing_nothing,
+        _false_source("pbft", "invents blocks"),
+    ),
+    Mutant(
+        "observers: certificates may be forged",
+        "The signatures in proofs and checkpoints are verified.",
+        _EPOCHS + "_claims_problem",
+        doing_nothing,
+        _false_source("raft", "forges states"),
+    ),
+    Mutant(
+        "observers: any transition counts",
+        "The chain of epochs is verified from the genesis.",
+        _EPOCHS + "link_problem",
+        doing_nothing,
+        _QUORUM,
+    ),
+    Mutant(
+        "observers: any checkpoint counts",
+        "A checkpoint needs a quorum.",
+        _EPOCHS + "certificate_problem",
+        doing_nothing,
+        _false_source("raft", "forges states"),
+    ),
+    Mutant(
+        "observers: commits behind the seal are executed",
+        "An epoch ends with its seal, although its engine has decided more.",
+        _CHAIN + "_seal",
+        doing_nothing,
+        fails(test_chain.test_commits_behind_the_end_of_an_epoch_have_no_effect),
+    ),
+    Mutant(
+        "observers: one member is trusted for ever",
+        "No single signature counts once a Byzantine epoch has begun (decision 0053).",
+        _CHAIN + "_unproven_end",
+        doing_nothing,
+        _END_OF_TRUST,
+    ),
+    Mutant(
+        "observers: a digest stands for any batch",
+        "The log root covers a reference only if it matches its digest.",
+        "bftkit.observer.evidence:leads_to",
+        rewriting("not matches_digest(ref)", "False"),
+        _END_OF_TRUST,
+    ),
+    Mutant(
+        "observers: a false log is continued",
+        "A log that does not lead to the certified end is replaced by a snapshot.",
+        _CHAIN + "_end_epoch",
+        rewriting("not self.commits.ends_at(end)", "False"),
+        fails(test_chain.test_a_false_log_of_an_ended_epoch_needs_a_certified_state, True),
+    ),
+    Mutant(
+        "observers: states are not compared",
+        "An observer with another state than the certified one stops.",
+        _CHAIN + "_compare",
+        rewriting("own != certificate.checkpoint", "False"),
+        fails(test_chain.test_another_state_than_the_certified_one_stops_the_observer),
+    ),
+    Mutant(
+        "observers: a member in doubt signs",
+        "A member vouches only for a log that it may answer from.",
+        _SERVER + "_reached",
+        rewriting("log.doubt()", "False"),
+        fails(test_server.test_a_member_in_doubt_signs_no_run),
+    ),
+    Mutant(
+        "observers: guests are served",
+        "A member serves a bounded number of observers.",
+        _SERVER + "end_turn",
+        rewriting("has_place and visitor.request", "visitor.request"),
+        fails(test_server.test_a_member_serves_its_places_in_turn_and_keeps_a_bounded_line),
+    ),
+    Mutant(
+        "observers: a place is kept for ever",
+        "Faulty observers cannot keep the places of the members.",
+        _SERVER + "_give_places",
+        rewriting("self._context.now < since + TENURE_MS", "True"),
+        _ISLAND,
+    ),
+    Mutant(
+        "observers: only free places are claimed",
+        "An observer whose sources do not deliver waits in line at another one.",
+        "bftkit.observer.sources:Sources._judge",
+        rewriting("if not is_busy", "if False"),
+        _ISLAND,
+    ),
+    Mutant(
+        "observers: a request always takes one way",
+        "A repeated request avoids the neighbour that may have dropped it.",
+        "bftkit.observer.relay:RelayedRequests.pass_on",
+        rewriting(" in tried", " in ()"),
+        (GroupTest(test_relay.test_a_repeated_request_gets_around_observers_that_drop_it),),
+    ),
+)
+"""All of them."""
