@@ -1,0 +1,1 @@
+"""The networks and faults of an experiment; real and simulated runs take the same description."""
