@@ -12,6 +12,7 @@ from bftkit.member.gossip.messages import CommitRun
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, epoch_at, verify_epoch_chain
 from bftkit.replica.messages import Commits, checkpoint_problem, message_claims, message_problem
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.replica.sync.serving import fit_one_message
 
 FORGED = "a signature is not valid"
 
@@ -52,6 +53,8 @@ class KnownEpochs:
 
     def proofs_problem(self, settings: ReplicaSettings, run: CommitRun) -> str | None:
         """Judge the form of a run, and the engine's proofs in it, as a member that catches up does."""
+        if len(fit_one_message(run.entries)) < len(run.entries):
+            return "a run is too long"  # with its bodies it might not fit into an answer to the next observer
         message = Commits(run.entries, 0, run.epoch)
         problem = message_problem(settings.context, settings.spec, message)
         return problem or self._claims_problem(run.epoch, message_claims(settings.spec, 0, message))

@@ -60,11 +60,10 @@ class ObserverMachine:
     def problem(self) -> str:
         """Return why the observer is not in step with the group, as far as it knows; empty if it is."""
         sources = self.sources
-        heard = [each for each in sources.neighbours.values() if each.have is not None]
-        if not heard:
+        if all(each.have is None for each in sources.neighbours.values()):
             return self.doubt() or "it reaches no member and no observer"
-        is_behind = any(each.is_ahead and (each.has_place or sources.is_member(each)) for each in heard)
-        return self.doubt() or ("it catches up" if is_behind or self._is_busy or not sources.was_in_step else "")
+        is_behind = sources.is_behind or self._is_busy or not sources.was_in_step
+        return self.doubt() or ("it catches up" if is_behind else "")
 
     @property
     def _is_busy(self) -> bool:
@@ -101,7 +100,8 @@ class ObserverMachine:
                 self.disk.chunks += type(output) is StoreChunk
                 context.effects.append(output)
         if self.observers.visitors:  # after the outputs: it sends bodies that those append
-            nearest = min(map(self.sources.distance, self.sources.placed), default=MAX_HOPS)
+            ways = self.sources.placed or self.sources.neighbours.values()
+            nearest = min(map(self.sources.distance, ways), default=MAX_HOPS)
             self.observers.end_turn(hops=min(MAX_HOPS, nearest + 1), records=self.sources.member_records)
         self.requests.end_turn()
         self.disk.end_turn()

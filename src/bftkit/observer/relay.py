@@ -4,6 +4,7 @@ No refusal travels back, because another observer could forge one. A request tha
 repeated by its client, and then takes another way.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from hashlib import sha256
 
@@ -22,6 +23,9 @@ from bftkit.observer.sources import VISIT_MS, Neighbour, Sources, put_bounded
 
 SHARE_BYTES = RECEIVED_BYTES // 5
 """What an observer passes on between two heartbeats for its own clients, and as much for other observers."""
+
+USED_PER_LEFT = 4
+"""One other observer may use so many times what it leaves of that share, so that its flood shuts out no second one."""
 
 SUSPICION_MS = 30_000
 """How long a neighbour is avoided after a request that it was given has come again."""
@@ -48,8 +52,10 @@ class RelayedRequests(ClientRequests):
         self._chain = chain
         self._sources = sources
         self._ways: dict[bytes, bytes] = {}
-        """The key of the neighbour that was given each recent request, by digest."""
-        self._own_bytes = self._passed_bytes = self._period_ends_at = 0
+        """The identity of the neighbour that was given each recent request, by digest."""
+        self._own_bytes = self._period_ends_at = 0
+        self._passed_bytes = Counter[bytes]()
+        """What each observer, by name, has had passed on in this period."""
 
     def take(self) -> None:
         """Check a bounded number of requests; the valid ones become `Submitted`."""
@@ -60,7 +66,8 @@ class RelayedRequests(ClientRequests):
 
     def _begin_period(self) -> None:
         if self._context.now >= self._period_ends_at:
-            self._own_bytes, self._passed_bytes, self._period_ends_at = 0, 0, self._context.now + HEARTBEAT_MS
+            self._own_bytes, self._period_ends_at = 0, self._context.now + HEARTBEAT_MS
+            self._passed_bytes.clear()
 
     def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
         self._begin_period()
@@ -80,8 +87,9 @@ class RelayedRequests(ClientRequests):
         """Pass on the requests of another observer, unless they go in circles or are too many."""
         self._begin_period()
         size = sum(map(len, message.requests)) + 2 * ITEM_BYTES * len(message.requests)
-        if message.hops < MAX_HOPS and self._passed_bytes + size <= SHARE_BYTES:
-            self._passed_bytes += size
+        used, left = self._passed_bytes[connection.holder] + size, SHARE_BYTES - self._passed_bytes.total() - size
+        if message.hops < MAX_HOPS and used <= USED_PER_LEFT * left:
+            self._passed_bytes[connection.holder] = used
             self.pass_on(list(filter(_is_request, message.requests)), message.hops + 1)
 
     def pass_on(self, requests: Sequence[bytes], hops: int = 0) -> None:
@@ -90,7 +98,7 @@ class RelayedRequests(ClientRequests):
         digests = [sha256(request).digest() for request in requests]
         tried = set(map(self._ways.get, digests))
         for neighbour in sources.neighbours.values():
-            if neighbour.connection.public_key in tried:
+            if sources.identity(neighbour.connection) in tried:
                 neighbour.suspected_until = now + SUSPICION_MS
                 sources.hurry()
 
@@ -102,9 +110,9 @@ class RelayedRequests(ClientRequests):
             return
         if all(each.suspected_until > now for each in sources.placed):
             sources.keep_guests(SUSPICION_MS)
-        way.needed_until = now + VISIT_MS
+        way.needed_until, who = now + VISIT_MS, sources.identity(way.connection)
         for digest in digests:
-            put_bounded(self._ways, digest, way.connection.public_key, RECENT)
+            put_bounded(self._ways, digest, who, RECENT)
         count = max(1, SUPPLY_BYTES // (ITEM_BYTES + max(map(len, requests), default=0)))
         for first in range(0, len(requests), count):
             sources.send(way, PassOn(tuple(requests[first : first + count]), hops))

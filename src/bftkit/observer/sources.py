@@ -13,6 +13,7 @@ import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
+from bftkit.core.quorum import Quorum
 from bftkit.errors import MalformedMessage
 from bftkit.member.context import MemberContext, Verifier
 from bftkit.member.effects import Connection
@@ -33,7 +34,7 @@ from bftkit.observer.chain import ObservedChain
 from bftkit.replica.messages import FetchSnapshot, SnapshotChunk
 
 SOURCES = 3
-"""Places that an observer keeps, at most one of them at a member; it is a guest of at most as many others."""
+"""Places that an observer keeps, at most one of them at a member, and visits that it makes at a time."""
 
 TICK_MS = 250
 VISIT_MS = 4_000
@@ -53,7 +54,7 @@ INFORMANTS = 16
 """Neighbours whose last referrals are kept. Each is used equally often, so none can crowd out the others."""
 
 REMEMBERED = 1_024
-"""Most addresses that rest, and most keys whose faults count."""
+"""Most addresses that rest, and most neighbours whose faults count."""
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
@@ -145,7 +146,7 @@ class Sources:
         self.faults: int = 0
         """Neighbours that were replaced because they sent something false, or too little."""
         self.was_in_step: bool = False
-        """Whether the observer has reached an announcement since its start."""
+        """Whether the observer has reached an announcement, other than that of an empty observer that is cut off."""
         self._keeps_guests_until = 0
         self._referred: dict[bytes, dict[bytes, SignedAddress]] = {}
         """For each informant its last records, by their encoding."""
@@ -153,7 +154,7 @@ class Sources:
         """The newest record of each member's key, with its encoding."""
         self._rests_until: dict[str, int] = {}
         self._barred: dict[bytes, tuple[int, int]] = {}
-        """For each key with a fault: until when it is not used, and for how long that was."""
+        """For each `identity` with a fault: until when it is not used, and for how long that was."""
         self._pause_ms, self._visit_at, self._visits_member = TICK_MS, context.now, False
         self._settled = self._settling = self._settles_at = 0
         """Positions that the observer had one and two periods ago: a source below `_settled` withholds or lags."""
@@ -190,6 +191,21 @@ class Sources:
         """Return whether a neighbour is a member of the newest known epoch."""
         return self._is_member_key(neighbour.connection.public_key)
 
+    def identity(self, connection: Connection) -> bytes:
+        """Return a member's key, or else the name in the certificate: an observer can make new keys at will."""
+        return connection.public_key if self._is_member_key(connection.public_key) else connection.holder
+
+    @property
+    def is_behind(self) -> bool:
+        """Return whether the observer is late for announcements. Those may be false, so one alone rarely counts."""
+        chain, placed = self._chain, self.placed
+        members = sum(each.is_ahead and self.is_member(each) for each in self.neighbours.values())
+        sources = sum(each.is_ahead for each in placed)
+        config = chain.newest.config
+        is_certified = max(chain.checkpoints.newest, chain.newest.start.position) > chain.commits.executing
+        is_vouched = members >= Quorum.of(config.fault_model, len(config.members)).weak
+        return bool(members or sources) and (is_certified or is_vouched or sources == len(placed))
+
     def distance(self, neighbour: Neighbour) -> int:
         """Return how many observers are on the way to a member through a neighbour, by its own word."""
         return 0 if self.is_member(neighbour) else MAX_HOPS if neighbour.have is None else max(1, neighbour.have.hops)
@@ -198,17 +214,18 @@ class Sources:
 
     def connect(self, connection: Connection, address: str) -> None:
         """Add the connection that a `DialSource` has led to."""
-        key = connection.public_key
-        is_barred = key in self._barred and self._context.now < self._barred[key][0]
-        if is_barred or key in (self._world.public_key, *(other.public_key for other in self.neighbours)):
+        who = self.identity(connection)
+        is_barred = who in self._barred and self._context.now < self._barred[who][0]
+        if is_barred or connection.public_key == self._world.public_key or who in map(self.identity, self.neighbours):
             self._context.effects.append(CloseGossip(connection, "the connection is not needed"))
             return
         guests = [each for each in self.neighbours.values() if not each.has_place]
+        # A wait in line at a member neither ends for a visit, nor prevents one: that member may never give a place.
+        visited = [each for each in guests if not (each.has_claimed and self.is_member(each))]
         self.neighbours[connection] = added = Neighbour(connection, address)
         self.send(added, BeginVisit(self._world.record))
-        if len(guests) >= SOURCES:  # never one that waits in line at a member: its turn would not come
-            spare = (each for each in (*guests, added) if not (each.has_claimed and self.is_member(each)))
-            self.drop(next(spare), "the visit is over")
+        if len(visited) >= SOURCES:
+            self.drop(visited[0], "the visit is over")
 
     def disconnect(self, connection: Connection) -> None:
         """Forget a connection that has ended."""
@@ -223,9 +240,9 @@ class Sources:
             self.disconnect(connection)
             self._context.effects.append(CloseGossip(connection, reason, is_fault))
         if is_fault:
-            until, rest_ms = self._barred.get(connection.public_key, (now, REST_MS))
+            until, rest_ms = self._barred.get(self.identity(connection), (now, REST_MS))
             rest_ms = min(LONGEST_REST_MS, 2 * (rest_ms if now < until + LONGEST_REST_MS else REST_MS))
-            put_bounded(self._barred, connection.public_key, (now + rest_ms, rest_ms), REMEMBERED)
+            put_bounded(self._barred, self.identity(connection), (now + rest_ms, rest_ms), REMEMBERED)
             put_bounded(self._rests_until, neighbour.address, now + rest_ms, REMEMBERED)
             self.faults += 1
 
@@ -324,7 +341,8 @@ class Sources:
         elif neighbour.has_place and have.reached.position < self._settled and not have.reached.exceeds(reached):
             self.drop(neighbour, "it lags, or withholds blocks")
         elif not neighbour.promised.exceeds(reached):
-            neighbour.is_ahead, self.was_in_step = now - neighbour.promised_at > PATIENCE_MS, True
+            neighbour.is_ahead = now - neighbour.promised_at > PATIENCE_MS
+            self.was_in_step |= neighbour.promised.position > 0 or self.distance(neighbour) < MAX_HOPS
             neighbour.promised, neighbour.promised_at = have.reached, now
             is_needed = now < max(neighbour.needed_until, self._keeps_guests_until) or not self.placed
             if not (neighbour.has_place or neighbour.is_ahead or is_needed):

@@ -1,7 +1,7 @@
 """What observers verify, and how they and their sources choose each other, broken on purpose (decision 0083)."""
 
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
-from tests.observer import test_chain, test_gossip, test_relay, test_server
+from tests.observer import test_attacks, test_chain, test_gossip, test_relay, test_server
 
 _EPOCHS = "bftkit.observer.evidence:KnownEpochs."
 _CHAIN = "bftkit.observer.chain:ObservedChain."
@@ -120,6 +120,13 @@ MUTANTS = (
         "bftkit.observer.relay:RelayedRequests.pass_on",
         rewriting(" in tried", " in ()"),
         (GroupTest(test_relay.test_a_repeated_request_gets_around_observers_that_drop_it),),
+    ),
+    Mutant(
+        "observers: a new key makes a new neighbour",
+        "One certificate gets one place, and stays barred after a fault.",
+        "bftkit.observer.sources:Sources.identity",
+        rewriting("connection.holder", "connection.public_key"),
+        (GroupTest(test_attacks.test_new_keys_give_one_certificate_neither_more_places_nor_a_pardon),),
     ),
 )
 """All of them."""

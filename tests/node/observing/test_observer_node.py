@@ -18,6 +18,7 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.config import cluster_of
 from bftkit.client.reconfigure import ChangeConditions
 from bftkit.config.loader import LimitsSection
+from bftkit.core.limits import ENVELOPE_BYTES, HIGHEST
 from bftkit.errors import ConfigurationError, NotReady, StateDiverged
 from bftkit.node.events import CertificateRenewed, EngineChanged, PeerRefused
 from bftkit.plugins import load_engines
@@ -59,8 +60,8 @@ def _with_early_snapshots(parts):
 
 
 @asynccontextmanager
-async def members(net, engine="raft", replicas=1, adapt=None):
-    application, limits = f"{__name__}:Notes", LimitsSection(checkpoint_interval=16)
+async def members(net, engine="raft", replicas=1, adapt=None, **sizes):
+    application, limits = f"{__name__}:Notes", LimitsSection(checkpoint_interval=16, **sizes)
     write_testnet(
         net, NewCluster(replicas=replicas, engine=engine, base_port=0, application=application, limits=limits)
     )
@@ -143,8 +144,10 @@ async def test_an_embedded_observer_serves_its_program_and_restarts_without_a_so
 
 
 async def test_the_longest_command_passes_a_chain_in_pieces(tmp_path):
-    async with members(tmp_path), observer(tmp_path, "o1") as first, observer(tmp_path, "o2", first) as last:
-        value = "x" * (LimitsSection().max_command_bytes - 32)
+    longest = HIGHEST["max_batch_bytes"] - ENVELOPE_BYTES
+    group = members(tmp_path, max_batch_bytes=HIGHEST["max_batch_bytes"], max_command_bytes=longest)
+    async with group, observer(tmp_path, "o1") as first, observer(tmp_path, "o2", first) as last:
+        value = "x" * (longest - 32)
         await last.within(PATIENCE_S).call(Notes.put, "long", value)
         assert await last.call(Notes.get, "long") == value
 
