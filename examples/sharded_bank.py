@@ -36,7 +36,11 @@ class Bank(Replicated, name="transfers"):
             raise Rejected("a name has at most 100 characters")
         self.balances[sender] -= amount
         self.last_number += 1
-        transfer = self.outbox[sender, self.last_number] = Transfer(sender, self.last_number, receiver, amount)
+        transfer = Transfer(sender, self.last_number, receiver, amount)
+        if shard().owns(receiver):  # as always in a cluster of one group: there is nothing to deliver
+            self.balances[receiver] = self.balance(receiver) + amount
+        else:
+            self.outbox[sender, self.last_number] = transfer
         return transfer
 
     @command(shard_by="receiver")

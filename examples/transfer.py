@@ -17,7 +17,7 @@ from bftkit import Client, Cluster
 
 
 async def deliver(client: Client | Cluster, transfer: Transfer) -> None:
-    """Finish a transfer. After an error, call it again for those that `Bank.unsettled` still lists."""
+    """Finish a transfer that `Bank.unsettled` lists. After an error, call it again if it is still listed."""
     sent = await client.prove(Bank.outbox, (transfer.sender, transfer.number))
     await client.call(Bank.receive, transfer.receiver, sent.encode())
     paid = await client.prove(Bank.received, (transfer.receiver, transfer.sender, transfer.number))

@@ -69,3 +69,11 @@ async def test_forged_proofs_move_no_money():
             await cluster.call(Bank.settle, "ann", unpaid.encode())
         assert await cluster.call(Bank.balance, "eve") == 0
         assert await cluster.call(Bank.receive, "eve", proof)
+
+
+async def test_a_cluster_of_one_group_loses_no_money():
+    async with Cluster.in_memory(1, Bank, engine="raft", genesis_arguments={"balances": {"ann": 100}}) as cluster:
+        for receiver in ("eve", "ann"):
+            await cluster.call(Bank.send, "ann", receiver, 30)
+        assert await cluster.call(Bank.unsettled) == []
+        assert [await cluster.call(Bank.balance, name) for name in ("ann", "eve")] == [70, 30]
