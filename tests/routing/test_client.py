@@ -2,6 +2,7 @@
 
 from contextlib import AsyncExitStack, aclosing
 from copy import copy
+from unittest.mock import patch
 
 import anyio
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from bftkit import Client, ConfigurationError, NotProved, NotReady, OutcomeUnknown, Rejected, blocking, encode_call
 from bftkit.batteries.dictionary import Dict, scan
 from bftkit.client.config import cluster_of
+from bftkit.config.loader import load_genesis
 from tests.routing.clusters import KEYS, running, write_two_groups
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -109,3 +111,14 @@ async def test_the_blocking_client_routes_too(folder):
 
     async with running(folder, 0, 1):
         await anyio.to_thread.run_sync(use)
+
+
+def test_the_genesis_file_is_read_once_for_all_groups(folder):
+    with patch("bftkit.client.config.load_genesis", wraps=load_genesis) as reading:
+        assert len(Client.open(folder).groups) == 2
+    assert reading.call_count == 1
+
+
+def test_an_address_needs_a_port_for_each_group(folder):
+    with pytest.raises(ConfigurationError, match="group 1 would be at"):
+        Client.open(folder, address="127.0.0.1:65535")

@@ -22,7 +22,7 @@ from anyio.lowlevel import RunVar
 from bftkit.client.connector import ObserverConnector, RemoteConnector
 from bftkit.client.introduction import introduce
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.config.addresses import address_hints, peer_problem
+from bftkit.config.addresses import address_hints, next_port, peer_problem
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.groups import GroupGenesis, group_address, group_folder, group_genesis
@@ -179,6 +179,7 @@ def read_client_file(path: Path) -> ClientFile:
         raise ConfigurationError(f"{path}: {error}") from error
 
 
+@reading_files()
 def cluster_of(where: Path) -> GenesisConfig:
     """Return the genesis file of the cluster that a client's folder, or a testnet's, belongs to."""
     path = find_client_file(where)
@@ -209,6 +210,8 @@ def client_parts(
     genesis = group_genesis(cluster or load_genesis(path.parent / file.genesis, engines), group)
     shift = genesis.cluster.group if isinstance(genesis, GroupGenesis) else 0
     address = group_address(address, shift)
+    if (problem := optional_address_rule(address)) is not None:
+        raise ConfigurationError(f"group {shift} would be at {address!r}: {problem}")
     peers = {name: group_address(peer, shift) for name, peer in file.peers.items()}
     first = first_genesis(genesis, engines[genesis.cluster.engine])
     chain_file = group_folder(path.parent, genesis) / CHAIN_FILE
@@ -238,6 +241,9 @@ def client_parts(
     if address:
         # Users know a member by its address for other members, which would refuse a client and report that.
         for_clients = [pair[1] for known in hints for pair in known.values() if pair[0] == address and pair[1]]
+        if first.groups and not any(address in pair for known in hints for pair in known.values()):
+            # A machine that has joined later may lack this group, and listens only for clients then.
+            for_clients = [each for each in (next_port(address),) if address_rule(each) is None]
         endpoint = Authenticator(lambda: identity, {}, credentials=credentials, checks_members=False)
         introduction = partial(introduce, endpoint, [*for_clients[:1], address], book, config.epoch)
     dial = _Dialer(book, identity, credentials)
