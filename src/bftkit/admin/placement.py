@@ -35,29 +35,33 @@ class GroupMove(msgspec.Struct, frozen=True):
     """The machine that joins; empty if the group shrinks."""
 
 
-def place_groups(groups: Sequence[Seats], domains: Domains, only: int | None = None) -> list[tuple[str, ...]]:
+def place_groups(
+    groups: Sequence[Seats], domains: Domains, only: int | None = None, down: Collection[str] = ()
+) -> list[tuple[str, ...]]:
     """Return the members that each group should have; with `only`, that group is completed and all others stay.
 
-    No group may be larger than the number of machines.
+    No group may be larger than the number of machines. One that is `down` gets a further group only if no other can.
     """
     domain = {name: given or f"/{name}" for name, given in domains.items()}
     before = [each.members + each.learners for each in groups]
     placed = [[name for name in names if name in domain] for names in before]
     if only is not None:
-        _complete(placed[only], groups[only], placed, domain)
+        _complete(placed[only], groups[only], placed, domain, down)
         return [tuple(sorted(placed[only])) if group == only else each.members for group, each in enumerate(groups)]
     for names, seats in zip(placed, groups, strict=True):
-        _complete(names, seats, placed, domain)
+        _complete(names, seats, placed, domain, down)
 
     def targets(group: int, old: str) -> Iterable[str]:
         others = Counter(domain[name] for name in placed[group] if name != old)
-        return (name for name in domain if others[domain[name]] <= others[domain[old]])
+        return (name for name in domain if name not in down and others[domain[name]] <= others[domain[old]])
 
     _level(placed, before, list(domain), targets)
     return [tuple(sorted(names)) for names in placed]
 
 
-def _complete(names: list[str], seats: Seats, placed: Sequence[list[str]], domain: Domains) -> None:
+def _complete(
+    names: list[str], seats: Seats, placed: Sequence[list[str]], domain: Domains, down: Collection[str]
+) -> None:
     """Bring one group to its size, and spread it over the failure domains."""
     load = Counter(name for group in placed for name in group)
     while True:
@@ -65,10 +69,11 @@ def _complete(names: list[str], seats: Seats, placed: Sequence[list[str]], domai
         # Machines that share few groups: when one of them fails or leaves, many others divide its work.
         shared = Counter(name for group in placed for own in names if own in group for name in group)
         free = [(crowd[domain[name]], load[name], shared[name], name) for name in domain if name not in names]
+        running = [each for each in free if each[-1] not in down]
         held = [(crowd[domain[name]], name not in seats.learners, load[name], name) for name in names]
         if len(names) < seats.size:
-            names.append(min(free)[-1])
-        elif len(names) > seats.size or (free and max(held)[0] > min(free)[0] + 1):
+            names.append(min(running or free)[-1])
+        elif len(names) > seats.size or (running and max(held)[0] > min(running)[0] + 1):
             names.remove(max(held)[-1])
         else:
             return

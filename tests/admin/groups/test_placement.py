@@ -88,3 +88,11 @@ def test_no_failure_domain_is_crowded_between_two_moves():
     domains = {"n0": "a", "n1": "b", "n2": "b", "n3": "a"}
     moves = moves_to(0, Seats(2, ("n0", "n1")), ("n2", "n3"), domains)
     assert {(move.old, move.new) for move in moves} == {("n0", "n3"), ("n1", "n2")}
+
+
+@shapes
+def test_a_machine_that_is_down_gets_a_group_only_if_no_other_can(groups, size, spare):
+    before = place_groups([Seats(size)] * groups, machines(size + spare + 1))
+    after = place_groups(seated(before), machines(size + spare), down={"n0"})
+    assert {len(members) for members in after} == {size}
+    assert not spare or all("n0" in old for old, new in zip(before, after, strict=True) if "n0" in new)

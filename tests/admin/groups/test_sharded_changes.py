@@ -14,9 +14,10 @@ import pytest
 from bftkit import Client, NodeStatus, NotReady, ShardedNode
 from bftkit.admin import NewMachine, Operator, ShardedOperator, SwapRequest
 from bftkit.admin.groups.moves import Mover
+from bftkit.admin.node_folder import read_node_file
 from bftkit.cli.main import run
 from bftkit.core.epoch import EpochConfig
-from tests.node.groups.test_supervisor import PATIENCE_S, edit
+from tests.node.groups.test_supervisor import PATIENCE_S, edit, state_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -251,3 +252,48 @@ async def test_a_group_that_is_down_holds_up_no_move_and_no_revocation(net: Mach
     await net("cluster rebalance --replication 3")
     assert await net.loads() == {"n0": 3, "n1": 3, "n2": 3}
     await net.count()
+
+
+@pytest.mark.slow
+async def test_a_group_that_has_lost_its_log_on_a_machine_moves_away_and_back(net: Machines):
+    await net.create("--replicas 4 --replication 3 --groups 2 --engine raft")
+    await net.stop("n0")
+    shutil.rmtree(net.where / "n0/data/group-0/log")
+    await net.start("n0")
+    await state_of(net.nodes["n0"], 0, lambda state: "holds no log" in state.problem)
+    await net.count()
+    await net("cluster replace n0 n3 --group 0")
+    await net("cluster replace n1 n0 --group 0")
+    await net.nodes["n0"].ready()
+    await net.stop("n2")  # now the group needs the vote of n0
+    await net.count()
+
+
+@pytest.mark.slow
+async def test_two_dead_machines_are_removed_one_after_the_other(net: Machines):
+    await net.create("--replicas 6 --replication 3 --groups 2 --engine raft")
+    for name in ("n0", "n3"):
+        await net.stop(name)
+    await net.count()
+    for name in ("n0", "n3"):
+        await net(f"cluster remove {name} --allow-missing")
+    assert (await net.loads()).keys() == net.nodes.keys()
+    await net.count()
+
+
+@pytest.mark.slow
+async def test_groups_that_have_grown_from_one_member_to_two_stay_so(net: Machines):
+    await net.create("--replicas 2 --replication 1 --groups 2 --engine raft")
+    await net("cluster rebalance --replication 2")
+    assert (await net("cluster rebalance"))["moves"] == []
+    assert await net.loads() == {"n0": 2, "n1": 2}
+
+
+@pytest.mark.slow
+async def test_the_address_of_a_new_machine_serves_for_the_groups_that_it_lacks(net: Machines):
+    await net.create("--replicas 1 --groups 2 --engine raft")
+    await net("cluster add n1")
+    await net.start("n1")
+    await net("cluster add n1")
+    address = read_node_file(net.where / "n1").node.address
+    assert list(await ShardedOperator(net.where, address=address).history()) == [0, 1]

@@ -28,6 +28,13 @@ MUTANTS = (
         fails(arrival.test_an_old_chain_does_not_take_the_log_of_a_machine_that_has_returned),
     ),
     Mutant(
+        "moves: an earlier removal counts after a failure",
+        "An old chain makes a member whose node has failed put its votes away.",
+        _PLACE + "dismisses_failed",
+        rewriting("offer, arrival", "offer, 0"),
+        fails(arrival.test_an_old_chain_does_not_take_the_log_of_a_node_that_has_failed),
+    ),
+    Mutant(
         "moves: an offered chain is not verified",
         "An operator's certificate alone removes a member.",
         _PLACE + "_extend",

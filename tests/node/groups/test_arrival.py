@@ -97,6 +97,16 @@ def test_an_old_chain_does_not_take_the_log_of_a_machine_that_has_returned():
         assert not story.place().dismisses(story.offer(VOTES), LEARNS)
 
 
+def test_an_old_chain_does_not_take_the_log_of_a_node_that_has_failed():
+    with told() as story:
+        assert story.place().admits(story.offer(LEARNS_AGAIN))
+        assert not story.place().dismisses_failed(story.offer(LEFT))
+        assert is_placed(story.config())
+        story.append(without_member(story.newest.config, "n3"))
+        assert story.place().dismisses_failed(story.offer(LEARNS_AGAIN + 1))
+        assert not is_placed(story.config())
+
+
 def test_a_forged_chain_and_that_of_another_group_are_refused():
     with told() as story:
         forged = replace(story.links[0], certificate=story.links[1].certificate)

@@ -145,6 +145,15 @@ async def test_a_machine_of_which_no_group_can_start_says_why(tmp_path: Path):
         await ShardedNode.open(write(tmp_path, workers=1, application="nowhere:Bank"))
 
 
+@pytest.mark.slow
+async def test_a_file_in_the_working_directory_replaces_no_module_of_a_worker(tmp_path: Path, monkeypatch):
+    (tmp_path / "queue.py").write_text("raise SystemExit(9)")
+    monkeypatch.chdir(tmp_path)
+    machine = write(tmp_path / "net", groups=2, workers=1)
+    async with ShardedNode.open(machine):
+        assert await submit(machine, 0) == 1
+
+
 def test_a_cluster_of_one_group_needs_no_supervisor(tmp_path: Path):
     with pytest.raises(ConfigurationError, match=r"Node\.open"):
         ShardedNode.open(write(tmp_path, groups=1))

@@ -73,6 +73,8 @@ class Mover:
         self._keys: dict[str, bytes] = {}
         """The machines that have a group or are to get one, each with its newest key."""
         self._silent: set[str] = set()
+        self._dead: set[str] = set()
+        """Members that have answered in none of their groups."""
         self._down: dict[int, NotReady] = {}
 
     async def survey(self) -> None:
@@ -93,6 +95,7 @@ class Mover:
         if all(group in self._down for group in self._turns.groups):
             raise self._down[self._turns.groups[0]]
         self._keys = _newest_keys(self._chains)
+        self._dead = {each.name for chain in self._chains for each in chain[-1].members} - self._domains.keys()
         for name in self._keys.keys() - self._domains.keys():
             folder = self._folder.node_folder(name)
             self._domains[name] = read_node_file(folder).node.failure_domain if folder else ""
@@ -103,12 +106,19 @@ class Mover:
             raise Rejected(f"{old} is no member of any group; there are {', '.join(sorted(self._keys))}")
         is_unwritten = new is not None and await self._meet(new, old, dry_run=dry_run)
         domains = {name: self._domains[name] for name in sorted(self._keys) if name != old}
+        if dead := sorted(self._dead - {old}):
+            self._turns.progress(f"no answer from {', '.join(dead)}: the plan prefers other machines")
         seats = [_seats(chain, replication) for chain in self._chains]
         members = self._members(seats, domains, old, new.name if new else "")
         moves = [
             move for group in self._turns.groups for move in moves_to(group, seats[group], members[group], domains)
         ]
-        report = MoveReport(moves, members, choose_leaders(members, [each[-1].first_leader() for each in self._chains]))
+        present = [chain[-1].first_leader() for chain in self._chains]
+        able = [
+            [name for name in names if name == leader or name not in self._dead] or names
+            for names, leader in zip(members, present, strict=True)
+        ]
+        report = MoveReport(moves, members, choose_leaders(able, present))
         if new is not None and is_unwritten and not dry_run:
             report.to_start = str(self._folder.write_machine(new.name, new.failure_domain))
         return report
@@ -153,7 +163,7 @@ class Mover:
         else:
             if new and only is not None and new not in seats[only].members:
                 wished[only] = msgspec.structs.replace(seats[only], learners=(new,))
-            members = place_groups(wished, domains, only)
+            members = place_groups(wished, domains, only, self._dead - {new})
         if new and not any(new in members[group] for group in self._turns.groups):
             raise Rejected(f"no group would move to {new}: none would be spread better over machines and domains")
         return members
@@ -167,7 +177,8 @@ class Mover:
                     if move.group == group and report.request is None:
                         self._turns.progress(f"{number}/{len(report.moves)} {move_text(move)}")
                         report.request = await self._move(operator, move, leader, drafts=drafts)
-                if report.request is None and not await _is_led_by(operator, leader):
+                # A group that has grown to two members must not look like one whose only member is being replaced.
+                if report.request is None and (_is_halfway(operator.configs) or not await _is_led_by(operator, leader)):
                     self._turns.progress(f"group {group}: {leader} takes the lead")
                     report.request = await self._change(operator, partial(_anew, leader), LEARNING, drafts=drafts)
                 if report.request is not None:
@@ -185,12 +196,19 @@ class Mover:
                 # Before it is a learner, this shows that the machine runs. Afterwards it starts the node there.
                 await self._offer(operator, move.new, self._timeout)
             await operator.wait_until_idle(self._timeout)
+            if operator.links:  # after an interruption, the files may know only the member that leaves next
+                await self._settle(operator)
             if operator.genesis.config != config:
                 continue  # a change of an interrupted run has ended
             if (step := self._next_step(config, move)) is None:
                 return None
-            if request := await self._change(operator, partial(_led, step[0], leader), step[1], drafts=drafts):
-                return request
+            try:
+                if request := await self._change(operator, partial(_led, step[0], leader), step[1], drafts=drafts):
+                    return request
+            except Rejected:
+                # The request of an interrupted run may have become visible only now, and have made this step.
+                if operator.genesis.config == config:
+                    raise
 
     def _next_step(self, config: EpochConfig, move: GroupMove) -> tuple[NextConfig, ChangeConditions] | None:
         if move.new and move.new not in config.names():
@@ -262,8 +280,12 @@ def _newest_keys(chains: Sequence[Sequence[EpochConfig]]) -> dict[str, bytes]:
 
 def _seats(chain: Sequence[EpochConfig], replication: int) -> Seats:
     members, learners = tuple(sorted(keys_of(chain[-1].members))), tuple(keys_of(chain[-1].learners))
-    is_halfway = (len(chain[0].members), len(members)) == (1, 2)  # see `_next_step`
-    return Seats(replication or len(members) - is_halfway, members, learners)
+    return Seats(replication or len(members) - _is_halfway(chain), members, learners)
+
+
+def _is_halfway(chain: Sequence[EpochConfig]) -> bool:
+    """Return whether the replacement of a group's only member has just joined it; see `_next_step`."""
+    return [len(config.members) for config in chain[-2:]] == [1, 2]
 
 
 def _led(next_config: NextConfig, leader: str, config: EpochConfig) -> EpochConfig:

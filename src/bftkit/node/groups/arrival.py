@@ -32,7 +32,15 @@ from bftkit.execution.requests import Reason
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.exchange import ADDRESSES_FILE, AddressExchange
 from bftkit.network.certificate_watch import CertificateWatch
-from bftkit.node.from_files import ABSENT_FILE, checked_credentials, hello_of, is_placed, key_listed_in, own_keys
+from bftkit.node.from_files import (
+    ABSENT_FILE,
+    checked_credentials,
+    hello_of,
+    is_placed,
+    key_listed_in,
+    own_chain,
+    own_keys,
+)
 from bftkit.node.frontend.client_listener import ClientConnection, ClientListener, reply_frame
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.reconfig.epoch_history import links_after
@@ -77,6 +85,18 @@ class GroupPlace:
         if not is_placed(self._config):
             self._put_away()
             await _Standby(self._config, self).run(on_standby)
+
+    async def wait_until_dismissed(self) -> None:
+        """Listen in place of a node that has failed, until an offer shows that the group has moved away."""
+        await _Standby(self._config, self, has_failed=True).run(lambda: None)
+
+    def dismisses_failed(self, offer: OfferEpochs) -> bool:
+        """Do as `dismisses` and `on_stopped` for a node that has failed, whose log may be unreadable."""
+        # The log began with this chain at the latest, and cannot reach beyond a later epoch without this machine.
+        arrival = len(own_chain(self._config).links) if self._config.node.chain else 0
+        if has_left := self.dismisses(offer, arrival):
+            write_json(self._data / ABSENT_FILE, self.chain)
+        return has_left
 
     def admits(self, offer: OfferEpochs) -> bool:
         """Take an offer while no node runs; return whether one can start now. Raises Rejected."""
@@ -151,10 +171,11 @@ def _newest(chain: ChainFile) -> Genesis:
 
 
 class _Standby:
-    """The port for clients of a group that is on other machines; a `ClientHandler`."""
+    """The port for clients of a group that is on other machines, or whose node has failed; a `ClientHandler`."""
 
-    def __init__(self, config: NodeConfig, place: GroupPlace) -> None:
-        self._name, self._place = config.node.name, place
+    def __init__(self, config: NodeConfig, place: GroupPlace, *, has_failed: bool = False) -> None:
+        self._name, self._place, self._has_failed = config.node.name, place, has_failed
+        self._refusal = "its node has failed, and its log says why" if has_failed else ABSENT
         first, own, clock = place.chain.genesis, own_addresses(config.node, config.genesis), SystemClock()
         # Clients with old files expect the key that this machine had last.
         listed = (key_listed_in(link.config, config) for link in reversed(place.chain.links))
@@ -168,18 +189,19 @@ class _Standby:
         )
         self._certificate = None if tls is None else CertificateWatch(tls, (self._port.use_credentials,), clock)
         self._domain = config.node.failure_domain
-        self._is_placed = anyio.Event()
+        self._is_over = anyio.Event()
 
     async def run(self, on_standby: Callable[[], object]) -> None:
-        self._follow()
-        self._addresses.open()
-        self._port.announce(AdminResponse(AVAILABILITY, refusal=Reason.unavailable(ABSENT)))
+        self._port.announce(AdminResponse(AVAILABILITY, refusal=Reason.unavailable(self._refusal)))
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._addresses.run)
+            if not self._has_failed:  # the addresses on the disk are those of the node, which knows later members
+                self._follow()
+                self._addresses.open()
+                tasks.start_soon(self._addresses.run)
             tasks.start_soon(watch_certificate, self._certificate, lambda event: None)  # the machine's nodes log these
             await tasks.start(self._port.run, self, lambda address, reason: None)  # the client gets the reason
             on_standby()
-            await self._is_placed.wait()
+            await self._is_over.wait()
             tasks.cancel_scope.cancel()
 
     def _follow(self) -> None:
@@ -216,11 +238,17 @@ class _Standby:
             return EPOCH_HISTORIES.encode(
                 EpochHistory(len(links), 0, None, b"", 0, links_after(links, operation.after))
             )
-        if not isinstance(operation, OfferEpochs) or self._is_placed.is_set():
-            raise NotReady(ABSENT)
+        if not isinstance(operation, OfferEpochs) or self._is_over.is_set():
+            raise NotReady(self._refusal)
         asker.require_operator()
+        if self._has_failed:
+            if self._place.dismisses_failed(operation):
+                self._is_over.set()
+            if operation.is_last:
+                raise NotReady(self._refusal)  # the operator repeats the offer, to a machine that may stand by then
+            return b""
         if self._place.admits(operation):
-            self._is_placed.set()
+            self._is_over.set()
             raise NotReady("its node is starting")
         self._follow()
         self._addresses.on_records(self._name, operation.records)

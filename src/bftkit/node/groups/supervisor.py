@@ -105,11 +105,12 @@ class _WorkerProcess:
         """Start the process from this thread: the kernel kills it when the thread ends, and trio's would soon."""
         arguments = map(str, (os.getpid(), other.fileno(), self._config.path, *self._groups))
         process = subprocess.Popen(
-            [sys.executable, "-m", "bftkit.node.groups.worker", *arguments],
+            # Without -P, a file such as queue.py in the working directory would replace a module that bftkit needs.
+            [sys.executable, "-P", "-m", "bftkit.node.groups.worker", *arguments],
             stdin=subprocess.DEVNULL,
             pass_fds=[other.fileno()],
             # The worker imports the application from where this program would.
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
             process_group=0,  # Ctrl-C in a terminal must reach it only through its supervisor
         )
         other.close()

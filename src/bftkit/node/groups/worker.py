@@ -23,7 +23,7 @@ from bftkit.clock import SystemClock
 from bftkit.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.errors import NotReady
 from bftkit.node.from_files import parts_of
-from bftkit.node.groups.arrival import GroupPlace
+from bftkit.node.groups.arrival import GroupPlace, is_placed
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
 from bftkit.node.groups.supervisor import RestartPause
 from bftkit.node.lane_process import with_length
@@ -128,7 +128,18 @@ class _Worker:
                 log_event(
                     _LOGGER, logging.ERROR, self._machine.node.name, "group_failed", text, defect_in(error), kind=kind
                 )
-                await anyio.sleep(pause_s)
+                with anyio.move_on_after(pause_s):
+                    await self._wait_until_dismissed(group)
+
+    async def _wait_until_dismissed(self, group: int) -> None:
+        """Return if a group that has failed moves away. Without this, the machine would never be ready again."""
+        try:
+            if is_placed(config := group_config(self._machine, group)):
+                await GroupPlace(config).wait_until_dismissed()
+                return
+        except Exception as error:  # mostly what has stopped the node, such as a port that is in use
+            _LOGGER.debug("cannot listen for operators: %r", error)
+        await anyio.sleep_forever()
 
     async def _run_node(self, group: int, place: GroupPlace) -> None:
         def on_offer(offer: OfferEpochs) -> None:
