@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from importlib.util import find_spec
 from itertools import chain, cycle
-from math import ceil
+from math import ceil, inf
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
@@ -29,6 +29,7 @@ from bftkit.bench.load.arrivals import DueTimes, sleep_until
 from bftkit.bench.load.cluster import cpu_seconds
 from bftkit.bench.load.in_process import InMemory, in_process_client
 from bftkit.bench.load.own_commands import TIMEOUT_S, OwnCommands
+from bftkit.bench.load.timeline import Timeline
 from bftkit.bench.load.verdict import Replicas, compare_states, joint_verdict, judge
 from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Lane, make_lanes
 from bftkit.client.client import Client
@@ -153,6 +154,8 @@ class LoadGenerator:
         """Makes `_watch` request the status at once."""
         self._total: Window | None = None
         self._second = Window()
+        self._timeline = Timeline(inf)
+        """Replaced when the measurement begins."""
         self._ending = False
         self._due_times = DueTimes(self.envelope / config.rate) if config.rate is not None else None
         self._in_flight: dict[int, float] = {}
@@ -193,6 +196,7 @@ class LoadGenerator:
                 if enough is not None:
                     await self._hold(enough)
                 self._ending = True
+                timeline = self._timeline.until(time.monotonic())
                 # Lanes that still wait for a reply after this have envelopes of unknown outcome.
                 with anyio.move_on_after(config.settle_s):
                     while self._in_flight:
@@ -205,6 +209,7 @@ class LoadGenerator:
                 verdict=joint_verdict(verdicts),
                 verdicts=[{"group": group, **each} for group, each in zip(config.groups, verdicts, strict=True)],
                 acknowledged=self.acknowledged,
+                timeline=timeline,
                 replies_ms=self.replies_ms,
                 acknowledged_by=self.acknowledged_by,
                 status=await _status(clients, config.status_s),
@@ -266,10 +271,10 @@ class LoadGenerator:
         status = await _status(clients, self.config.status_s)
         cpu, own = self._cpu(), time.process_time()
         total = self._total = Window()
-        self._second = Window()
+        self._second, self._timeline = Window(), Timeline(total.began)
         reasons = Counter[str]() if self._own is None else self._own.reasons
         reasons.clear()
-        self.report("measuring", status=status)
+        self.report("measuring", at=total.began, status=status)
         for second in range(1, ceil(self.config.seconds) + 1):
             await sleep_until(total.began + min(second, self.config.seconds))
             self._next_second()
@@ -381,6 +386,7 @@ class LoadGenerator:
             if self._check_status is not None:
                 self._check_status.set()
         latency_us = int((now - due) * 1_000_000)
+        self._timeline.record(now, latency_us, count)
         for window in (self._second,) if self._total is None else (self._second, self._total):
             window.commands += count
             window.refused += refused
