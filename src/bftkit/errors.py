@@ -190,7 +190,7 @@ class HistoryTrimmed(ClientError):
     def __str__(self) -> str:
         return (
             f"the block at height {self.height} is no longer kept, and the oldest one after it is {self.oldest}: "
-            "`max_bytes` in [history] says how much a member keeps"
+            "`max_bytes` in [history] says how much a member or an observer keeps"
         )
 
 

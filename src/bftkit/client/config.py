@@ -44,7 +44,7 @@ from bftkit.plugins import load_engines
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.storage.plain_file import reading_files
 from bftkit.wire.auth import SigningKey
-from bftkit.wire.handshake import OTHER_ROLE, LocalIdentity
+from bftkit.wire.handshake import OTHER_GENESIS, OTHER_ROLE, LocalIdentity
 
 DIALS_AT_ONCE = 4
 """Handshakes that the clients of one event loop with the same certificate have under way with one member."""
@@ -277,6 +277,8 @@ class _Dialer(msgspec.Struct, frozen=True):
 class _ObserverDialer(_Dialer, frozen=True):
     """The same for an observer, which has "host:port" or "name@host:port" as its name."""
 
+    group: int | None
+
     async def __call__(self, member: Member) -> FramedConnection:
         (name, _, address), roles = member.name.rpartition("@"), frozenset({"observer"})
         async with _turns_to_dial(member, self.credentials):
@@ -284,6 +286,8 @@ class _ObserverDialer(_Dialer, frozen=True):
             try:
                 return await dial_address(endpoint, address, name or None)
             except HandshakeRefused as error:
+                if self.group is not None and OTHER_GENESIS in error.reason:
+                    raise HandshakeRefused(f"it does not follow group {self.group} of this cluster") from error
                 if error.key != OTHER_ROLE:
                     raise
                 raise HandshakeRefused("this is a member, and no observer") from error
@@ -295,8 +299,9 @@ def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
         raise ConfigurationError(f"the observer {observer!r}: {problem}")
     first, links = parts["connector"].dial, parts["settings"].links
     identity = msgspec.structs.replace(first.identity, revoked=links[-1].config.revoked if links else ())
+    dial = _ObserverDialer(first.book, identity, first.credentials, parts["settings"].group)
     return parts | {
-        "connector": ObserverConnector(observer, _ObserverDialer(first.book, identity, first.credentials), first.book),
+        "connector": ObserverConnector(observer, dial, first.book),
         "settings": msgspec.structs.replace(parts["settings"], names=(observer,), holder=OBSERVERS_HOLDER),
     }
 

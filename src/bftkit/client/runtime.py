@@ -147,7 +147,8 @@ class ClientRuntime:
         finally:
             self.close()
         if not was_open:
-            raise NotReady(f"the cluster was not reached{problem}" if problem else self._refusal)
+            target = "cluster" if self._observer is None else "observer"
+            raise NotReady(f"the {target} was not reached{problem}" if problem else self._refusal)
 
     async def _open(self, tasks: TaskGroup) -> str:
         """Start the tasks, and wait until the client is open; return why it is not, or nothing."""

@@ -79,6 +79,15 @@ def is_observer(path: Path) -> bool:
     return path.name == OBSERVER_FILE or (os.path.lexists(path / OBSERVER_FILE) and not has_joined)
 
 
+def refuse_observer(path: Path) -> None:
+    """Raise ConfigurationError if a tool that knows members only is given an observer."""
+    if is_observer(path):
+        raise ConfigurationError(
+            f"{path} is an observer, and this command knows members only: `bftkit node run {path}` runs it until "
+            f"SIGTERM or Ctrl-C, and `bftkit config check {path}` checks its files"
+        )
+
+
 @reading_files()
 def load_observer_file(path: Path) -> ObserverFile:
     """Return the settings in a file or its folder, with absolute paths; raises ConfigurationError with all problems."""

@@ -177,6 +177,8 @@ _DOMAIN: Final = b"bftkit/handshake"
 _VERSION_BYTES: Final = 2
 _FIRST_UPGRADABLE: Final = 2
 """The first protocol version from which a running cluster can be upgraded."""
+OTHER_GENESIS: Final = "another genesis"
+"""In the reason of a refusal, if the two sides belong to different groups or began differently."""
 OTHER_ROLE: Final = "role"
 """The `key` in the refusal of a client at the port for members, and the reverse."""
 REVOKED: Final = "revoked"
@@ -366,7 +368,7 @@ class Handshake:
         if remote.genesis != self._local.genesis:
             is_comparable = not optional and remote.epoch == self._local.epoch
             raise HandshakeRefused(
-                f"another genesis: {remote.genesis.hex()[:16] or 'none'}, here {self._local.genesis.hex()[:16]}",
+                f"{OTHER_GENESIS}: {remote.genesis.hex()[:16] or 'none'}, here {self._local.genesis.hex()[:16]}",
                 self._differences(remote) if is_comparable else "",
             )
 

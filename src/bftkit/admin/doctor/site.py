@@ -20,6 +20,7 @@ from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, cluster
 from bftkit.config.addresses import OwnAddresses, is_loopback, own_addresses
 from bftkit.config.groups import group_genesis
 from bftkit.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
+from bftkit.config.observer_file import refuse_observer
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.observability.machine_report import MachineReport
@@ -146,6 +147,7 @@ class Site:
         elif folder is not None:
             cluster = folder
         if cluster is not None and not _is_cluster(cluster):
+            refuse_observer(cluster)
             raise ConfigurationError(
                 f"{cluster} has no {NODE_FILE} and no {CLIENT_FILE}: name the folder of a node, or of a cluster"
             )

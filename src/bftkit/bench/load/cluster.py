@@ -21,6 +21,7 @@ import msgspec
 from bftkit.admin.node_folder import data_folder
 from bftkit.bench.load.forked_process import ForkedProcess, can_fork
 from bftkit.config.loader import NODE_FILE, refuse_retired
+from bftkit.config.observer_file import refuse_observer
 from bftkit.errors import ConfigurationError
 from bftkit.node import process as node_process
 from bftkit.node.safety.data_folder import prepare_data_folder
@@ -120,6 +121,7 @@ def node_folders(directory: Path) -> list[Path]:
     found = sorted(path.parent for path in directory.glob(f"*/{NODE_FILE}"))
     if not found:
         refuse_retired(directory)
+        refuse_observer(directory)
         raise ConfigurationError(
             f"there are no nodes in {directory}; create them with `bftkit testnet new {directory}`"
         )

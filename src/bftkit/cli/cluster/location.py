@@ -121,9 +121,9 @@ class ClusterLocation:
         try:
             yield
         except (NotReady, OutcomeUnknown, HandshakeRefused) as error:
-            error.add_note(
-                f"to find the cause, run `{shlex.join(['bftkit', 'cluster', 'explain', *self._arguments()])}`"
-            )
+            first = "read the observer's log; for the members, " if self.observer else ""
+            command = shlex.join(["bftkit", "cluster", "explain", *self._arguments()])
+            error.add_note(f"to find the cause, {first}run `{command}`")
             raise
 
     def _arguments(self) -> list[str]:
