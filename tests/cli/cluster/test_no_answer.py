@@ -29,7 +29,7 @@ def fail_with(error: Exception, monkeypatch) -> None:
 
     @asynccontextmanager
     async def connected(*_, **__):
-        yield SimpleNamespace(submit=fail, read=fail)
+        yield SimpleNamespace(submit=fail, read=fail, groups=[SimpleNamespace(read=fail)])
 
     monkeypatch.setattr(Client, "open", connected)
 
