@@ -87,7 +87,7 @@ MUTANTS = (
     Mutant(
         "trust: a state in doubt refuses a request for good",
         "A member in doubt does not say that a session belongs to another client.",
-        "bftkit.member.requests:Requests._envelope_problem",
+        "bftkit.member.requests:ClientRequests._envelope_problem",
         _without_doubt,
         (GroupTest(members.test_no_request_is_refused_for_good_because_of_a_session_in_doubt),),
     ),

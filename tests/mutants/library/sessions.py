@@ -285,7 +285,7 @@ MUTANTS = (
     Mutant(
         "sessions: a client chooses its holder",
         "A client opens sessions in the shares of others.",
-        "bftkit.member.requests:Requests._problem",
+        "bftkit.member.requests:ClientRequests._problem",
         _taking_any_holder,
         (_fails(test_requests.test_a_session_counts_for_the_certificate_of_the_connection),),
     ),

@@ -35,7 +35,7 @@ MUTANTS = (
     Mutant(
         "checks: later requests do not wait",
         "No request of a connection overtakes one that is being checked.",
-        "bftkit.member.requests:Requests._hold",
+        "bftkit.member.requests:ClientRequests._hold",
         rewriting("client.is_held = True", "pass"),
         (GroupTest(test_checks.test_no_request_overtakes_one_whose_check_is_repeated),),
     ),

@@ -145,7 +145,7 @@ MUTANTS = (
     Mutant(
         "member: requests are not verified",
         "In a crash-tolerant epoch only the member that takes a request verifies its signature.",
-        "bftkit.member.requests:Requests._problem",
+        "bftkit.member.requests:ClientRequests._problem",
         _whatever_the_signature,
         (GroupTest(test_node.test_a_request_with_an_invalid_signature_is_refused_and_never_ordered),),
     ),
