@@ -14,19 +14,22 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
+import msgspec
 import rich_click as click
 
 from benchmarks.variants import CHANGES, ChangedSetup
 from bftkit.bench.load.environment import environment
 from bftkit.bench.load.multi_node import process_count
 from bftkit.bench.report.figures import THROUGHPUT, Figure
-from bftkit.bench.report.pages import Bar, Plot, bars_page
-from bftkit.bench.report.summary import is_safe, is_too_short
-from bftkit.bench.report.text import Table, number
+from bftkit.bench.report.layout import Table, number
+from bftkit.bench.report.pages import page
+from bftkit.bench.report.plots import Bar, Plot, bars
+from bftkit.bench.results import Checked, Run
 from bftkit.bench.run import RunPlan, run_once
 from bftkit.cli.bench.options import directory_option, outstanding_option, payload_option, replicas_option
+from bftkit.cli.bench.output import as_text
 from bftkit.cli.main import FINE, UNSAFE, run_command
-from bftkit.cli.options import Number, emit, html_option, json_option, print_progress, table, wrapped
+from bftkit.cli.options import Number, emit, html_option, json_option, print_progress, table
 from bftkit.cli.signals import ends_on_signals
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
@@ -46,7 +49,11 @@ LOW_LOAD = Figure(
     "Half of the requests were confirmed within this time while only one at a time was in flight.",
 )
 
-Run = dict[str, Any]
+Line = dict[str, Any]
+
+
+def is_safe(line: Line) -> bool:
+    return msgspec.convert(line, Checked).is_safe
 
 
 def chosen_changes(engine: str, names: Sequence[str]) -> tuple[list[str], list[dict[str, str]]]:
@@ -71,12 +78,12 @@ def run_changed(plan: RunPlan, name: str, directory: Path | None = None) -> Run:
         return run_once(plan, lambda event: None, directory, alone_s=ALONE_S)
     variant = CHANGES[name]
     run = run_once(variant.plan(plan), lambda event: None, directory, setup=ChangedSetup(name), alone_s=ALONE_S)
-    return run | variant.figures
+    return msgspec.structs.replace(run, **variant.figures)
 
 
 def run_ablation(
     plan: RunPlan, names: Sequence[str], repeat: int, log: Callable[[str], None], directory: Path | None = None
-) -> Run:
+) -> Line:
     """Measure each change `repeat` times, always between two runs of the default, and return the figures of all.
 
     NotReady if a cluster does not start.
@@ -84,7 +91,7 @@ def run_ablation(
 
     def measure(name: str) -> Run:
         run = run_changed(plan, name, directory)
-        log(f"{name or 'default':<16}  {run['throughput_tx_s']:>10,.0f} tx/s")
+        log(f"{name or 'default':<16}  {run.throughput_tx_s:>10,.0f} tx/s")
         return run
 
     # default, change, default, change, ..., default
@@ -96,7 +103,7 @@ def run_ablation(
     return compared(defaults, changed)
 
 
-def compared(defaults: Sequence[Run], changed: Sequence[tuple[str, Run]]) -> Run:
+def compared(defaults: Sequence[Run], changed: Sequence[tuple[str, Run]]) -> Line:
     """Return the figures of alternating runs: each changed run stands between two of the `defaults`."""
     throughputs = [_throughput(run) for run in defaults]
     noise = max(abs(later - earlier) / max(1e-9, min(earlier, later)) for earlier, later in pairwise(throughputs))
@@ -110,14 +117,14 @@ def compared(defaults: Sequence[Run], changed: Sequence[tuple[str, Run]]) -> Run
             "throughput_spread_tx_s": [min(throughputs), max(throughputs)],
             "low_load_p50_ms": _median(map(LOW_LOAD.of, defaults)),
             **_safety(defaults),
-            **{name: defaults[0][name] for name in ("tls", "fsync", "signature_scheme")},
+            **{name: getattr(defaults[0], name) for name in ("tls", "fsync", "signature_scheme")},
         },
         "noise": noise,
         "changes": [_change(name, found, known_noise) for name, found in runs.items()],
     }
 
 
-def _change(name: str, runs: Sequence[tuple[Run, tuple[Run, Run]]], noise: float | None) -> Run:
+def _change(name: str, runs: Sequence[tuple[Run, tuple[Run, Run]]], noise: float | None) -> Line:
     """Return the figures of one change; `beyond_noise` is None if the noise is unknown."""
     ratios = [_throughput(run) / max(1e-9, fmean(map(_throughput, pair))) for run, pair in runs]
     own = [run for run, _ in runs]
@@ -132,18 +139,18 @@ def _change(name: str, runs: Sequence[tuple[Run, tuple[Run, Run]]], noise: float
         "default_throughput_tx_s": median(map(_throughput, neighbours)),
         "throughput_ratio": ratio,
         "throughput_ratios": ratios,
-        "too_short": any(map(is_too_short, own)),
+        "too_short": any(run.is_too_short for run in own),
         "beyond_noise": None if noise is None else not 1 / (1 + noise) <= ratio <= 1 + noise,
-        "latency_ms": middle["latency_ms"],
+        "latency_ms": msgspec.to_builtins(middle.latency_ms),
         "low_load_p50_ms": _median(map(LOW_LOAD.of, own)),
         "default_low_load_p50_ms": _median(map(LOW_LOAD.of, neighbours)),
         **_safety(own),
-        **{name: middle[name] for name in ("tls", "fsync", "signature_scheme", "commands_per_block")},
+        **{name: getattr(middle, name) for name in ("tls", "fsync", "signature_scheme", "commands_per_block")},
     }
 
 
 def _throughput(run: Run) -> float:
-    return float(run["throughput_tx_s"])
+    return float(run.throughput_tx_s)
 
 
 def _median(values: Iterable[float | None]) -> float | None:
@@ -151,10 +158,10 @@ def _median(values: Iterable[float | None]) -> float | None:
     return median(known) if known else None
 
 
-def _safety(runs: Sequence[Run]) -> Run:
+def _safety(runs: Sequence[Run]) -> Line:
     """Return what went wrong in any of the runs."""
-    counted = {name: sum(run[name] for run in runs) for name in ("committed", "lost", "duplicated", "unknown")}
-    return counted | {"equal_state": all(run["equal_state"] for run in runs)}
+    counted = {name: sum(getattr(run, name) for run in runs) for name in ("committed", "lost", "duplicated", "unknown")}
+    return counted | {"equal_state": all(run.equal_state for run in runs)}
 
 
 def ablation_table(figures: dict[str, Any]) -> Table:
@@ -168,7 +175,7 @@ def ablation_table(figures: dict[str, Any]) -> Table:
         rows.append(
             (change["name"], number(change["throughput_tx_s"], 0), ratio, *_latency_and_safety(change, latency))
         )
-    return ("changed", "tx/s", "of default", "idle p50 ms", "default's", "safe"), rows
+    return Table(("changed", "tx/s", "of default", "idle p50 ms", "default's", "safe"), rows)
 
 
 def _latency_and_safety(line: dict[str, Any], default_latency: str) -> tuple[str, str, str]:
@@ -195,14 +202,11 @@ def ablation_page(document: Mapping[str, Any]) -> str:
         f"{document['outstanding']:,} outstanding. "
         f"Two runs of the default in a row differed by up to {document['noise']:.0%}: ignore smaller differences."
     )
-    plots = [
-        Plot(heading, figure, [Bar(line["name"], line[key], line["what"]) for line in lines])
-        for heading, figure, key in (
-            ("Throughput with each change", THROUGHPUT, "throughput_tx_s"),
-            ("Latency of a single request with each change", LOW_LOAD, "low_load_p50_ms"),
-        )
-    ]
-    return bars_page(f"What each feature costs {document['engine']}", summary, plots, document["environment"])
+    rows = [Bar(line["name"], [line["throughput_tx_s"], line["low_load_p50_ms"]]) for line in lines]
+    plot = Plot(
+        "changes", "; ".join(f"{line['name']}: {line['what']}" for line in lines), bars([THROUGHPUT, LOW_LOAD], rows)
+    )
+    return page(f"What each feature costs {document['engine']}", [summary, plot], document["environment"])
 
 
 @click.command("ablation")
@@ -272,7 +276,7 @@ def ablation(  # noqa: PLR0913  # one parameter per option
     }
     notes = [*ablation_notes(figures), *(f"left out: {each['name']}: {each['reason']}" for each in left_out)]
     explanation = "`--list` explains each change"
-    emit(document, "\n".join([table(*ablation_table(figures)), *wrapped([*notes, explanation])]), as_json=as_json)
+    emit(document, as_text([ablation_table(figures), *notes, explanation]), as_json=as_json)
     if html is not None:
         html.write_text(ablation_page(document), encoding="utf-8")
     return FINE if all(map(is_safe, [figures["default"], *figures["changes"]])) else UNSAFE

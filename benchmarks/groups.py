@@ -13,7 +13,6 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -21,7 +20,7 @@ from benchmarks.variants import Variant
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench import run as bench
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.report.summary import is_safe, is_too_short
+from bftkit.bench.results import Run
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
 
 BULK = RunPlan(engine="pbft", replicas=4, payload_bytes=128, submit="batch", outstanding=6_400, rate=None, seconds=2.0)
@@ -31,12 +30,12 @@ MOST_COST = 1.3
 LEAST_GAIN = 1.7
 COMMAND_S = 0.001
 COLUMNS = {
-    "commands/s": lambda run: run["throughput_tx_s"],
-    "CPU µs/cmd": lambda run: 1000 * run["cpu_s_per_1000_tx"],
-    "p50 ms": lambda run: run["latency_ms"]["p50"],
-    "cmds/block": lambda run: run["commands_per_block"],
-    "msgs/1000": lambda run: 1000 * run["messages_per_block"] / run["commands_per_block"],
-    "syncs/1000": lambda run: 1000 * run["fsyncs_per_block"] / run["commands_per_block"],
+    "commands/s": lambda run: run.throughput_tx_s,
+    "CPU µs/cmd": lambda run: 1000 * run.cpu_s_per_1000_tx,
+    "p50 ms": lambda run: run.latency_ms.p50,
+    "cmds/block": lambda run: run.commands_per_block,
+    "msgs/1000": lambda run: 1000 * run.messages_per_block / run.commands_per_block,
+    "syncs/1000": lambda run: 1000 * run.fsyncs_per_block / run.commands_per_block,
 }
 
 
@@ -61,16 +60,16 @@ class BusyWorkers(ClusterSetup):
         self._settings.write_settings(net)
 
 
-def checked(run: dict[str, Any]) -> dict[str, Any]:
+def checked(run: Run) -> Run:
     """Return the figures of a run; end the program if it was not safe, or has measured nothing."""
-    if not is_safe(run) or not run["throughput_tx_s"]:
+    if not run.is_safe or not run.throughput_tx_s:
         raise SystemExit(f"a run has failed: {run}")
     return run
 
 
 def in_turns(variants: Mapping[str, tuple[RunPlan, ClusterSetup]], repeat: int) -> list[dict[str, float]]:
     """Run and print the variants, and return the medians of each by column."""
-    runs: dict[str, list[dict[str, Any]]] = {name: [] for name in variants}
+    runs: dict[str, list[Run]] = {name: [] for name in variants}
     for _ in range(repeat):
         for name, (plan, setup) in variants.items():
             runs[name].append(checked(run_once(plan, lambda event: None, setup=setup)))
@@ -80,7 +79,7 @@ def in_turns(variants: Mapping[str, tuple[RunPlan, ClusterSetup]], repeat: int) 
         values = {column: [*map(read, runs[name])] for column, read in COLUMNS.items()}
         for column, each in values.items():
             print(f"  {column:<10} {median(each):>10,.1f}  ({min(each):,.1f} to {max(each):,.1f})")
-        if any(map(is_too_short, runs[name])):
+        if any(run.is_too_short for run in runs[name]):
             print("  NOT VALID: replies took longer than a run; use an idle machine, or more --seconds")
         medians.append({column: median(each) for column, each in values.items()})
     return medians

@@ -14,12 +14,12 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from bftkit.bench.load import multi_node
 from bftkit.bench.load.cluster import NodeProcess
+from bftkit.bench.results import Run
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
 from bftkit.node.components import NodeComponents
 
@@ -83,7 +83,7 @@ class MeteredSetup(ClusterSetup):
         return NodeProcess(folder, program=sys.modules[__name__], arguments=arguments)
 
 
-def measure(plan: RunPlan) -> tuple[dict[str, Any], dict[str, list[Pause]]]:
+def measure(plan: RunPlan) -> tuple[Run, dict[str, list[Pause]]]:
     """Return the figures of a run, and by member the pauses that overlap its measurement."""
     times: dict[str, float] = {}
     with tempfile.TemporaryDirectory(prefix="bftkit-pauses-") as folder:
@@ -116,7 +116,7 @@ def report(arguments: Sequence[str]) -> None:
             seconds=options.seconds,
         )
         run, by_member = measure(plan)
-        print(f"{engine}: {run['throughput_tx_s']:,.0f} commands a second; the longest pause, in ms")
+        print(f"{engine}: {run.throughput_tx_s:,.0f} commands a second; the longest pause, in ms")
         for name, pauses in by_member.items():
             clock, processor, collecting = (
                 1e3 * max(getattr(each, field) for each in pauses) for field in ("clock", "processor", "collecting")

@@ -19,11 +19,13 @@ import rich_click as click
 
 from bftkit.bench.load.environment import environment, syncs_to_disk
 from bftkit.bench.report.figures import Figure
-from bftkit.bench.report.pages import Bar, Plot, bars_page
-from bftkit.bench.report.text import Table, number
+from bftkit.bench.report.layout import Table, number
+from bftkit.bench.report.pages import page
+from bftkit.bench.report.plots import Bar, Plot, bars
 from bftkit.cli.bench.options import directory_option
+from bftkit.cli.bench.output import as_text
 from bftkit.cli.main import CHECK_FAILED, FINE, run_command
-from bftkit.cli.options import Number, emit, html_option, json_option, print_progress, table, wrapped
+from bftkit.cli.options import Number, emit, html_option, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals
 from bftkit.replica.records import RecordKind
 from bftkit.storage.files import FileStorage
@@ -142,14 +144,14 @@ def storage_table(figures: Sequence[dict[str, Any]]) -> Table:
         )
         for each in figures
     ]
-    return ("load", *columns), rows
+    return Table(("load", *columns), rows)
 
 
 def storage_page(document: Mapping[str, Any]) -> str:
     """Return the report of what `--json` prints."""
-    plots = [Plot("Each load", SYNCS, [Bar(each["load"], each["syncs_s"]) for each in document["loads"]])]
+    loads = bars([SYNCS], [Bar(each["load"], [each["syncs_s"]]) for each in document["loads"]])
     summary = "One process appends to a log and syncs it."
-    return bars_page("Throughput of the log", summary, plots, document["environment"])
+    return page("Throughput of the log", [summary, Plot("loads", SYNCS.meaning, loads)], document["environment"])
 
 
 @click.command("storage")
@@ -165,9 +167,8 @@ def storage(*, seconds: float, directory: Path | None, html: Path | None, as_jso
         figures = measure_storage(seconds, directory, print_progress)
     place = f"{machine['cpu']}, {machine['cores']} cores, {machine['python']}, {machine['file_system']}"
     notes = [place, "the log was read from the system's cache"]
-    lines = [table(*storage_table(figures), keys=1), *wrapped(notes)]
     document = {"loads": figures, "environment": machine}
-    emit(document, "\n".join(lines), as_json=as_json)
+    emit(document, as_text([storage_table(figures), *notes]), as_json=as_json)
     if html is not None:
         html.write_text(storage_page(document), encoding="utf-8")
     return FINE if all(each["replayed"] == each["records"] for each in figures) else CHECK_FAILED

@@ -5,6 +5,7 @@ from importlib.util import find_spec
 EXTRAS = {
     "click": "cli",
     "distributed": "dask",
+    "matplotlib": "plots",
     "opentelemetry": "otel",
     "py-spy": "profile",
     "py_arkworks_bls12381": "bls",

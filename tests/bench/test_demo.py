@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.bench import demo as module
 from bftkit.bench.demo import (
@@ -20,10 +21,18 @@ from bftkit.bench.demo import (
     what_is_missing,
 )
 from bftkit.bench.engine_swaps import Swap
+from bftkit.bench.results import LeaderKill
 from bftkit.client.reconfigure import EpochRecord
 
 SAFE = {"lost": 0, "duplicated": 0, "unknown": 0, "equal_state": True}
-KILL = {"leader": "n0", "committed_after": 50_000, "caught_up_batches": 235}
+KILL = LeaderKill(
+    leader="n0",
+    committed_after=50_000,
+    caught_up_batches=235,
+    commit_gap_ms=9,
+    longest_pause_ms=9,
+    caught_up_under_load=True,
+)
 KILLED_AT = 100.0
 
 
@@ -88,9 +97,9 @@ def replicas(asked_at: float, found: list[dict[str, Any]]) -> dict[str, Any]:
 def test_the_kill_later_commits_and_catching_up_must_be_shown() -> None:
     assert what_is_missing(KILL, 6400) == []
     assert what_is_missing(None, 6400) == ["no leader was killed"]
-    assert what_is_missing({**KILL, "caught_up_batches": None}, 6400) == ["n0 did not catch up"]
+    assert what_is_missing(replace(KILL, caught_up_batches=None), 6400) == ["n0 did not catch up"]
     # Commands in flight at the kill may still get replies, so as many prove nothing.
-    assert what_is_missing({**KILL, "committed_after": 6400}, 6400) == ["no commits after n0 was killed"]
+    assert what_is_missing(replace(KILL, committed_after=6400), 6400) == ["no commits after n0 was killed"]
 
 
 def test_a_missing_part_is_incomplete_and_no_violation() -> None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from bftkit.admin.operator import EpochRecord
 from bftkit.bench.engine_swaps import BETWEEN_S, Swap, SwapPlan, load_for, quantile, successor_of, through_all_pairs
-from bftkit.bench.report.text import phases_ms, phases_table
+from bftkit.bench.report.layout import phases_ms, phases_table
+from bftkit.bench.results import SwapFigures
 
 
 @pytest.mark.parametrize(("share", "value"), [(0.5, 30), (0.99, 50), (1.0, 50)])
@@ -31,8 +33,8 @@ def test_a_round_through_all_pairs_has_each_once():
     assert set(through_all_pairs(3)) == {"raft"}, "the others need four members to tolerate a fault"
 
 
-def change(before: str, after: str, handover: int | None, pause: int | None, gap: int) -> dict:
-    return {"from": before, "to": after, "handover_ms": handover, "pause_ms": pause, "commit_gap_ms": gap}
+def change(before: str, after: str, handover: int | None, pause: int | None, gap: int) -> SwapFigures:
+    return SwapFigures(before=before, to=after, sealed_at=1, handover_ms=handover, pause_ms=pause, commit_gap_ms=gap)
 
 
 CHANGES = [
@@ -75,7 +77,7 @@ def test_the_next_engine_can_lose_a_member_too(engine, replicas, successor):
 def test_the_gap_is_looked_for_around_the_moment_that_the_engine_is_live():
     swap = Swap("pbft", RECORD, asked_at=9.7, live_at=10.0)
     replies = [*range(9_000, 9_900, 10), *range(9_960, 12_000, 10)]
-    assert swap.figures(replies) == {
+    assert msgspec.to_builtins(swap.figures(replies)) == {
         "from": "pbft",
         "to": "hotstuff",
         "sealed_at": 640,

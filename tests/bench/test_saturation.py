@@ -6,9 +6,11 @@ from typing import Any
 import pytest
 
 from bftkit.bench import saturation
+from bftkit.bench.results import Latency
 from bftkit.bench.run import RunPlan
 from bftkit.bench.saturation import Limit, find_saturation, next_rate
 from bftkit.cli.main import FINE, UNSAFE, run
+from tests.bench.report.measured import made_up
 
 PLAN = RunPlan(engine="pbft", replicas=4, payload_bytes=128, submit="batch", outstanding=6400, rate=None, seconds=1.0)
 
@@ -22,18 +24,15 @@ def cluster(monkeypatch):
         due = 1000.0 if plan.rate is None else plan.rate
         is_unlucky = made["unlucky"].pop(0) if made["unlucky"] else False
         latency = 5.0 if due <= made["bears"] and not is_unlucky else 500.0
-        return {
-            "rate": plan.rate,
-            "submit": plan.submit,
-            "envelope_commands": plan.envelope_commands,
-            "measured_s": plan.seconds,
-            "throughput_tx_s": due,
-            "latency_ms": {"p50": 1.0, "p99": latency},
-            "lost": made["lost"],
-            "duplicated": 0,
-            "unknown": 0,
-            "equal_state": True,
-        }
+        return made_up(
+            rate=plan.rate,
+            submit=plan.submit,
+            envelope_commands=plan.envelope_commands,
+            measured_s=plan.seconds,
+            throughput_tx_s=due,
+            latency_ms=Latency(1.0, latency),
+            lost=made["lost"],
+        )
 
     monkeypatch.setattr(saturation, "run_once", run_once)
     return made
@@ -55,10 +54,10 @@ def test_a_limit_holds_only_if_replies_keep_up_with_the_rate():
         "measured_s": 4.0,
         "latency_ms": {"p99": 1.0},
     }
-    assert not Limit(10.0).holds(slow)
-    assert Limit(10.0).holds({**slow, "throughput_tx_s": 99.0})
-    assert not Limit(0.5).holds({**slow, "throughput_tx_s": 99.0})
-    assert not Limit(10.0).holds({**slow, "throughput_tx_s": 99.0, "latency_ms": {"p99": None}})
+    assert not Limit(10.0).holds(made_up(**slow))
+    assert Limit(10.0).holds(made_up(**{**slow, "throughput_tx_s": 99.0}))
+    assert not Limit(0.5).holds(made_up(**{**slow, "throughput_tx_s": 99.0}))
+    assert not Limit(10.0).holds(made_up(**{**slow, "throughput_tx_s": 99.0, "latency_ms": {"p99": None}}))
 
 
 def test_one_envelope_may_be_in_flight_at_the_end():
@@ -71,22 +70,22 @@ def test_one_envelope_may_be_in_flight_at_the_end():
         "measured_s": 4.0,
         "latency_ms": {"p99": 1.0},
     }
-    assert Limit(10.0).holds(run)
-    assert not Limit(10.0).holds({**run, "throughput_tx_s": 50.0})
+    assert Limit(10.0).holds(made_up(**run))
+    assert not Limit(10.0).holds(made_up(**{**run, "throughput_tx_s": 50.0}))
 
 
 def test_the_answer_lies_between_the_last_rate_that_did_and_the_first_that_did_not(cluster):
     found = find_saturation(PLAN, Limit(100.0), 8, lambda words: None)
-    assert found["rate_tx_s"] <= 400.0 < found["exceeded_at_tx_s"]
-    assert found["exceeded_at_tx_s"] - found["rate_tx_s"] <= 1000.0 / 2**8 + 1e-9
-    assert len(found["runs"]) == 9
+    assert found.rate_tx_s <= 400.0 < found.exceeded_at_tx_s
+    assert found.exceeded_at_tx_s - found.rate_tx_s <= 1000.0 / 2**8 + 1e-9
+    assert len(found.runs) == 9
 
 
 def test_one_slow_run_of_three_does_not_decide(cluster):
     cluster["unlucky"] = [True, False, False] * 9
     found = find_saturation(PLAN, Limit(100.0), 8, lambda words: None, repeat=3)
-    assert found["rate_tx_s"] <= 400.0 < found["exceeded_at_tx_s"]
-    assert [run["repeats"] for run in found["runs"]] == [3] * 9
+    assert found.rate_tx_s <= 400.0 < found.exceeded_at_tx_s
+    assert [run.repeats for run in found.runs] == [3] * 9
 
 
 def test_all_rates_or_none_may_be_within_the_limit(cluster, capsys):

@@ -11,9 +11,9 @@ from bftkit.cli.main import FINE, UNREACHABLE, run
 def test_a_request_costs_delays_of_a_link_and_nothing_else():
     near, far = (simulate_run(SimulatedPlan(engine="pbft", replicas=4, link_ms=ms, sync_ms=0.0)) for ms in (5.0, 50.0))
     # A request, a batch, PRE-PREPARE, PREPARE, COMMIT and an answer; the leader needs no word of its own.
-    assert 5.0 <= near["link_delays"] <= 6.5
-    assert far["latency_ms"]["p50"] == pytest.approx(10 * near["latency_ms"]["p50"], rel=0.2)
-    assert min(near["committed"], far["committed"]) > 0
+    assert 5.0 <= near.link_delays <= 6.5
+    assert far.latency_ms.p50 == pytest.approx(10 * near.latency_ms.p50, rel=0.2)
+    assert min(near.committed, far.committed) > 0
 
 
 def test_simulated_figures_are_reproducible_and_marked_as_such(capsys):
@@ -24,7 +24,7 @@ def test_simulated_figures_are_reproducible_and_marked_as_such(capsys):
     assert capsys.readouterr().out == first
     document = json.loads(first)
     assert document["mode"] == "simulated"
-    assert [(each["engine"], each["throughput_tx_s"]) for each in document["runs"]] == [("raft", None)]
+    assert [(each["engine"], each["throughput_tx_s"] > 0) for each in document["runs"]] == [("raft", True)]
     assert [each["engine"] for each in document["left_out"]] == ["pbft"]
 
 

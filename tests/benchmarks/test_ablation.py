@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from benchmarks import ablation
 from benchmarks.ablation import (
@@ -15,30 +16,20 @@ from benchmarks.ablation import (
     run_changed,
 )
 from benchmarks.variants import CHANGES
+from bftkit.bench.results import Latency
 from bftkit.bench.run import RunPlan
 from bftkit.cli.main import FINE, UNSAFE, USAGE
 from bftkit.errors import ConfigurationError
 from tests.bench.report.measured import ENVIRONMENT
+from tests.bench.report.measured import made_up as single_run
 from tests.bench.report.reader import Reader
 
 
 def made_up(throughput, *, low_load=1.0, lost=0):
     """Return the figures of a run."""
-    return {
-        "throughput_tx_s": throughput,
-        "latency_ms": {"p50": 10.0, "p99": 20.0, "p999": 30.0, "max": 40.0},
-        "low_load_latency_ms": {"p50": low_load},
-        "measured_s": 1.0,
-        "committed": 1000,
-        "lost": lost,
-        "duplicated": 0,
-        "unknown": 0,
-        "equal_state": True,
-        "tls": True,
-        "fsync": True,
-        "signature_scheme": "ed25519",
-        "commands_per_block": 100.0,
-    }
+    return single_run(
+        throughput_tx_s=throughput, latency_ms=Latency(10.0), low_load_latency_ms=Latency(low_load), lost=lost
+    )
 
 
 def test_a_change_is_compared_with_its_neighbours(monkeypatch):
@@ -52,7 +43,7 @@ def test_a_change_is_compared_with_its_neighbours(monkeypatch):
     assert figures["noise"] == pytest.approx(800 / 600 - 1)
     assert (tls["beyond_noise"], fsync["beyond_noise"]) == (True, False)
     assert (tls["low_load_p50_ms"], fsync["low_load_p50_ms"]) == (1.0, None)
-    _, rows = ablation_table(figures)
+    _, rows, _ = ablation_table(figures)
     assert [(row[0], row[2]) for row in rows] == [("nothing", ""), ("tls", "200% "), ("fsync", "100%~")]
     assert ablation_notes(figures)[0].startswith("~ ")
 
@@ -68,7 +59,7 @@ def test_with_few_runs_the_noise_is_unknown():
 
 
 def test_replies_that_take_longer_than_a_run_are_marked():
-    slow = made_up(0.0) | {"latency_ms": {"p50": None}}
+    slow = replace(made_up(0.0), latency_ms=Latency())
     figures = compared([made_up(100.0)] * 2, [("envelopes", slow)])
     assert figures["changes"][0]["too_short"] is True
     assert ablation_table(figures)[1][1][2] == "0%!"
@@ -135,7 +126,7 @@ def test_a_page_has_a_bar_for_each_value_that_is_known():
     change = {"name": "tls", "what": "plain <text>", "throughput_tx_s": 200.0, "low_load_p50_ms": 1.5}
     said = {"engine": "raft", "replicas": 3, "payload_bytes": 128, "outstanding": 6_400, "noise": 0.1}
     read = Reader(ablation_page({**said, "default": default, "changes": [change], "environment": ENVIRONMENT}))
-    assert [bar["width"] for bar in read.of_class("bar")] == ["50.00%", "100.00%", "100.00%"]
+    assert {"default", "tls", "100", "200", "1.5"} <= set(read.drawn)
     assert "plain <text>" in read.text
 
 
@@ -146,6 +137,6 @@ def test_a_page_has_a_bar_for_each_value_that_is_known():
 def test_changed_nodes_run_alone_in_a_process_and_together():
     load = {"payload_bytes": 128, "submit": "batch", "outstanding": 200, "rate": None, "seconds": 1.0}
     figures = run_changed(RunPlan(engine="raft", replicas=3, processes=2, **load), "fsync")
-    assert (figures["processes"], figures["fsync"], figures["tls"]) == (2, False, True)
-    assert figures["committed"] > 0
-    assert (figures["lost"], figures["duplicated"], figures["equal_state"]) == (0, 0, True)
+    assert (figures.processes, figures.fsync, figures.tls) == (2, False, True)
+    assert figures.committed > 0
+    assert (figures.lost, figures.duplicated, figures.equal_state) == (0, 0, True)

@@ -30,5 +30,5 @@ def test_the_table_has_a_row_for_each_load(tmp_path, capsys):
 def test_the_page_has_a_bar_for_each_load(tmp_path):
     assert main(["--seconds", "0.1", "--html", str(tmp_path / "page.html")]) == FINE
     read = Reader((tmp_path / "page.html").read_text("utf-8"))
-    assert len(read.of_class("bar")) == len(GROUPS)
+    assert set(GROUPS) <= set(read.drawn)
     assert "busy" in read.text

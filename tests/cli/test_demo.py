@@ -3,23 +3,36 @@
 import io
 from typing import Any
 
+from msgspec.structs import replace
 from rich.console import Console
 
-from bftkit.cli.demo import CODES, LiveScreen, PlainScreen, _measured, _verdict
+from bftkit.bench.report.layout import demo_lines
+from bftkit.bench.results import DemoResult
+from bftkit.cli.demo import CODES, LiveScreen, PlainScreen
 
 STATUS: list[dict[str, Any]] = [
     {"id": "n0", "error": "gone away"},
     {"id": "n1", "leader": "n1", "view": 3, "height": 12, "applied": 1234, "state_root": "ab" * 32},
 ]
-FIGURES = {
-    "verdict": "violated",
-    "committed": 1234567,
-    "lost": 2,
-    "duplicated": 0,
-    "unknown": 100,
-    "agreeing": 3,
-    "replicas": 4,
-}
+FIGURES = DemoResult(
+    verdict="violated",
+    committed=1234567,
+    lost=2,
+    duplicated=0,
+    unknown=100,
+    agreeing=3,
+    replicas=4,
+    equal_state=False,
+    throughput_tx_s=1234.5,
+    processes=4,
+    tls=True,
+    fsync=True,
+    missing=[],
+    engine="pbft",
+    first_commit_s=1.0,
+    seconds=12.0,
+    **dict.fromkeys(("swapped_to", "leader_kill", "member_return", "swap")),
+)
 
 
 def test_plain_lines():
@@ -32,7 +45,7 @@ def test_plain_lines():
 
 
 def test_the_verdict_names_everything_that_is_wrong():
-    assert _verdict(FIGURES) == (
+    assert demo_lines(FIGURES)[0] == (
         "verdict violated: 1,234,567 commands committed, 2 lost, 0 duplicated, 100 unknown, 3/4 equal state root"
     )
 
@@ -42,10 +55,8 @@ def test_only_violated_safety_has_the_code_of_violated_safety():
 
 
 def test_the_summary_names_only_what_was_measured():
-    figures = {"throughput_tx_s": 1234.5, "processes": 4, "tls": True, "fsync": True}
-    assert _measured(figures) == "1,234 commands per second · 4 processes · mTLS · fsync to disk"
-    figures |= {"tls": False, "fsync": False}
-    assert _measured(figures).endswith("no TLS · no fsync to a disk")
+    assert demo_lines(FIGURES)[1] == "1,234 commands per second · 4 processes · mTLS · fsync to disk"
+    assert demo_lines(replace(FIGURES, tls=False, fsync=False))[1].endswith("no TLS · no fsync to a disk")
 
 
 def test_the_live_table_fits_into_a_small_terminal():

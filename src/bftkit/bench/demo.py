@@ -14,11 +14,12 @@ import msgspec
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.engine_swaps import Swap, Swapper, commit_gap_ms, longest_pause_ms, successor_of
 from bftkit.bench.load.cluster import LocalCluster, process_age_s
-from bftkit.bench.load.environment import syncs_to_disk
+from bftkit.bench.load.environment import environment, syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
-from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_tls
+from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_tls, observed
+from bftkit.bench.results import DemoResult, Event, LeaderKill, MemberReturn
 from bftkit.core.quorum import Quorum
 from bftkit.errors import BftkitError, NotReady
 from bftkit.plugins import load_engine
@@ -114,7 +115,7 @@ class Demo:
     def _now(self) -> float:
         return time.monotonic() - self._began
 
-    def run(self) -> dict[str, Any]:
+    def run(self) -> DemoResult:
         """Show everything and return the figures; NotReady if the cluster does not start."""
         plan = self._plan
         why_not = no_kill_reason(plan)
@@ -289,53 +290,58 @@ class Demo:
 
     # -- figures ----------------------------------------------------------------------------------
 
-    def _leader_kill(self, done: dict[str, Any]) -> dict[str, Any] | None:
+    def _leader_kill(self, done: dict[str, Any]) -> LeaderKill | None:
         if not self._victim:
             return None
         killed_ms = int(self._killed_at * 1000)
-        return {
-            "leader": self._victim,
-            "commit_gap_ms": commit_gap_ms(done["replies_ms"], killed_ms),
-            "longest_pause_ms": longest_pause_ms(done["replies_ms"], killed_ms),
-            "committed_after": acknowledged_after(done["replies_ms"], done["acknowledged_by"], killed_ms),
-            "caught_up_batches": self._caught_up,
-            "caught_up_under_load": self._caught_up_under_load,
-        }
+        return LeaderKill(
+            leader=self._victim,
+            commit_gap_ms=commit_gap_ms(done["replies_ms"], killed_ms),
+            longest_pause_ms=longest_pause_ms(done["replies_ms"], killed_ms),
+            committed_after=acknowledged_after(done["replies_ms"], done["acknowledged_by"], killed_ms),
+            caught_up_batches=self._caught_up,
+            caught_up_under_load=self._caught_up_under_load,
+        )
 
-    def _member_return(self, replies_ms: list[int]) -> dict[str, Any] | None:
+    def _member_return(self, replies_ms: list[int]) -> MemberReturn | None:
         if not self._caught_up_under_load:
             return None
-        return {"member": self._victim, "commit_gap_ms": commit_gap_ms(replies_ms, int(self._returned_at * 1000))}
+        return MemberReturn(member=self._victim, commit_gap_ms=commit_gap_ms(replies_ms, int(self._returned_at * 1000)))
 
-    def _figures(self, load: LoadProcess, *, on_disk: bool, processes: int) -> dict[str, Any]:
+    def _events(self, began: float, replies_ms: list[int]) -> list[Event]:
+        found = [(self._killed_at, "kill", self._victim), (self._returned_at, "return", self._victim)]
+        if self._swap is not None:
+            found.append((self._swap.live_at, "swap", self._swap.record.engine))
+        return [
+            Event(at - began, kind, who, commit_gap_ms(replies_ms, int(at * 1000))) for at, kind, who in found if at
+        ]
+
+    def _figures(self, load: LoadProcess, *, on_disk: bool, processes: int) -> DemoResult:
         done, measured, verdict = load.events["done"], load.events["measured"], load.events["done"]["verdict"]
         leader_kill = self._leader_kill(done)
         missing = what_is_missing(leader_kill, self._plan.outstanding) if self._must_kill else []
         missing += self._crashed.values()
         if self._successor and self._swap is None:
             missing.append(f"the engine was not swapped: {self._swap_problem or 'there was no time left'}")
-        return {
-            "verdict": verdict_word(verdict, missing),
-            "missing": missing,
-            "engine": self._plan.engine,
-            "swapped_to": self._swap.record.engine if self._swap is not None else None,
-            "replicas": self._plan.replicas,
-            "committed": done["acknowledged"],
-            "lost": verdict["lost"],
-            "duplicated": verdict["duplicated"],
-            "unknown": verdict["unknown"],
-            "equal_state": verdict["equal_state"],
-            "agreeing": verdict["agreeing"],
-            "first_commit_s": round(load.events["first_commit"]["at"] - self._began, 3),
-            "leader_kill": leader_kill,
-            "member_return": self._member_return(done["replies_ms"]),
-            "swap": self._swap.figures(done["replies_ms"]) if self._swap is not None else None,
-            "throughput_tx_s": measured["throughput_tx_s"],
-            "tls": all_use_tls(done["status"]),
-            "fsync": on_disk and all_synced(measured["before"], done["status"]),
-            "processes": processes,
-            "seconds": round(self._now(), 2),
-        }
+        return DemoResult(
+            verdict=verdict_word(verdict, missing),
+            missing=missing,
+            engine=self._plan.engine,
+            swapped_to=self._swap.record.engine if self._swap is not None else None,
+            replicas=self._plan.replicas,
+            **observed(load.events),
+            events=self._events(load.events["measuring"]["at"], done["replies_ms"]),
+            environment=environment(Path(tempfile.gettempdir())),
+            agreeing=verdict["agreeing"],
+            first_commit_s=round(load.events["first_commit"]["at"] - self._began, 3),
+            leader_kill=leader_kill,
+            member_return=self._member_return(done["replies_ms"]),
+            swap=self._swap.figures(done["replies_ms"]) if self._swap is not None else None,
+            tls=all_use_tls(done["status"]),
+            fsync=on_disk and all_synced(measured["before"], done["status"]),
+            processes=processes,
+            seconds=round(self._now(), 2),
+        )
 
 
 def no_kill_reason(plan: DemoPlan) -> str | None:
@@ -367,7 +373,7 @@ def newest_view(status: Sequence[dict[str, Any]]) -> tuple[int, str | None]:
     return max(views, default=(0, None))
 
 
-def what_is_missing(leader_kill: dict[str, Any] | None, outstanding: int) -> list[str]:
+def what_is_missing(leader_kill: LeaderKill | None, outstanding: int) -> list[str]:
     """List what a demonstration with a killed leader has not shown.
 
     Up to `outstanding` commands were in flight at the kill. More replies than that prove that new ones were committed.
@@ -375,10 +381,10 @@ def what_is_missing(leader_kill: dict[str, Any] | None, outstanding: int) -> lis
     if leader_kill is None:
         return ["no leader was killed"]
     missing = []
-    if leader_kill["committed_after"] <= outstanding:
-        missing.append(f"no commits after {leader_kill['leader']} was killed")
-    if leader_kill["caught_up_batches"] is None:
-        missing.append(f"{leader_kill['leader']} did not catch up")
+    if leader_kill.committed_after <= outstanding:
+        missing.append(f"no commits after {leader_kill.leader} was killed")
+    if leader_kill.caught_up_batches is None:
+        missing.append(f"{leader_kill.leader} did not catch up")
     return missing
 
 

@@ -23,7 +23,8 @@ from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
-from bftkit.bench.report.summary import MILLISECONDS, all_synced, all_use_tls
+from bftkit.bench.report.summary import MILLISECONDS, all_synced, all_use_tls, observed
+from bftkit.bench.results import Event, Latency, SwapFigures, Swaps
 from bftkit.client.reconfigure import EpochRecord, SwapRequest
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady
@@ -51,16 +52,16 @@ class Swap(msgspec.Struct, frozen=True):
     asked_at: float
     live_at: float
 
-    def figures(self, replies_ms: list[int]) -> dict[str, Any]:
+    def figures(self, replies_ms: list[int]) -> SwapFigures:
         """Return the swap as an entry of `each`. `replies_ms` are the times at which clients got replies."""
-        return {
-            "from": self.before,
-            "to": self.record.engine,
-            "sealed_at": self.record.sealed_at,
-            "pause_ms": self.record.pause_ms,
-            "handover_ms": self.record.handover_ms,
-            "commit_gap_ms": commit_gap_ms(replies_ms, int(self.live_at * 1000)),
-        }
+        return SwapFigures(
+            before=self.before,
+            to=self.record.engine,
+            sealed_at=self.record.sealed_at,
+            pause_ms=self.record.pause_ms,
+            handover_ms=self.record.handover_ms,
+            commit_gap_ms=commit_gap_ms(replies_ms, int(self.live_at * 1000)),
+        )
 
 
 class Swapper:
@@ -144,7 +145,7 @@ class SwapPlan(msgspec.Struct, frozen=True, kw_only=True):
     outstanding: int = 6400
 
 
-def run_swaps(plan: SwapPlan, on_swap: Callable[[Swap], None], directory: Path | None = None) -> dict[str, Any]:
+def run_swaps(plan: SwapPlan, on_swap: Callable[[Swap], None], directory: Path | None = None) -> Swaps:
     """Swap the engine of a temporary cluster `plan.count` times under load, and return the figures.
 
     NotReady if the cluster does not start, Rejected if it rejects a swap.
@@ -196,27 +197,27 @@ def _wait_for_event(load: LoadProcess, deadline: float, name: str) -> None:
         load.next_event(0.1)
 
 
-def _figures(
-    plan: SwapPlan, swaps: Sequence[Swap], events: dict[str, dict[str, Any]], *, on_disk: bool
-) -> dict[str, Any]:
-    done, measured = events["done"], events["measured"]
+def _figures(plan: SwapPlan, swaps: Sequence[Swap], events: dict[str, dict[str, Any]], *, on_disk: bool) -> Swaps:
+    done, measured, began = events["done"], events["measured"], events["measuring"]["at"]
     each = [swap.figures(done["replies_ms"]) for swap in swaps]
-    gaps = sorted(figures["commit_gap_ms"] for figures in each)
-    return {
-        "from": plan.route[0],
-        "to": plan.route[1],
-        "pairs": len({(swap.before, swap.record.engine) for swap in swaps}),
-        "replicas": plan.replicas,
-        "swaps": len(swaps),
-        "commit_gap_ms": {name: quantile(gaps, share) for name, share in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))},
-        "median_commit_latency_ms": measured["p50"],
-        "throughput_tx_s": measured["throughput_tx_s"],
-        "committed": done["acknowledged"],
-        **{name: done["verdict"][name] for name in ("lost", "duplicated", "equal_state", "unknown")},
-        "tls": all_use_tls(done["status"]),
-        "fsync": on_disk and all_synced(measured["before"], done["status"]),
-        "each": each,
-    }
+    gaps = sorted(figures.commit_gap_ms for figures in each)
+    return Swaps(
+        before=plan.route[0],
+        to=plan.route[1],
+        pairs=len({(swap.before, swap.record.engine) for swap in swaps}),
+        replicas=plan.replicas,
+        swaps=len(swaps),
+        commit_gap_ms=Latency(*(quantile(gaps, share) for share in (0.5, 0.99, 0.999, 1.0))),
+        median_commit_latency_ms=measured["p50"],
+        **observed(events),
+        events=[
+            Event(swap.live_at - began, "swap", found.to, found.commit_gap_ms)
+            for swap, found in zip(swaps, each, strict=True)
+        ],
+        tls=all_use_tls(done["status"]),
+        fsync=on_disk and all_synced(measured["before"], done["status"]),
+        each=each,
+    )
 
 
 def quantile(ordered: Sequence[int], share: float) -> int:

@@ -113,7 +113,7 @@ class Observed(Checked, frozen=True, kw_only=True):
 class Run(Observed, frozen=True, kw_only=True):
     """One combination of settings, real or simulated: see `RunPlan` for those, and `report.figures` for the figures.
 
-    Of several repeats it is the median one, with the `spread` and the violations of all.
+    Of several repeats it holds the median of each figure, the `spread`, and the violations of all.
     """
 
     mode: Mode
@@ -141,6 +141,8 @@ class Run(Observed, frozen=True, kw_only=True):
     measured_s: float
     latency_ms: Latency
     low_load_latency_ms: Latency | None = None
+    commit_gap_ms: float | None = None
+    """The longest of the `events`."""
     link_delays: float | None = None
     cpu_s_per_1000_tx: float | None = None
     generator_cpu_share: float | None = None

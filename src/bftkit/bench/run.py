@@ -19,7 +19,8 @@ from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.network_limit import datapath_limit
 from bftkit.bench.own_load import UserLoad, own_figures
-from bftkit.bench.report.summary import all_synced, all_use_tls, latency_of, run_figures, share_of
+from bftkit.bench.report.summary import all_synced, all_use_tls, run_figures
+from bftkit.bench.results import Run
 from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.plugins import load_engine
@@ -117,7 +118,7 @@ def run_once(
     *,
     setup: ClusterSetup | None = None,
     alone_s: float = 0.0,
-) -> dict[str, Any]:
+) -> Run:
     """Measure a cluster of processes and return its figures. Its files are in a temporary folder under `directory`.
 
     With `alone_s`, the latency at low load is measured first, for so many seconds. NotReady if the cluster does not
@@ -151,18 +152,16 @@ def run_once(
             events = run_load(config, on_event)
         measured = events["measured"]
         figures = run_figures(
-            {"mode": "clients", **plan.settings(), "processes": processes},
+            {"mode": "clients", **plan.settings(), "processes": processes, **own_figures(plan.load, events)},
             events,
             tls=all_use_tls(measured["after"]),
             fsync=syncs_to_disk(net) and all_synced(measured["before"], measured["after"]),
         )
-        figures |= share_of(bytes_per_s / plan.payload_bytes, figures["throughput_tx_s"])
-        if alone_s:
-            figures["low_load_latency_ms"] = latency_of(events["alone"])
-        return figures | own_figures(plan.load, events)
+        limit = bytes_per_s / plan.payload_bytes
+        return msgspec.structs.replace(figures, limit_tx_s=limit, share_of_limit=figures.throughput_tx_s / limit)
 
 
-def run_in_process(plan: RunPlan, on_event: Callable[[dict[str, Any]], None], _: Path | None = None) -> dict[str, Any]:
+def run_in_process(plan: RunPlan, on_event: Callable[[dict[str, Any]], None], _: Path | None = None) -> Run:
     """Measure nodes that run in the load generator's process, without sockets, TLS or disk."""
     with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as folder:
         cluster = InMemory(
@@ -170,7 +169,7 @@ def run_in_process(plan: RunPlan, on_event: Callable[[dict[str, Any]], None], _:
         )
         events = run_load(load_config(plan, cluster, Path(folder)), on_event)
     settings = {"mode": "in-process", **plan.settings(), "processes": 1}
-    return run_figures(settings, events, tls=False, fsync=False) | own_figures(plan.load, events)
+    return run_figures(settings | own_figures(plan.load, events), events, tls=False, fsync=False)
 
 
 def run_load(config: LoadConfig, on_event: Callable[[dict[str, Any]], None]) -> dict[str, dict[str, Any]]:

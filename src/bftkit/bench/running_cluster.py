@@ -11,6 +11,7 @@ import msgspec
 from bftkit.bench.load.own_commands import TIMEOUT_S
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_use_tls, run_figures
+from bftkit.bench.results import Run
 from bftkit.bench.run import RunPlan, load_config, run_load
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
@@ -62,7 +63,7 @@ class RunningCluster(msgspec.Struct, frozen=True):
         if self.group is None and self.groups > 1 and None in load.owners(load.commands, self.groups):
             raise ConfigurationError("a command has no `shard_by`: name the group that it may change, with --group")
 
-    def measure(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
+    def measure(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> Run:
         """Apply a load and return its figures; raises NotReady if the cluster stops, and as `own_figures`."""
         with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as folder:
             config = load_config(plan, str(self.folder), Path(folder), self.group)
@@ -72,7 +73,7 @@ class RunningCluster(msgspec.Struct, frozen=True):
         if self.group is not None:
             settings |= {"groups": 1, "group": self.group}
         # A member counts its syncs, but does not say whether they reach a disk.
-        return run_figures(settings, events, tls=all_use_tls(answering), fsync=None) | own_figures(plan.load, events)
+        return run_figures(settings | own_figures(plan.load, events), events, tls=all_use_tls(answering), fsync=None)
 
     def undo(self, load: UserLoad) -> None:
         """Remove what a load has written, if it says how; raises as `Client.submit_many`."""

@@ -7,17 +7,15 @@ so that no backlog of an earlier trial counts. If a rate is tried several times,
 from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from bftkit.bench.report.summary import median_run
+from bftkit.bench.results import Run, Saturation
 from bftkit.bench.run import RunPlan, run_once
 
 KEEPS_UP = 0.97
 """Share of the due commands that must get replies. Below it a queue grows, and latency with the length of the trial."""
-
-Run = dict[str, Any]
 
 
 class Limit(msgspec.Struct, frozen=True):
@@ -29,15 +27,15 @@ class Limit(msgspec.Struct, frozen=True):
 
     def latency_of(self, run: Run) -> float:
         """Return the quantile of a run to which the limit applies; infinite if there was no reply."""
-        latency = run["latency_ms"][self.quantile]
+        latency = getattr(run.latency_ms, self.quantile)
         return inf if latency is None else float(latency)
 
     def holds(self, run: Run) -> bool:
         """Return whether a run at a fixed rate stayed within the limit and kept up with the rate."""
         # The last envelope may still be in flight when the measurement ends.
-        envelope = 1 if run["submit"] == "single" else run["envelope_commands"]
-        replied = run["throughput_tx_s"] + envelope / run["measured_s"]
-        return replied >= KEEPS_UP * run["rate"] and self.latency_of(run) <= self.milliseconds
+        envelope = 1 if run.submit == "single" else run.envelope_commands
+        replied = run.throughput_tx_s + envelope / run.measured_s
+        return replied >= KEEPS_UP * (run.rate or 0) and self.latency_of(run) <= self.milliseconds
 
 
 def next_rate(most: float, trials: Sequence[tuple[float, bool]]) -> float:
@@ -57,7 +55,7 @@ def find_saturation(
     log: Callable[[str], None],
     directory: Path | None = None,
     repeat: int = 1,
-) -> Run:
+) -> Saturation:
     """Try some rates, `repeat` times each, and return the highest at which the limit held.
 
     Only rates below the lowest one that failed count. `runs` contains the closed loop and every trial.
@@ -69,7 +67,7 @@ def find_saturation(
         return [run_once(at_rate, lambda event: None, directory) for _ in range(repeat)]
 
     closed = median_run(measure(None))
-    most = closed["throughput_tx_s"]
+    most = closed.throughput_tx_s
     log(f"at most {most:,.0f} tx/s in a closed loop")
     tried: list[tuple[float, bool]] = []
     runs = [closed]
@@ -78,18 +76,19 @@ def find_saturation(
         run = median_run(measure(rate), limit.latency_of)
         held = limit.holds(run)
         tried.append((rate, held))
-        runs.append({**run, "within_limit": held})
+        runs.append(msgspec.structs.replace(run, within_limit=held))
         latency = limit.latency_of(run)
         words = "no reply" if latency == inf else f"{limit.quantile} {latency:,.1f} ms"
         verdict = "ok" if held else "over the limit"
-        log(f"{rate:>10,.0f} tx/s due, {run['throughput_tx_s']:>10,.0f} committed, {words}: {verdict}")
+        log(f"{rate:>10,.0f} tx/s due, {run.throughput_tx_s:>10,.0f} committed, {words}: {verdict}")
     too_much = min((rate for rate, held in tried if not held), default=None)
     held_rates = [rate for rate, held in tried if held and (too_much is None or rate < too_much)]
-    return {
-        "rate_tx_s": max(held_rates, default=None),
-        "exceeded_at_tx_s": too_much,
-        "closed_loop_tx_s": most,
-        "limit_ms": limit.milliseconds,
-        "quantile": limit.quantile,
-        "runs": runs,
-    }
+    return Saturation(
+        rate_tx_s=max(held_rates, default=None),
+        exceeded_at_tx_s=too_much,
+        closed_loop_tx_s=most,
+        limit_ms=limit.milliseconds,
+        quantile=limit.quantile,
+        runs=runs,
+        mode="clients",
+    )

@@ -5,10 +5,9 @@ bandwidth, so a run gives the same result on any machine, also for large groups 
 throughput.
 """
 
-from typing import Any
-
 import msgspec
 
+from bftkit.bench.results import Latency, Run
 from bftkit.errors import NotReady
 from bftkit.plugins import load_engine
 from bftkit.testing.checks.safety import Violation
@@ -36,7 +35,7 @@ class SimulatedPlan(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 0
 
 
-def simulate_run(plan: SimulatedPlan) -> dict[str, Any]:
+def simulate_run(plan: SimulatedPlan) -> Run:
     """Return the figures of `REQUESTS` requests of one client, which has at most three in flight.
 
     `Violation` if an invariant was broken, NotReady if the group does not reply, for instance because links are slower
@@ -64,27 +63,35 @@ def simulate_run(plan: SimulatedPlan) -> dict[str, Any]:
     latencies = sorted(client.latencies_us)
     # Before `settle`, which sends a request of its own and waits until all members are equal.
     sent, blocks = world.network.sent, world.checkers.commits
+    seconds = world.events.now_us / 1e6
     settle(world)
     quantiles = {
         name: latencies[round(share * (len(latencies) - 1))] / 1000
         for name, share in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))
     }
-    return {
-        "mode": "simulated",
-        **msgspec.structs.asdict(plan),
-        "throughput_tx_s": None,
-        "latency_ms": quantiles,
-        "link_delays": quantiles["p50"] / plan.link_ms,
-        "messages_per_block": sent / blocks,
-        "commands_per_block": client.acknowledged_commands / blocks,
-        "committed": client.acknowledged_commands,
-        "lost": 0,
-        "duplicated": 0,
-        "equal_state": True,
-    }
+    return Run(
+        mode="simulated",
+        engine=plan.engine,
+        replicas=plan.replicas,
+        network=f"links of {plan.link_ms:g} ms",
+        payload_bytes=0,
+        submit="batch",
+        outstanding=3,
+        seconds=seconds,
+        measured_s=seconds,
+        throughput_tx_s=client.acknowledged_commands / seconds,
+        latency_ms=Latency(**quantiles),
+        link_delays=quantiles["p50"] / plan.link_ms,
+        messages_per_block=sent / blocks,
+        commands_per_block=client.acknowledged_commands / blocks,
+        committed=client.acknowledged_commands,
+        lost=0,
+        duplicated=0,
+        equal_state=True,
+    )
 
 
-def simulate_group(plan: SimulatedPlan, group: tuple[str, int]) -> dict[str, Any] | str:
+def simulate_group(plan: SimulatedPlan, group: tuple[str, int]) -> Run | str:
     """Return the figures of another engine and group size with the same plan, or the invariant that was broken.
 
     A violation is returned, not raised, because Dask workers return their results to the caller.

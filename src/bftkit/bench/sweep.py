@@ -1,6 +1,5 @@
 """Measure many combinations of settings, here or one at a time on each machine of a Dask cluster."""
 
-import sys
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -13,6 +12,7 @@ from bftkit.bench import run
 from bftkit.bench.load.environment import environment
 from bftkit.bench.report.comparison import environment_differences
 from bftkit.bench.report.summary import median_run
+from bftkit.bench.results import Run
 from bftkit.bench.run import RunPlan
 from bftkit.bench.running_cluster import RunningCluster
 from bftkit.errors import ConfigurationError
@@ -39,7 +39,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
         isolation = ISOLATION[self.mode] if self.cluster is None else "running cluster"
         return {**environment(self.directory or Path(tempfile.gettempdir())), "isolation": isolation}
 
-    def of(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> dict[str, Any]:
+    def of(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> Run:
         """Measure a combination in this process and return the median run; NotReady if a cluster does not start."""
         if self.cluster is not None:
             return median_run([self.cluster.measure(plan, on_event) for _ in range(self.repeat)])
@@ -47,7 +47,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
         return median_run([measure(plan, on_event, self.directory) for _ in range(self.repeat)])
 
 
-def measure_on_worker(how: tuple[Measurement, Mapping[str, Any]], plan: RunPlan) -> dict[str, Any]:
+def measure_on_worker(how: tuple[Measurement, Mapping[str, Any]], plan: RunPlan) -> Run:
     """Measure a combination; called on a Dask worker. ConfigurationError if its machine differs from the others.
 
     The worker may have joined after `environment_of_workers` compared them.
@@ -70,7 +70,7 @@ def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") ->
             f"there are {cluster.jobs} worker threads on {len(machines)} machines, and each machine may only measure "
             "one thing at a time: start one worker per machine, with --nworkers 1 --nthreads 1"
         )
-    return {**expect_equal(environments), "command": sys.argv[1:]}
+    return dict(expect_equal(environments))
 
 
 def expect_equal(environments: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:

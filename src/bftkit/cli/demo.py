@@ -12,8 +12,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from bftkit.cli.bench.output import Output, output_options
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import Number, json_option, web_options, web_port
+from bftkit.cli.options import Number, web_options, web_port
 from bftkit.cli.signals import ends_on_signals, run_until_signal
 
 if TYPE_CHECKING:
@@ -33,19 +34,20 @@ ROOT_DIGITS = 12
 @click.option("--seconds", default=12.0, show_default=True, type=Number(8, 600), help="Planned duration.")
 @click.option("--no-kill", is_flag=True, help="Do not kill the leader.")
 @web_options(default_port=0)
-@json_option
+@output_options
 def demo(
-    *, engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, web: bool, port: int, as_json: bool
+    *, engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, web: bool, port: int, output: Output
 ) -> int:
     """Start a cluster under load, kill and restart its leader, swap its engine, and check that nothing was lost."""
     from bftkit.bench.demo import Demo, DemoPlan
+    from bftkit.bench.report.layout import demo_lines
     from bftkit.plugins import load_engine
 
-    page_port = web_port(web, port, excludes=("seconds", "as_json"))
+    page_port = web_port(web, port, excludes=("seconds", "as_json", "html", "plots", "csv"))
     for name in (engine, *({swap} - {"", "none"})):
         load_engine(name)  # A mistyped name is reported before anything runs.
-    is_live = sys.stdout.isatty() and not as_json
-    screen: Screen = LiveScreen() if is_live else PlainScreen(sys.stderr if as_json else sys.stdout)
+    is_live = sys.stdout.isatty() and not output.as_json
+    screen: Screen = LiveScreen() if is_live else PlainScreen(sys.stderr if output.as_json else sys.stdout)
     plan = DemoPlan(
         engine=engine, replicas=replicas, seconds=seconds, kill=not no_kill, swap=None if swap == "none" else swap
     )
@@ -54,17 +56,10 @@ def demo(
     with ends_on_signals(), screen:
         screen.log(0.0, f"bftkit demo · {replicas} replicas · engine {engine} · real processes")
         figures = Demo(plan, screen.log, screen.show).run()
-        for missing in figures["missing"]:
-            screen.log(figures["seconds"], f"! {missing}")
-        screen.log(figures["seconds"], _verdict(figures))
-        screen.log(figures["seconds"], _measured(figures))
-    if as_json:
-        import json
-
-        click.echo(json.dumps(figures))
-    else:
-        click.echo("next: bftkit demo --web · bftkit testnet new ./net · bftkit bench run · README")
-    return CODES[figures["verdict"]]
+        for line in demo_lines(figures):
+            screen.log(figures.seconds, line)
+    output.show(figures, "next: bftkit demo --web · bftkit testnet new ./net · bftkit bench run · README")
+    return CODES[figures.verdict]
 
 
 def _in_a_browser(plan: "DemoPlan", port: int) -> int:
@@ -82,21 +77,6 @@ def _in_a_browser(plan: "DemoPlan", port: int) -> int:
     verdict = "violated" if shown.load.lost or shown.load.duplicated else "ok"
     screen.log(0.0, f"verdict {verdict}: {shown.load}")
     return CODES[verdict]
-
-
-def _verdict(figures: dict[str, Any]) -> str:
-    agreeing = f"{figures['agreeing']}/{figures['replicas']} equal state root"
-    unknown = f", {figures['unknown']:,} unknown" if figures["unknown"] else ""
-    return (
-        f"verdict {figures['verdict']}: {figures['committed']:,} commands committed, {figures['lost']:,} lost, "
-        f"{figures['duplicated']:,} duplicated{unknown}, {agreeing}"
-    )
-
-
-def _measured(figures: dict[str, Any]) -> str:
-    tls = "mTLS" if figures["tls"] else "no TLS"
-    fsync = "fsync to disk" if figures["fsync"] else "no fsync to a disk"
-    return f"{figures['throughput_tx_s']:,.0f} commands per second · {figures['processes']} processes · {tls} · {fsync}"
 
 
 class Screen(Protocol):

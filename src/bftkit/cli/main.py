@@ -162,8 +162,8 @@ def run_command(command: click.Command, program: str, arguments: Sequence[str]) 
     as_json = "--json" in arguments
     try:
         _require_text(arguments)
-        # In its standalone mode, click would print errors and exit by itself.
-        code: Any = command.main(list(arguments), prog_name=program, standalone_mode=False)
+        # In its standalone mode, click would print errors and exit by itself. Benchmarks record `obj`.
+        code: Any = command.main(list(arguments), prog_name=program, standalone_mode=False, obj=tuple(arguments))
     except click.ClickException as error:
         error.show()
         _emit_error(error.format_message(), error, as_json=as_json)

@@ -23,6 +23,7 @@ from click import get_current_context
 from click.core import ParameterSource
 
 from bftkit.errors import BftkitError, ConfigurationError, Rejected
+from bftkit.extras import missing_extra
 from bftkit.typed.calls import value_in
 from bftkit.typed.machine import TypedMachine
 from bftkit.typed.samples import call_from_words
@@ -156,7 +157,7 @@ def html_option(function: F) -> F:
         "--html",
         default=None,
         type=click.Path(path_type=Path, dir_okay=False, writable=True),
-        callback=in_a_folder,
+        callback=for_plots,
         help="Also write a report with plots to this HTML file.",
     )(function)
 
@@ -175,6 +176,13 @@ def in_a_folder(_: click.Context, __: click.Parameter, path: Path | None) -> Pat
     if path is not None and not path.exists() and not os.access(path.absolute().parent, os.W_OK | os.X_OK):
         raise click.BadParameter(f"you have no permission to write in the folder {path.parent}")
     return path
+
+
+def for_plots(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
+    """Like `in_a_folder`, and raise ConfigurationError without the extra `plots`, before anything is measured."""
+    if path is not None and (missing := missing_extra(parameter.opts[0], "matplotlib")) is not None:
+        raise ConfigurationError(missing)
+    return in_a_folder(context, parameter, path)
 
 
 def new_file(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
@@ -403,9 +411,6 @@ def web_port(web: bool, port: int, *, excludes: Sequence[str]) -> int | None:
 
     Raises UsageError for those, and ConfigurationError without the extra `web`.
     """
-    from bftkit.errors import ConfigurationError
-    from bftkit.extras import missing_extra
-
     context = get_current_context()
     typed = {
         each.name: each.opts[0]

@@ -13,10 +13,10 @@ PLAN = RunPlan(engine="raft", replicas=3, payload_bytes=128, submit="batch", out
 @pytest.mark.timeout(120)
 def test_a_run_in_one_process_says_so():
     figures = run_in_process(msgspec.structs.replace(PLAN, seconds=1.5), lambda event: None)
-    assert figures["measured_s"] >= 1.5
-    assert (figures["mode"], figures["tls"], figures["fsync"]) == ("in-process", False, False)
-    assert figures["committed"] > 0
-    assert (figures["lost"], figures["duplicated"], figures["equal_state"]) == (0, 0, True)
+    assert figures.measured_s >= 1.5
+    assert (figures.mode, figures.tls, figures.fsync) == ("in-process", False, False)
+    assert figures.committed > 0
+    assert (figures.lost, figures.duplicated, figures.equal_state) == (0, 0, True)
 
 
 @pytest.mark.processes
@@ -24,8 +24,8 @@ def test_a_run_in_one_process_says_so():
 def test_a_rate_far_beyond_reach_makes_no_measurement_longer():
     figures = run_in_process(msgspec.structs.replace(PLAN, submit="single", rate=10_000_000.0), lambda event: None)
     # One by one, what is overdue after more than two seconds would take some ten more to count.
-    assert figures["measured_s"] < 5
-    assert figures["latency_ms"]["p50"] > 500
+    assert figures.measured_s < 5
+    assert figures.latency_ms.p50 > 500
 
 
 @pytest.mark.anyio

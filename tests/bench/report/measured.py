@@ -1,6 +1,9 @@
 """Documents of `bench run` with invented figures."""
 
+import msgspec
+
 from bftkit.bench.report.summary import median_run, run_figures
+from bftkit.bench.results import Run, Runs
 
 PLAN = {
     "mode": "clients",
@@ -46,6 +49,17 @@ def entry(throughputs, latency_ms=1.0, verdict=VERDICT, **plan):
     return median_run(repeats)
 
 
+def made_up(**fields):
+    """Return a single run; the fields are given as in JSON."""
+    figures = {"committed": 1000, "throughput_tx_s": 1.0, "measured_s": 10.0, "latency_ms": {}}
+    return msgspec.convert(msgspec.to_builtins(PLAN | VERDICT | figures | fields), Run)
+
+
+def result(*runs, **environment):
+    """Return the result of `bench run`."""
+    return Runs(mode=runs[0].mode, runs=list(runs), environment=ENVIRONMENT | environment, command="bftkit bench run")
+
+
 def document(*runs, **environment):
     """Return what `bench run --json` prints."""
-    return {"runs": list(runs), "left_out": [], "environment": {**ENVIRONMENT, **environment}}
+    return msgspec.to_builtins(result(*runs, **environment))

@@ -11,6 +11,8 @@ class Reader(HTMLParser):
     def __init__(self, page):
         super().__init__()
         self.open, self.text, self.elements = [], "", []
+        self.drawn = []
+        """The texts in its plots."""
         self.feed(page)
         self.close()
         assert self.open == []
@@ -24,6 +26,7 @@ class Reader(HTMLParser):
         assert self.open.pop() == tag
 
     def handle_data(self, data):
+        self.drawn += [data] if "text" in self.open else []
         self.text += data if "style" not in self.open else ""
 
     def of_class(self, name):

@@ -2,22 +2,17 @@
 
 import json
 
-import msgspec
 import pytest
 
-from bftkit.bench.report.comparison import Document, compare, environment_differences, judge, read_document
+from bftkit.bench.report.comparison import compare, environment_differences, judge, read_document
 from bftkit.bench.report.figures import FIGURES, THROUGHPUT
 from bftkit.bench.report.settings import combination_words
-from bftkit.bench.report.statistics import Interval
+from bftkit.bench.results import Interval
 from bftkit.errors import ConfigurationError
-from tests.bench.report.measured import ENVIRONMENT, PLAN, document, entry
+from tests.bench.report.measured import ENVIRONMENT, PLAN, document, entry, result
 
 LATENCY = next(figure for figure in FIGURES if figure.key == "latency_ms.p50")
 LONGEST = next(figure for figure in FIGURES if figure.key == "latency_ms.max")
-
-
-def parsed(*runs, **environment):
-    return msgspec.convert(document(*runs, **environment), Document)
 
 
 def interval(low, high):
@@ -51,8 +46,8 @@ def test_a_difference_within_the_tolerance_is_noise():
 def test_equal_combinations_are_paired_and_the_rest_is_named():
     raft = entry([5, 6, 7], engine="raft")
     found = compare(
-        parsed(raft, entry([10, 11, 12]), entry([1, 1, 1], outstanding=1)),
-        parsed(entry([20, 21, 22]), raft, entry([1, 1, 1], payload_bytes=1024)),
+        result(raft, entry([10, 11, 12]), entry([1, 1, 1], outstanding=1)),
+        result(entry([20, 21, 22]), raft, entry([1, 1, 1], payload_bytes=1024)),
     )
     assert [pair.settings["engine"] for pair in found.pairs] == ["raft", "pbft"]
     same, faster = (pair.figures["throughput_tx_s"] for pair in found.pairs)
@@ -67,7 +62,7 @@ def test_only_equal_modes_and_numbers_of_processes_are_compared():
     clients = entry([10, 11, 12])
     for other in ({"mode": "in-process", "processes": 1}, {"processes": 2}):
         with pytest.raises(ConfigurationError, match="nothing to compare"):
-            compare(parsed(clients), parsed(entry([10, 11, 12], **other)))
+            compare(result(clients), result(entry([10, 11, 12], **other)))
     assert combination_words(clients) == "pbft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s"
     shared = entry([1], replicas=16, mode="in-process")
     assert combination_words(shared).startswith("in-process, pbft, 16 replicas")
@@ -81,9 +76,9 @@ def test_how_many_commands_are_signed_together_is_said_however_they_are_submitte
 
 
 def test_too_few_repeats_give_no_verdict():
-    found = compare(parsed(entry([10, 10])), parsed(entry([99, 99, 99])))
+    found = compare(result(entry([10, 10])), result(entry([99, 99, 99])))
     assert {figure.verdict for figure in found.pairs[0].figures.values()} == {"unknown"}
-    assert compare(parsed(entry([10] * 3)), parsed(entry([99] * 3))).count("better") == 1
+    assert compare(result(entry([10] * 3)), result(entry([99] * 3))).count("better") == 1
 
 
 @pytest.mark.parametrize(
@@ -94,13 +89,12 @@ def test_too_few_repeats_give_no_verdict():
             [entry([1], engine="raft")],
             "raft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s after",
         ),
-        ([entry([1])], [], "nothing after"),
         ([entry([1]), entry([2])], [entry([1])], "twice"),
     ],
 )
 def test_documents_without_common_settings_cannot_be_compared(before, after, reason):
     with pytest.raises(ConfigurationError, match=reason):
-        compare(parsed(*before), parsed(*after))
+        compare(result(*before), result(*after))
 
 
 def test_environments_differ_only_in_what_affects_figures():
@@ -121,8 +115,10 @@ def test_environments_differ_only_in_what_affects_figures():
         ("", "is no output of `bftkit bench run --json`"),
         ("throughput: much", "is no output of"),
         ("[]", "Expected `object`"),
-        (json.dumps({"swaps": 5}), "missing required field `runs`"),
-        (json.dumps(document(PLAN)), "missing required field `lost`"),
+        (json.dumps({"swaps": 5}), "missing required field `kind`"),
+        (json.dumps(document(entry([1])) | {"runs": [PLAN]}), "missing required field `lost`"),
+        (json.dumps(document(entry([1])) | {"runs": []}), "needs runs"),
+        (json.dumps(document(entry([1])) | {"mode": "simulated"}), "of the mode simulated and no others"),
         (json.dumps({"error": "no such engine", "kind": "EngineError"}), "that run failed with 'no such engine'"),
     ],
 )

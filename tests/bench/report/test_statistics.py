@@ -5,6 +5,7 @@ from itertools import combinations, product
 import pytest
 
 from bftkit.bench.report.statistics import chance_apart, confidence_of, rank_of, spread_of
+from tests.bench.report.measured import made_up
 
 
 @pytest.mark.parametrize("repeats", range(1, 11))
@@ -34,7 +35,7 @@ def test_equal_programs_seem_to_differ_as_often_as_is_said(first, second):
 
 
 def test_a_spread_keeps_every_repeat_and_the_median_is_one_of_them():
-    runs = [{"throughput_tx_s": value, "latency_ms": {"p50": value / 10}} for value in (30, 10, 20, 40)]
+    runs = [made_up(throughput_tx_s=value, latency_ms={"p50": value / 10}) for value in (30, 10, 20, 40)]
     spread = spread_of(runs)
     throughput, latency = spread.figures["throughput_tx_s"], spread.figures["latency_ms.p50"]
     assert (throughput.median, throughput.low, throughput.high) == (20, 10, 40)
@@ -44,5 +45,5 @@ def test_a_spread_keeps_every_repeat_and_the_median_is_one_of_them():
 
 
 def test_a_figure_missing_in_one_repeat_has_no_interval():
-    assert spread_of([{"throughput_tx_s": 1}, {"throughput_tx_s": None}]).figures["throughput_tx_s"] is None
-    assert spread_of([{"throughput_tx_s": 1}, {"latency_ms": None}]).figures["latency_ms.p99"] is None
+    assert spread_of([made_up(limit_tx_s=1), made_up()]).figures["limit_tx_s"] is None
+    assert spread_of([made_up(latency_ms={"p99": 1}), made_up()]).figures["latency_ms.p99"] is None

@@ -1,10 +1,13 @@
 """The figures of a run, with every key that scripts read."""
 
+import msgspec
 import pytest
 
 from bftkit.bench.engine_swaps import commit_gap_ms, longest_pause_ms
-from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_tls, is_safe, median_run, run_figures
-from bftkit.bench.report.text import runs_table
+from bftkit.bench.report.layout import runs_table
+from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_tls, median_run, run_figures
+from bftkit.bench.results import Latency
+from tests.bench.report.measured import PLAN, made_up
 
 KEYS = {
     "engine",
@@ -30,7 +33,6 @@ KEYS = {
     "outstanding",
     "rate",
 }
-PLAN = {"engine": "pbft", "replicas": 2, "payload_bytes": 128, "submit": "batch", "outstanding": 6400, "rate": None}
 
 
 def counters(blocks, messages, commands):
@@ -57,14 +59,14 @@ def events(**changes):
 
 def test_a_run_has_every_figure():
     run = run_figures(PLAN, events(), tls=True, fsync=False)
-    assert run.keys() >= KEYS
-    assert run["latency_ms"] == {"p50": 1.0, "p99": 2.0, "p999": 3.0, "max": 4.0}
-    assert run["cpu_s_per_1000_tx"] == pytest.approx(0.125)
-    assert run["messages_per_block"] == 300 / 20
-    assert run["commands_per_block"] == 4000 / 20
-    assert run["committed"] == 5000
-    assert run["fsync"] is False
-    assert is_safe(run)
+    assert msgspec.to_builtins(run).keys() >= KEYS
+    assert run.latency_ms == Latency(p50=1.0, p99=2.0, p999=3.0, max=4.0)
+    assert run.cpu_s_per_1000_tx == pytest.approx(0.125)
+    assert run.messages_per_block == 300 / 20
+    assert run.commands_per_block == 4000 / 20
+    assert run.committed == 5000
+    assert run.fsync is False
+    assert run.is_safe
 
 
 def test_blocks_of_groups_add_up_and_no_repeat_hides_a_group():
@@ -76,27 +78,27 @@ def test_blocks_of_groups_add_up_and_no_repeat_hides_a_group():
         return run_figures(PLAN | {"groups": 2}, found, tls=True, fsync=True)
 
     run = median_run([sharded(0), sharded(0), sharded(3)])
-    assert (run["messages_per_block"], run["commands_per_block"]) == (400 / 40, 50)
-    assert [is_safe(each) for each in run["verdicts"]] == [True, False]
-    assert runs_table([run])[1][0][1] == "2x2"
+    assert (run.messages_per_block, run.commands_per_block) == (400 / 40, 50)
+    assert [each.is_safe for each in run.verdicts] == [True, False]
+    assert runs_table([run])[1][0][1] == "2x4"
 
 
 def test_unknown_figures_are_none():
     run = run_figures(PLAN, events(cpu_s=None, after=[{"error": "gone"}, {"error": "gone"}]), tls=True, fsync=True)
     names = ("cpu_s_per_1000_tx", "messages_per_block", "commands_per_block", "limit_tx_s", "share_of_limit")
-    assert [run[name] for name in names] == [None] * 5
-    assert run["fsyncs_per_block"] is None
+    assert [getattr(run, name) for name in names] == [None] * 5
+    assert run.fsyncs_per_block is None
 
 
 def test_the_median_hides_no_damage():
     def run(throughput, **wrong):
-        return {"throughput_tx_s": throughput, "lost": 0, "duplicated": 0, "unknown": 0, "equal_state": True, **wrong}
+        return made_up(throughput_tx_s=throughput, **wrong)
 
     middle = median_run([run(5), run(1, lost=3), run(3)])
-    assert (middle["throughput_tx_s"], middle["repeats"], middle["throughput_spread_tx_s"]) == (3, 3, [1, 5])
-    assert not is_safe(middle)
-    assert not is_safe(median_run([run(1, equal_state=False)]))
-    assert median_run([run(1), run(2)])["throughput_tx_s"] == 1
+    assert (middle.throughput_tx_s, middle.repeats, middle.throughput_spread_tx_s) == (3, 3, (1, 5))
+    assert not middle.is_safe
+    assert not median_run([run(1, equal_state=False)]).is_safe
+    assert median_run([run(1), run(2)]).throughput_tx_s == 1
 
 
 @pytest.mark.parametrize(
@@ -121,10 +123,10 @@ def test_unknown_outcomes_are_reported_and_are_no_damage():
         return run_figures(PLAN, done, tls=True, fsync=True)
 
     middle = median_run([run(unknown=100), run(unknown=300)])
-    assert middle["unknown"] == 400
-    assert is_safe(middle)
+    assert middle.unknown == 400
+    assert middle.is_safe
     assert runs_table([middle])[1][0][-1] == "yes"
-    assert [is_safe(run(**{what: 1})) for what in ("lost", "duplicated")] == [False, False]
+    assert [run(**{what: 1}).is_safe for what in ("lost", "duplicated")] == [False, False]
 
 
 @pytest.mark.parametrize(
@@ -172,6 +174,6 @@ def test_the_table_has_a_row_for_each_run():
         run_figures(PLAN, events(), tls=True, fsync=True),
         run_figures(PLAN, events(p50=None), tls=True, fsync=True),
     ]
-    columns, rows = runs_table(runs)
+    columns, rows, _ = runs_table(runs)
     assert [dict(zip(columns, row, strict=True))["p50 ms"] for row in rows] == ["1.0", "-"]
     assert rows[0][4] == "2,000"

@@ -7,6 +7,7 @@ import pytest
 from bftkit.bench import run as bench
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS
 from bftkit.cli.main import FINE, USAGE, run
+from tests.bench.report.measured import made_up
 
 MEASURED = {
     "mode": "clients",
@@ -41,7 +42,7 @@ def measured(monkeypatch):
 
     def run_once(plan, on_event, directory):
         plans.append((plan.engine, plan.replicas))
-        return {**MEASURED, **{name: getattr(plan, name) for name in PLANNED}}
+        return made_up(**{**MEASURED, **{name: getattr(plan, name) for name in PLANNED}})
 
     monkeypatch.setattr(bench, "run_once", run_once)
     return plans
@@ -121,7 +122,7 @@ def test_replies_that_take_longer_than_the_measurement_are_reported(measured, mo
 
 
 def test_in_process_figures_are_marked_as_such(monkeypatch, capsys):
-    monkeypatch.setattr(bench, "run_in_process", lambda plan, on_event, _: IN_PROCESS)
+    monkeypatch.setattr(bench, "run_in_process", lambda plan, on_event, _: made_up(**IN_PROCESS))
     assert run(["bench", "run", "--mode", "in-process"]) == FINE
     assert "real clients see other figures" in capsys.readouterr().out
     assert run(["bench", "run", "--mode", "in-process", "--json"]) == FINE
@@ -135,7 +136,7 @@ def test_how_many_commands_are_signed_together_is_the_callers_choice(monkeypatch
 
     def run_once(plan, on_event, directory):
         plans.append(plan)
-        return {**MEASURED, **{name: getattr(plan, name) for name in PLANNED}}
+        return made_up(**{**MEASURED, **{name: getattr(plan, name) for name in PLANNED}})
 
     monkeypatch.setattr(bench, "run_once", run_once)
     assert run(["bench", "run"]) == FINE
@@ -149,7 +150,7 @@ def test_callers_have_one_command_in_flight_each_and_their_cost_is_shown(monkeyp
 
     def run_once(plan, on_event, directory):
         plans.append((plan.callers, plan.outstanding, plan.submit))
-        return {**MEASURED, **plan.settings(), "processes": 4, "cpu_s_per_1000_tx": 0.437}
+        return made_up(**{**MEASURED, **plan.settings(), "processes": 4, "cpu_s_per_1000_tx": 0.437})
 
     monkeypatch.setattr(bench, "run_once", run_once)
     assert run(["bench", "run", "--callers", "1,16"]) == FINE

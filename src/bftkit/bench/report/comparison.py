@@ -9,8 +9,9 @@ import msgspec
 
 from bftkit.bench.load.environment import place_of
 from bftkit.bench.report.figures import FIGURES, Figure
-from bftkit.bench.report.settings import combination_of, combination_words
-from bftkit.bench.report.statistics import Interval, Spread, chance_apart
+from bftkit.bench.report.settings import combination_words, settings_of
+from bftkit.bench.report.statistics import chance_apart
+from bftkit.bench.results import Interval, Run, Runs, read_result
 from bftkit.errors import ConfigurationError
 
 MOST_BY_CHANCE = 0.1
@@ -18,29 +19,6 @@ MOST_BY_CHANCE = 0.1
 
 Verdict = Literal["better", "worse", "higher", "lower", "within_noise", "unknown"]
 """`higher` and `lower` are for figures of which neither is better, `unknown` is for too few repeats."""
-
-
-class Measured(msgspec.Struct, frozen=True):
-    """The part of an entry of `runs` that a comparison needs."""
-
-    mode: str
-    engine: str
-    replicas: int
-    processes: int | None
-    payload_bytes: int
-    submit: str
-    outstanding: int
-    lost: int | None
-    duplicated: int | None
-    equal_state: bool | None
-    spread: Spread
-
-
-class Document(msgspec.Struct, frozen=True):
-    """What `bench run --json` printed."""
-
-    runs: list[dict[str, Any]]
-    environment: dict[str, Any]
 
 
 class Compared(msgspec.Struct, frozen=True):
@@ -76,17 +54,12 @@ class Comparison(msgspec.Struct, frozen=True):
         return Counter(figure.verdict for pair in self.pairs for figure in pair.figures.values())[verdict]
 
 
-def read_document(path: Path) -> Document:
+def read_document(path: Path) -> Runs:
     """Read what `bench run --json` printed; ConfigurationError if the file contains anything else."""
-    try:
-        content = msgspec.json.decode(path.read_bytes())
-        if isinstance(content, dict) and "error" in content:
-            raise ConfigurationError(f"{path} contains no figures: that run failed with {content['error']!r}")
-        document = msgspec.convert(content, Document)
-        msgspec.convert(document.runs, list[Measured])
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"{path} is no output of `bftkit bench run --json`: {error}") from error
-    return document
+    result = read_result(path)
+    if not isinstance(result, Runs):
+        raise ConfigurationError(f"{path} is no output of `bftkit bench run --json`, but of `{result.command}`")
+    return result
 
 
 def environment_differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
@@ -95,7 +68,7 @@ def environment_differences(before: Mapping[str, Any], after: Mapping[str, Any])
     return [f"{name} ({first[name]} and {second[name]})" for name in first if first[name] != second[name]]
 
 
-def compare(before: Document, after: Document, tolerance: float = 0.0) -> Comparison:
+def compare(before: Runs, after: Runs, tolerance: float = 0.0) -> Comparison:
     """Compare all combinations that both documents contain.
 
     Medians that differ by no more than the fraction `tolerance` count as noise. ConfigurationError if the documents
@@ -110,34 +83,33 @@ def compare(before: Document, after: Document, tolerance: float = 0.0) -> Compar
         )
     return Comparison(
         pairs=[_pair(first[key], second[key], tolerance) for key in common],
-        only_before=[combination_of(run) for key, run in first.items() if key not in second],
-        only_after=[combination_of(run) for key, run in second.items() if key not in first],
+        only_before=[settings_of(run) for key, run in first.items() if key not in second],
+        only_after=[settings_of(run) for key, run in second.items() if key not in first],
         environment_differs=environment_differences(before.environment, after.environment),
     )
 
 
-def _by_settings(runs: Sequence[dict[str, Any]]) -> dict[tuple[Any, ...], dict[str, Any]]:
-    found = {tuple(combination_of(run).values()): run for run in runs}
+def _by_settings(runs: Sequence[Run]) -> dict[tuple[Any, ...], Run]:
+    found = {tuple(settings_of(run).values()): run for run in runs}
     if len(found) < len(runs):
         raise ConfigurationError(f"a document contains the same settings twice: {_listed(runs)}")
     return found
 
 
-def _listed(runs: Sequence[dict[str, Any]]) -> str:
-    return "; ".join(map(combination_words, runs)) or "nothing"
+def _listed(runs: Sequence[Run]) -> str:
+    return "; ".join(map(combination_words, runs))
 
 
-def _pair(before: dict[str, Any], after: dict[str, Any], tolerance: float) -> Pair:
-    first, second = (msgspec.convert(run["spread"], Spread) for run in (before, after))
-    chance = chance_apart(first.repeats, second.repeats)
+def _pair(before: Run, after: Run, tolerance: float) -> Pair:
+    chance = chance_apart(before.repeats, after.repeats)
     figures = {}
     for figure in FIGURES:
-        early, late = first.figures.get(figure.key), second.figures.get(figure.key)
+        early, late = figure.interval(before), figure.interval(after)
         if early is not None and late is not None:
             change = late.median / early.median - 1 if early.median else None
             verdict = judge(figure, early, late, tolerance) if chance <= MOST_BY_CHANCE else "unknown"
             figures[figure.key] = Compared(early, late, change, verdict)
-    return Pair(combination_of(before), (first.repeats, second.repeats), chance, figures)
+    return Pair(settings_of(before), (before.repeats, after.repeats), chance, figures)
 
 
 def judge(figure: Figure, before: Interval, after: Interval, tolerance: float = 0.0) -> Verdict:

@@ -1,16 +1,17 @@
 """The figures that describe a run, with unit, meaning, and which direction is better."""
 
-from collections.abc import Mapping
 from typing import Any, Literal
 
 import msgspec
+
+from bftkit.bench.results import Interval, Run
 
 
 class Figure(msgspec.Struct, frozen=True):
     """One number that describes a run."""
 
     key: str
-    """Its path in an entry of `runs`; a dot leads into an object."""
+    """Its path in a `Run`; a dot leads into a field."""
     name: str
     unit: str
     better: Literal["more", "less"] | None
@@ -19,12 +20,17 @@ class Figure(msgspec.Struct, frozen=True):
     digits: int = 1
     """Decimal places shown."""
 
-    def of(self, run: Mapping[str, Any]) -> float | None:
+    def of(self, run: Run) -> float | None:
         """Return the figure of a run, or None if it is unknown."""
         found: Any = run
         for part in self.key.split("."):
-            found = found.get(part) if found is not None else None
+            found = getattr(found, part) if found is not None else None
         return None if found is None else float(found)
+
+    def interval(self, run: Run) -> Interval | None:
+        """Return the figure over the repeats of a run, or None if it is unknown."""
+        found, value = run.spread.figures.get(self.key) if run.spread else None, self.of(run)
+        return found or (None if value is None else Interval(value, value, value, [value]))
 
     def text(self, value: float | None) -> str:
         """Return a value for people, without its unit."""
@@ -73,17 +79,19 @@ COSTS = (
     Figure(
         "commands_per_block",
         "commands",
-        "per block",
+        "per decision",
         None,
-        "Commands decided at once. Blocks grow with the number of commands in flight.",
+        "Commands decided at once, in one block. Blocks grow with the number of commands in flight.",
         digits=0,
     ),
-    Figure("messages_per_block", "messages", "per block", None, "Messages sent for a block by all replicas together."),
-    Figure("signatures_per_block", "signatures", "per block", None, "Signatures made for a block by all replicas."),
+    Figure(
+        "messages_per_block", "messages", "per decision", None, "Messages sent for a block by all replicas together."
+    ),
+    Figure("signatures_per_block", "signatures", "per decision", None, "Signatures made for a block by all replicas."),
     Figure(
         "fsyncs_per_block",
         "syncs",
-        "per block",
+        "per decision",
         None,
         "Disk syncs for a block by all replicas together. One sync may serve several blocks.",
     ),
@@ -100,4 +108,27 @@ LIMITS = (
     ),
     Figure("share_of_limit", "share of that limit", "of 1", "more", "Throughput divided by that limit.", digits=2),
 )
-FIGURES = (THROUGHPUT, *LATENCIES, *COSTS, *LIMITS)
+PAUSE = Figure("commit_gap_ms", "pause", "ms", "less", "The longest time without a reply around a fault or change.", 0)
+DELAYS = Figure("link_delays", "link delays", "per request", "less", "The median latency over the delay of one link.")
+PURPOSES = {
+    "ordering": "by the engine, to agree on the order",
+    "spreading": "to spread batches of commands, with their acknowledgements",
+    "other": "for everything else, such as checkpoints",
+}
+MESSAGES, BYTES = (
+    tuple(
+        Figure(
+            f"{what}_per_decision.{name}",
+            f"{name} {what}",
+            "per decision",
+            None,
+            f"Sent between members {why}.",
+            digits,
+        )
+        for name, why in PURPOSES.items()
+    )
+    for what, digits in (("messages", 1), ("bytes", 0))
+)
+P50, P99, P999, _ = LATENCIES
+CPU, COMMANDS, ALL_MESSAGES, _, _ = COSTS
+FIGURES = (THROUGHPUT, *LATENCIES, PAUSE, DELAYS, *COSTS, *MESSAGES, *BYTES, *LIMITS)

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS
-from bftkit.bench.run import PLAN_SETTINGS
+from bftkit.bench.results import Run
 
 GUARANTEES = {"tls": "TLS", "fsync": "syncs", "signature_scheme": "signatures"}
 """Guarantees that a measurement may switch off; named in words only if they are."""
@@ -19,43 +19,46 @@ WORDS = {
     "submit": "{}",
     "outstanding": "{:,} outstanding",
     "callers": "{:,} callers",
-    "rate": "{:,.0f} due each second",
+    "rate": "{:,g} commands/s offered",
     "seconds": "{:g} s",
     "envelope_commands": "{:,} signed together",
+    "network": "{}",
+    "faults": "{}",
+    "processes": "processes {}",
 }
 """Each setting in words."""
-EARLIER_DEFAULTS = {"envelope_commands": ENVELOPE_COMMANDS, "groups": 1}
-"""Values of settings that documents of earlier versions do not contain."""
-SETTINGS = ("mode", *PLAN_SETTINGS, "application", "commands_digest", *GUARANTEES)
+LOADS = ("outstanding", "callers", "rate")
+"""The settings that determine the load."""
 
 
-def combination_of(run: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a run by name; None for a setting that it does not contain."""
-    return {name: run.get(name, EARLIER_DEFAULTS.get(name)) for name in SETTINGS}
+def settings_of(run: Run) -> dict[str, Any]:
+    """Return the settings of a run by name."""
+    return {name: getattr(run, name) for name in (*WORDS, *GUARANTEES)} | {"faults": " ".join(run.faults) or None}
 
 
-def common_settings(runs: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def common_settings(runs: Sequence[Run]) -> dict[str, Any]:
     """Return the settings that all runs share."""
-    first, *others = map(combination_of, runs)
+    first, *others = map(settings_of, runs)
     return {name: value for name, value in first.items() if all(other[name] == value for other in others)}
 
 
-def combination_words(run: Mapping[str, Any], without: Collection[str] = ()) -> str:
+def combination_words(run: Run | Mapping[str, Any], without: Collection[str] = ()) -> str:
     """Return the settings of a run in words, except those in `without`, unset ones and defaults."""
+    settings = settings_of(run) if isinstance(run, Run) else run
+    defaults = {"mode": "clients", "groups": 1, "envelope_commands": ENVELOPE_COMMANDS}
+    implied = defaults | {"processes": settings.get("replicas"), "outstanding": settings.get("callers")}
     words = []
-    for name, value in run.items():
-        if name not in SETTINGS or name in without or value is None or _is_default(name, run):
+    for name, value in settings.items():
+        if name in without or value in (None, implied.get(name)):
             continue
-        if name in GUARANTEES:
-            words += [] if value else [f"no {GUARANTEES[name]}"]
-        else:
-            words.append(WORDS.get(name, f"{name.replace('_', ' ')} {{}}").format(value))
+        if name in WORDS:
+            words.append(WORDS[name].format(value))
+        elif not value:
+            words.append(f"no {GUARANTEES[name]}")
     return ", ".join(words)
 
 
-def _is_default(name: str, run: Mapping[str, Any]) -> bool:
-    if name == "processes":
-        return bool(run[name] == run.get("replicas"))
-    if name in EARLIER_DEFAULTS:
-        return bool(run[name] == EARLIER_DEFAULTS[name])
-    return name == "mode" and run[name] == "clients"
+def labels_of(runs: Sequence[Run], without: Collection[str] = ()) -> list[str]:
+    """Return for each run the chosen settings that tell it from the others, in words, except those in `without`."""
+    silent = {*without, *common_settings(runs).keys() - {"engine"}, "processes", "commands_digest", *GUARANTEES}
+    return [combination_words(run, silent) for run in runs]

@@ -7,49 +7,22 @@ with twice the probability that fewer than k of n coin tosses show heads. For up
 least to the greatest.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from math import comb
 from statistics import median_low
-from typing import Any
 
-import msgspec
-
-from bftkit.bench.report.figures import FIGURES, Figure
+from bftkit.bench.report.figures import FIGURES
+from bftkit.bench.results import Interval, Run, Spread
 
 CONFIDENCE = 0.95
 """The confidence of an interval. With fewer than 6 repeats it is lower, and `Spread.confidence` tells how low."""
 
 
-class Interval(msgspec.Struct, frozen=True):
-    """One figure over all repeats."""
-
-    median: float
-    """A measured value: the lower of the two in the middle if the number of repeats is even."""
-    low: float
-    high: float
-    values: list[float]
-    """One per repeat, in the order in which they ran: a steady rise is more than chance."""
-
-    def text(self, figure: Figure) -> str:
-        """Return both ends for people."""
-        return f"{figure.text(self.low)} to {figure.text(self.high)}"
-
-
-class Spread(msgspec.Struct, frozen=True):
-    """All figures of one combination over all repeats."""
-
-    repeats: int
-    confidence: float
-    """The probability that an interval contains the true median; 0 after a single run."""
-    figures: dict[str, Interval | None]
-    """By key; None if a repeat lacks the figure."""
-
-    @property
-    def meaning(self) -> str:
-        """Explain the intervals."""
-        rank = rank_of(self.repeats)
-        ends = "from the least to the greatest" if rank == 1 else f"without the {rank - 1} least and greatest"
-        return f"{ends} of {self.repeats} repeats; it contains the true median with {self.confidence:.0%} confidence"
+def meaning_of(spread: Spread) -> str:
+    """Explain the intervals."""
+    rank = rank_of(spread.repeats)
+    ends = "from the least to the greatest" if rank == 1 else f"without the {rank - 1} least and greatest"
+    return f"{ends} of {spread.repeats} repeats; it contains the true median with {spread.confidence:.0%} confidence"
 
 
 def rank_of(repeats: int) -> int:
@@ -66,21 +39,22 @@ def confidence_of(repeats: int, rank: int) -> float:
     return 1 - outside / (1 << repeats)
 
 
-def spread_of(repeats: Sequence[Mapping[str, Any]]) -> Spread:
+def interval_of(values: Sequence[float | None]) -> Interval | None:
+    """Return the interval of one figure over at least one repeat; None if a repeat lacks the figure."""
+    known = [value for value in values if value is not None]
+    if len(known) < len(values):
+        return None
+    ordered, rank = sorted(known), rank_of(len(known))
+    return Interval(median_low(ordered), ordered[rank - 1], ordered[-rank], known)
+
+
+def spread_of(repeats: Sequence[Run]) -> Spread:
     """Return the interval of every figure over repeated runs."""
-    rank = rank_of(len(repeats))
-
-    def interval(values: list[float | None]) -> Interval | None:
-        known = [value for value in values if value is not None]
-        if len(known) < len(values):
-            return None
-        ordered = sorted(known)
-        return Interval(median_low(ordered), ordered[rank - 1], ordered[-rank], known)
-
     return Spread(
         repeats=len(repeats),
-        confidence=confidence_of(len(repeats), rank),
-        figures={figure.key: interval([figure.of(run) for run in repeats]) for figure in FIGURES},
+        confidence=confidence_of(len(repeats), rank_of(len(repeats))),
+        figures={figure.key: interval_of([figure.of(run) for run in repeats]) for figure in FIGURES},
+        timelines=[run.timeline for run in repeats] if len(repeats) > 1 else [],
     )
 
 

@@ -2,62 +2,48 @@
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from bftkit.bench.load.verdict import joint_verdict
 from bftkit.bench.report.statistics import spread_of
+from bftkit.bench.results import Checked, GroupVerdict, Latency, Run, Sample
 
 MILLISECONDS = 1000
 
 
-def run_figures(
-    plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls: bool, fsync: bool | None
-) -> dict[str, Any]:
-    """Return one entry of `runs`. `events` are the load generator's, by name. Unknown figures are None."""
-    measured, done = events["measured"], events["done"]
-    verdict = done["verdict"]
-    commands = measured["commands"]
-    cpu_s = measured["cpu_s"]
+def observed(events: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    """Return the fields of `Observed` that stand in the load generator's events, which are given by name."""
+    done = events["done"]
     return {
-        **plan,
-        "throughput_tx_s": measured["throughput_tx_s"],
-        "latency_ms": latency_of(measured),
+        **{name: done["verdict"][name] for name in Checked.__struct_fields__},
         "committed": done["acknowledged"],
-        "lost": verdict["lost"],
-        "duplicated": verdict["duplicated"],
-        "equal_state": verdict["equal_state"],
-        "unknown": verdict["unknown"],
-        **({"verdicts": [_without_agreeing(each) for each in done["verdicts"]]} if plan.get("groups", 1) > 1 else {}),
-        "cpu_s_per_1000_tx": cpu_s / commands * 1000 if cpu_s is not None and commands else None,
-        **_per_block(measured["before"], measured["after"]),
-        "generator_cpu_share": measured["generator_cpu_share"],
-        "measured_s": measured["seconds"],
-        "tls": tls,
-        "fsync": fsync,
-        "signature_scheme": "ed25519",
-        "limit_tx_s": None,
-        "share_of_limit": None,
+        "throughput_tx_s": events["measured"]["throughput_tx_s"],
+        "timeline": msgspec.convert(done.get("timeline", []), list[Sample]),
     }
 
 
-def _without_agreeing(verdict: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in verdict.items() if name != "agreeing"}
+def run_figures(plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls: bool, fsync: bool | None) -> Run:
+    """Return a run with the fields in `plan`, and the figures from the load generator's events."""
+    measured = events["measured"]
+    commands, cpu_s = measured["commands"], measured["cpu_s"]
+    return Run(
+        **plan | observed(events) | _per_block(measured["before"], measured["after"]),
+        latency_ms=msgspec.convert(measured, Latency),
+        low_load_latency_ms=msgspec.convert(events["alone"], Latency) if "alone" in events else None,
+        verdicts=msgspec.convert(events["done"]["verdicts"], list[GroupVerdict]) if plan.get("groups", 1) > 1 else [],
+        cpu_s_per_1000_tx=cpu_s / commands * 1000 if cpu_s is not None and commands else None,
+        generator_cpu_share=measured["generator_cpu_share"],
+        measured_s=measured["seconds"],
+        tls=tls,
+        fsync=fsync,
+    )
 
 
-def share_of(limit_tx_s: float, throughput_tx_s: float) -> dict[str, float]:
-    """Return how near a run came to what the machine can do, see `bftkit.bench.network_limit`."""
-    return {"limit_tx_s": limit_tx_s, "share_of_limit": throughput_tx_s / limit_tx_s}
-
-
-def latency_of(summary: dict[str, Any]) -> dict[str, float | None]:
-    """Return the latency quantiles in milliseconds of one of the load generator's events."""
-    return {name: summary[name] for name in ("p50", "p99", "p999", "max")}
-
-
-def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]) -> dict[str, float | None]:
+def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Return what a block costs the whole group, from the replicas' counters before and after the measurement."""
 
     def growth(name: str) -> list[int] | None:
@@ -89,37 +75,31 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
     }
 
 
-def median_run(
-    repeats: Sequence[dict[str, Any]], of: Callable[[dict[str, Any]], float] = itemgetter("throughput_tx_s")
-) -> dict[str, Any]:
-    """Return the repeat with the median throughput, or with the median of another figure, and the spread of all.
+def median_run(repeats: Sequence[Run], of: Callable[[Run], float] = attrgetter("throughput_tx_s")) -> Run:
+    """Return the median of each figure and the spread; the rest is from the repeat with the median of `of`.
 
     Lost, duplicated and unknown commands are summed over all repeats, so that the median hides no violation.
     """
-    middle = dict(sorted(repeats, key=of)[(len(repeats) - 1) // 2])
-    throughputs = [run["throughput_tx_s"] for run in repeats]
-    middle |= joint_verdict(repeats)
-    if "verdicts" in middle:
-        by_group = zip(*(run["verdicts"] for run in repeats), strict=True)
-        middle["verdicts"] = [each[0] | joint_verdict(each) for each in by_group]
-    middle["repeats"] = len(repeats)
-    middle["throughput_spread_tx_s"] = [min(throughputs), max(throughputs)]
-    middle["spread"] = msgspec.to_builtins(spread_of(repeats))
-    return middle
-
-
-def is_safe(run: dict[str, Any]) -> bool:
-    """Return whether no command was lost or executed twice and all replicas had the same state, as far as known.
-
-    Commands of unknown outcome violate nothing: no client was told that they were executed.
-    """
-    return not run["lost"] and not run["duplicated"] and run["equal_state"] is not False
-
-
-def is_too_short(run: dict[str, Any]) -> bool:
-    """Return whether replies took longer than the measurement: its throughput then depends on when it started."""
-    median = run["latency_ms"]["p50"]
-    return median is None or median > run["measured_s"] * MILLISECONDS
+    repeats = [
+        replace(run, commit_gap_ms=max(filter(None, (each.commit_gap_ms for each in run.events)), default=None))
+        for run in repeats
+    ]
+    middle, spread = sorted(repeats, key=of)[(len(repeats) - 1) // 2], spread_of(repeats)
+    for key, interval in spread.figures.items():
+        if interval is not None:
+            name, _, part = key.partition(".")
+            value = replace(getattr(middle, name), **{part: interval.median}) if part else interval.median
+            middle = replace(middle, **{name: value})
+    throughputs = [run.throughput_tx_s for run in repeats]
+    by_group = zip(*(run.verdicts for run in repeats), strict=True)
+    return replace(
+        middle,
+        **joint_verdict([*map(asdict, repeats)]),
+        verdicts=[replace(each[0], **joint_verdict([*map(asdict, each)])) for each in by_group],
+        repeats=len(repeats),
+        throughput_spread_tx_s=(min(throughputs), max(throughputs)),
+        spread=spread,
+    )
 
 
 def acknowledged_after(replies_ms: Sequence[int], acknowledged_by: Sequence[int], event_ms: int) -> int:

@@ -17,6 +17,7 @@ class Bench(LazyGroup):
         "swap": "bench.swap:swap",
         "compare": "bench.compare:compare",
         "saturation": "bench.saturation:saturation",
+        "report": "bench.report:report",
     }
 
 

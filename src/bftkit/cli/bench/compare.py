@@ -4,8 +4,9 @@ from pathlib import Path
 
 import rich_click as click
 
+from bftkit.cli.bench.output import as_text
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import Number, emit, html_option, json_option, table, wrapped
+from bftkit.cli.options import Number, emit, html_option, json_option
 
 DOCUMENT = click.Path(path_type=Path, exists=True, dir_okay=False)
 
@@ -41,10 +42,7 @@ def compare(
     import msgspec
 
     from bftkit.bench.report.comparison import compare, environment_differences, read_document
-    from bftkit.bench.report.pages import comparison_page
-    from bftkit.bench.report.settings import combination_words
-    from bftkit.bench.report.summary import is_safe
-    from bftkit.bench.report.text import comparison_notes, comparison_summary, pair_table
+    from bftkit.bench.report.layout import comparison_layout
     from bftkit.errors import ConfigurationError
 
     first, second = read_document(before), read_document(after)
@@ -60,13 +58,11 @@ def compare(
             "too few repeats to find a regression: run both measurements with `--repeat 3` or more"
         )
     counts = {verdict: found.count(verdict) for verdict in ("better", "worse", "within_noise", "unknown")}
-    tables = [
-        "\n".join([*wrapped([combination_words(pair.settings)]), table(*pair_table(pair))]) for pair in found.pairs
-    ]
-    summary = "\n".join(wrapped([*comparison_notes(found), comparison_summary(found)]))
-    emit({**msgspec.to_builtins(found), **counts}, "\n\n".join([*tables, summary]), as_json=as_json)
+    emit({**msgspec.to_builtins(found), **counts}, as_text(comparison_layout(found)), as_json=as_json)
     if html is not None:
+        from bftkit.bench.report.pages import comparison_page
+
         html.write_text(comparison_page(found, (before.name, after.name), first.environment), encoding="utf-8")
-    if not all(map(is_safe, first.runs + second.runs)):
+    if not (first.is_safe and second.is_safe):
         return UNSAFE
     return CHECK_FAILED if fail_on_regression and found.count("worse") else FINE

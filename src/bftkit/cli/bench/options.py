@@ -2,11 +2,11 @@
 
 import itertools
 from pathlib import Path
-from typing import Any
 
 import rich_click as click
 
-from bftkit.cli.options import Decorator
+from bftkit.bench.results import LeftOut
+from bftkit.cli.options import Decorator, Number
 
 MOST_REPLICAS = 100
 MOST_OUTSTANDING = 1_000_000
@@ -46,6 +46,12 @@ def callers_of(context: click.Context, parameter: click.Parameter, value: str | 
     return [] if value is None else _from_one_to(MOST_CALLERS, numbers(context, parameter, value))
 
 
+def rates_of(context: click.Context, parameter: click.Parameter, value: str | None) -> list[float | None]:
+    """Parse rates separated by commas, or return [None] for a closed loop; a callback for click."""
+    rate = Number(0, min_open=True)
+    return [None] if value is None else [rate.convert(part, parameter, context) for part in value.split(",")]
+
+
 def payload_of(_: click.Context, __: click.Parameter, value: int) -> int:
     """Reject a payload length that the load generator does not support; a callback for click."""
     from bftkit.bench.load.workload import LONGEST_PAYLOAD, SHORTEST_PAYLOAD
@@ -83,7 +89,7 @@ directory_option: Decorator = click.option(
 )
 
 
-def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple[str, int]], list[dict[str, Any]]]:
+def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple[str, int]], list[LeftOut]]:
     """Return the combinations of engine and group size that work, and the others with the reason.
 
     ConfigurationError if none works.
@@ -93,7 +99,7 @@ def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple
     from bftkit.plugins import load_engine
 
     groups: list[tuple[str, int]] = []
-    left_out: list[dict[str, Any]] = []
+    left_out: list[LeftOut] = []
     if max(replicas) > MOST_REPLICAS:
         raise ConfigurationError(f"at most {MOST_REPLICAS} replicas can be measured on one machine")
     for engine, members in itertools.product(engines, replicas):
@@ -101,7 +107,7 @@ def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple
         if problem is None:
             groups.append((engine, members))
         else:
-            left_out.append({"engine": engine, "replicas": members, "reason": problem})
+            left_out.append(LeftOut(engine=engine, replicas=members, reason=problem))
     if not groups:
-        raise ConfigurationError("; ".join(each["reason"] for each in left_out))
+        raise ConfigurationError("; ".join(each.reason for each in left_out))
     return groups, left_out

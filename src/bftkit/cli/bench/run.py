@@ -15,11 +15,12 @@ from bftkit.cli.bench.options import (
     payloads_of,
     positive_numbers,
     possible_groups,
+    rates_of,
 )
+from bftkit.cli.bench.output import Output, output_options
 from bftkit.cli.bench.own_load import LoadChoice, own_load_options, refuse_options
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
-from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import Integer, Number, emit, html_option, json_option, print_progress, table, wrapped
+from bftkit.cli.options import Integer, Number, print_progress, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
 from bftkit.errors import ClientError
@@ -27,6 +28,7 @@ from bftkit.wire.sanitize import printable
 
 if TYPE_CHECKING:
     from bftkit.bench.own_load import UserLoad
+    from bftkit.bench.results import Run
     from bftkit.bench.run import RunPlan
     from bftkit.bench.running_cluster import RunningCluster
     from bftkit.bench.sweep import Measurement
@@ -95,9 +97,10 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
 )
 @click.option(
     "--rate",
-    default=None,
-    type=Number(0, min_open=True),
-    help="Send so many commands per second, however slow the replies are (an open loop).",
+    "rates",
+    metavar="NUMBERS",
+    callback=rates_of,
+    help="Send so many commands per second, however slow the replies are (an open loop); with commas.",
 )
 @click.option(
     "--mode",
@@ -126,8 +129,7 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
 )
 @directory_option
 @dask_option
-@html_option
-@json_option
+@output_options
 def run(
     *,
     engines: str,
@@ -136,6 +138,7 @@ def run(
     payloads: list[int],
     loads: list[int],
     callers: list[int],
+    rates: list[float | None],
     mode: Any,
     repeat: int,
     application: str | None,
@@ -146,8 +149,7 @@ def run(
     cluster: ClusterLocation | None,
     directory: Path | None,
     scheduler: str | None,
-    html: Path | None,
-    as_json: bool,
+    output: Output,
     **settings: Any,
 ) -> int:
     """Run clusters under load, and report throughput, latency and cost for each combination of the options.
@@ -155,8 +157,7 @@ def run(
     Afterwards each cluster is checked for lost and repeated commands; with an application or a cluster of your own,
     for equal states only. Engines that need more nodes are left out.
     """
-    from bftkit.bench.report.pages import run_page
-    from bftkit.bench.report.summary import is_safe
+    from bftkit.bench.results import Runs
     from bftkit.bench.run import RunPlan
     from bftkit.bench.running_cluster import RunningCluster
     from bftkit.bench.sweep import Measurement, environment_of_workers
@@ -166,6 +167,7 @@ def run(
     if callers:
         refuse_options(FOR_ONE_CLIENT, "does not apply with --callers: each caller sends one command at a time")
         shapes = [{"outstanding": each, "callers": each, "submit": "single"} for each in callers]
+    shapes = [shape | {"rate": rate} for shape in shapes for rate in rates]
     if cluster is None:
         _check_new_cluster(mode, max(groups), settings["processes"], needs_processes=bool(directory or callers))
         (kinds, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
@@ -192,11 +194,7 @@ def run(
         # Signals are handled again here, so a second Ctrl-C ends the wait for a cluster that has stopped.
         if running is not None:
             _undo(running, own[0])
-    document = {"runs": runs, "left_out": left_out, "environment": machine}
-    emit(document, _text(runs, left_out, machine), as_json=as_json)
-    if html is not None:
-        html.write_text(run_page(document), encoding="utf-8")
-    return FINE if all(map(is_safe, runs)) else UNSAFE
+    return output.show(Runs(mode=runs[0].mode, runs=runs, left_out=left_out, environment=machine))
 
 
 def _check_new_cluster(mode: str, groups: int, processes: int, *, needs_processes: bool) -> None:
@@ -226,23 +224,9 @@ def _undo(cluster: "RunningCluster", load: "UserLoad") -> None:
         print_progress(f"the keys of the benchmark could not all be deleted: {error}")
 
 
-def _text(runs: list[dict[str, Any]], left_out: list[dict[str, Any]], machine: dict[str, Any]) -> str:
-    import msgspec
-
-    from bftkit.bench.report.statistics import Spread
-    from bftkit.bench.report.text import LOAD_COLUMNS, runs_table, spread_table
-
-    lines = [table(*runs_table(runs), keys=len(LOAD_COLUMNS))]
-    spread = msgspec.convert(runs[0]["spread"], Spread)
-    if spread.repeats > 1:
-        lines += [*wrapped([f"intervals {spread.meaning}:"]), table(*spread_table(runs), keys=len(LOAD_COLUMNS))]
-    notes = [*_notes(runs), *(f"left out: {each['reason']}" for each in left_out), *_place(machine)]
-    return "\n".join([*lines, *wrapped(notes)])
-
-
 def _measure(
     measurement: "Measurement", plans: "Sequence[RunPlan]", machine: dict[str, Any], cluster: "DaskExecutor | None"
-) -> Iterator[dict[str, Any]]:
+) -> "Iterator[Run]":
     """Yield the figures of each plan, and print the progress. Dask workers report only the end of a run."""
     on_workers = None
     if cluster is not None:
@@ -255,12 +239,13 @@ def _measure(
             f"{plan.engine}, {plan.replicas} replicas, {plan.payload_bytes} bytes, {plan.submit}, "
             f"{plan.outstanding} {'callers' if plan.callers else 'outstanding'}"
             + (f", {plan.groups} groups" if plan.groups > 1 else "")
+            + (f", {plan.rate:,g} commands/s" if plan.rate else "")
         )
         if on_workers is None:
             yield measurement.of(plan, _show)
         else:
             run = next(on_workers)
-            print_progress(f"  {run['throughput_tx_s']:>10,.0f} tx/s")
+            print_progress(f"  {run.throughput_tx_s:>10,.0f} tx/s")
             yield run
 
 
@@ -268,38 +253,3 @@ def _show(event: dict[str, Any]) -> None:
     if event["event"] == "progress":
         latency = f"p50 {event['p50'] or 0:.1f} ms   p99 {event['p99'] or 0:.1f} ms"
         print_progress(f"  {event['throughput_tx_s']:>10,.0f} tx/s   {latency}")
-
-
-def _notes(runs: list[dict[str, Any]]) -> list[str]:
-    """Return what limits the value of the figures."""
-    from bftkit.bench.report.summary import is_safe, is_too_short
-    from bftkit.bench.report.text import own_load_notes
-
-    sizes = {run["replicas"]: run["processes"] for run in runs if run["mode"] == "clients"}
-    notes = [f"{nodes} nodes shared {count} processes" for nodes, count in sizes.items() if count < nodes]
-    for run in runs:
-        name = f"{run['engine']} with {run['replicas']} nodes and {run['outstanding']:,} outstanding"
-        notes += [f"{name}: {note}" if len(runs) > 1 else note for note in own_load_notes(run)]
-        if verdicts := run.get("verdicts"):
-            notes.append(f"{name}: {len(verdicts)} of {run['groups']} groups shared the load")
-            notes += [f"{name}: group {each['group']} is NOT SAFE" for each in verdicts if not is_safe(each)]
-        if run["unknown"]:
-            notes.append(f"{name}: {run['unknown']:,} commands of unknown outcome")
-        if is_too_short(run):
-            notes.append(
-                f"{name}: replies took longer than the measurement, so its throughput means little; "
-                "use more --seconds or fewer --outstanding"
-            )
-    return notes
-
-
-def _place(machine: dict[str, Any]) -> list[str]:
-    here = f"{machine['cpu']}, {machine['cores']} cores, {machine['python']}"
-    if machine["isolation"] == "running cluster":
-        return [f"the load generator ran on {here}"]
-    shared = (
-        "nodes and load generator share one process, so real clients see other figures"
-        if machine["isolation"] == "one process"
-        else "all processes and the load generator share one machine"
-    )
-    return [f"{here}, {machine['file_system']}", shared]

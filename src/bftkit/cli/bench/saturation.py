@@ -5,10 +5,11 @@ from pathlib import Path
 from typing import Any
 
 import rich_click as click
+from msgspec.structs import replace
 
 from bftkit.cli.bench.options import directory_option, payload_option, replicas_option
-from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import Number, emit, html_option, json_option, print_progress
+from bftkit.cli.bench.output import Output, output_options
+from bftkit.cli.options import Number, print_progress
 from bftkit.cli.signals import ends_on_signals
 
 
@@ -43,8 +44,7 @@ from bftkit.cli.signals import ends_on_signals
     "--repeat", default=1, show_default=True, type=click.IntRange(1, 100), help="Runs per rate; the median counts."
 )
 @directory_option
-@html_option
-@json_option
+@output_options
 def saturation(
     *,
     engine: str,
@@ -57,8 +57,7 @@ def saturation(
     trials: int,
     repeat: int,
     directory: Path | None,
-    html: Path | None,
-    as_json: bool,
+    output: Output,
 ) -> int:
     """Find the highest rate of commands at which latency stays within a limit, by binary search.
 
@@ -66,8 +65,6 @@ def saturation(
     delays.
     """
     from bftkit.bench.load.environment import environment
-    from bftkit.bench.report.pages import run_page
-    from bftkit.bench.report.summary import is_safe
     from bftkit.bench.run import RunPlan
     from bftkit.bench.saturation import Limit, find_saturation
 
@@ -83,16 +80,4 @@ def saturation(
     )
     with ends_on_signals():
         figures = find_saturation(plan, Limit(limit_ms, quantile), trials, print_progress, directory, repeat)
-    emit({"mode": "clients", **figures, "environment": machine}, _text(figures), as_json=as_json)
-    if html is not None:
-        html.write_text(run_page({"runs": figures["runs"], "left_out": [], "environment": machine}), encoding="utf-8")
-    return FINE if all(map(is_safe, figures["runs"])) else UNSAFE
-
-
-def _text(figures: dict[str, Any]) -> str:
-    limit = f"{figures['quantile']} within {figures['limit_ms']:g} ms"
-    rate, exceeded = figures["rate_tx_s"], figures["exceeded_at_tx_s"]
-    if rate is None:
-        return f"{limit}: at none of the rates tried, down to {exceeded:,.0f} commands per second"
-    beyond = f"exceeded at {exceeded:,.0f}" if exceeded is not None else "the highest rate tried"
-    return f"{limit}: up to {rate:,.0f} commands per second, {beyond}"
+    return output.show(replace(figures, environment=machine))

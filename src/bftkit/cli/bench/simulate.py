@@ -1,20 +1,16 @@
 """`bftkit bench simulate`: link delays per request and messages per block, in virtual time."""
 
-from pathlib import Path
-
 import rich_click as click
 
+from bftkit.bench.results import Runs
 from bftkit.cli.bench.options import positive_numbers, possible_groups
-from bftkit.cli.main import FINE, UNSAFE
+from bftkit.cli.bench.output import Output, output_options
+from bftkit.cli.main import UNSAFE
 from bftkit.cli.options import (
     Integer,
     Number,
     emit,
-    html_option,
-    json_option,
     print_progress,
-    table,
-    wrapped,
 )
 from bftkit.cli.sim.options import cluster_at, dask_option
 
@@ -40,8 +36,7 @@ from bftkit.cli.sim.options import cluster_at, dask_option
     help="Determines when clients send, and to which replica first.",
 )
 @dask_option
-@html_option
-@json_option
+@output_options
 def simulate(
     *,
     engines: str,
@@ -50,16 +45,13 @@ def simulate(
     sync_ms: float,
     seed: int,
     scheduler: str | None,
-    html: Path | None,
-    as_json: bool,
+    output: Output,
 ) -> int:
     """Measure latency in a simulated network, in virtual time: the result is the same on every machine.
 
     It shows how often a request crosses the network and how many messages a block takes. Computation takes no virtual
     time, so it says nothing about throughput.
     """
-    from bftkit.bench.report.pages import simulated_page
-    from bftkit.bench.report.text import simulated_table
     from bftkit.bench.simulated import SimulatedPlan, simulate_group
     from bftkit.testing.campaign.tasks import in_turn
 
@@ -71,13 +63,8 @@ def simulate(
         for (engine, members), run in zip(groups, in_turn(simulate_group, plan, groups, cluster), strict=True):
             if isinstance(run, str):
                 violation = f"{engine} with {members} replicas: {run}"
-                emit({"error": violation, "kind": "Violation"}, violation, as_json=as_json)
+                emit({"error": violation, "kind": "Violation"}, violation, as_json=output.as_json)
                 return UNSAFE
             print_progress(f"{engine}, {members} replicas, {link_ms:g} ms")
             runs.append(run)
-    lines = [table(*simulated_table(runs), keys=2), *wrapped(f"left out: {each['reason']}" for each in left_out)]
-    document = {"mode": "simulated", "runs": runs, "left_out": left_out}
-    emit(document, "\n".join(lines), as_json=as_json)
-    if html is not None:
-        html.write_text(simulated_page(document), encoding="utf-8")
-    return FINE
+    return output.show(Runs(mode="simulated", runs=runs, left_out=left_out))

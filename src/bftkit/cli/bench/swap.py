@@ -2,13 +2,15 @@
 
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import rich_click as click
+from msgspec.structs import replace
 
 from bftkit.cli.bench.options import directory_option, outstanding_option, payload_option, replicas_option
-from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import emit, html_option, json_option, print_progress, table, wrapped
+from bftkit.cli.bench.output import Output, output_options
+from bftkit.cli.main import UNSAFE
+from bftkit.cli.options import print_progress
 from bftkit.cli.signals import ends_on_signals
 
 if TYPE_CHECKING:
@@ -24,8 +26,7 @@ if TYPE_CHECKING:
 @payload_option
 @outstanding_option
 @directory_option
-@html_option
-@json_option
+@output_options
 def swap(
     *,
     engine: str,
@@ -36,8 +37,7 @@ def swap(
     payload: int,
     outstanding: int,
     directory: Path | None,
-    html: Path | None,
-    as_json: bool,
+    output: Output,
 ) -> int:
     """Swap the engine of a cluster under load, back and forth, and report the longest pause between replies.
 
@@ -45,8 +45,6 @@ def swap(
     """
     from bftkit.bench.engine_swaps import SwapPlan, run_swaps, through_all_pairs
     from bftkit.bench.load.environment import environment
-    from bftkit.bench.report.pages import swaps_page
-    from bftkit.bench.report.summary import is_safe
     from bftkit.plugins import load_engine
 
     machine = environment(directory or Path(tempfile.gettempdir()))
@@ -56,32 +54,10 @@ def swap(
     plan = SwapPlan(route=route, count=count, replicas=replicas, payload_bytes=payload, outstanding=outstanding)
     with ends_on_signals():
         figures = run_swaps(plan, _show, directory)
-    document = {**figures, "environment": machine}
-    emit(document, _text(figures), as_json=as_json)
-    if html is not None:
-        html.write_text(swaps_page(document), encoding="utf-8")
+    code = output.show(replace(figures, environment=machine))
     # A swap must not leave any client without a reply.
-    return FINE if is_safe(figures) and not figures["unknown"] else UNSAFE
+    return UNSAFE if figures.unknown else code
 
 
 def _show(swap: "Swap") -> None:
     print_progress(f"{swap.before} -> {swap.record.engine}: pause {swap.record.pause_ms} ms")
-
-
-def _text(figures: dict[str, Any]) -> str:
-    from bftkit.bench.report.text import phases_table
-
-    gaps = figures["commit_gap_ms"]
-    between = f"between {figures['from']} and {figures['to']}"
-    if figures["pairs"] > 2:
-        between = f"with {figures['pairs']} pairs of engines"
-    lines = [
-        f"{figures['swaps']} swaps {between}, {figures['replicas']} replicas",
-        f"longest pause around each swap: p50 {gaps['p50']} ms, p99 {gaps['p99']} ms, max {gaps['max']} ms",
-        f"median latency {figures['median_commit_latency_ms']:.1f} ms, {figures['throughput_tx_s']:,.0f} commands per "
-        "second",
-        f"{figures['committed']:,} commands committed, {figures['lost']:,} lost, {figures['duplicated']:,} duplicated, "
-        f"{figures['unknown']:,} of unknown outcome, states {'equal' if figures['equal_state'] else 'DIFFER'}",
-    ]
-    columns, rows = phases_table(figures["each"])
-    return "\n".join([*wrapped(lines), table(columns, rows)] if rows else wrapped(lines))

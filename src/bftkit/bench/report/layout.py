@@ -1,0 +1,338 @@
+"""A result as paragraphs and tables, which the command line and the page both show, and as CSV."""
+
+import csv
+from collections.abc import Iterator, Sequence
+from io import StringIO
+from statistics import median
+from typing import Any, NamedTuple
+
+from msgspec.structs import asdict
+
+from bftkit.bench.report.comparison import Comparison, Pair, Verdict
+from bftkit.bench.report.figures import (
+    ALL_MESSAGES,
+    BYTES,
+    COMMANDS,
+    CPU,
+    DELAYS,
+    FIGURES,
+    MESSAGES,
+    P50,
+    P99,
+    P999,
+    PAUSE,
+    THROUGHPUT,
+)
+from bftkit.bench.report.settings import combination_words, labels_of, settings_of
+from bftkit.bench.report.statistics import meaning_of
+from bftkit.bench.results import DemoResult, Event, Result, Run, Runs, Sample, Saturation, SwapFigures, Swaps
+
+
+class Table(NamedTuple):
+    """The names of the columns, and the cells of each row."""
+
+    columns: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    keys: int = 1
+    """How many columns name a row."""
+
+
+Block = Table | str
+"""A table or a paragraph."""
+
+SPEED = {"tx/s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
+SWAP_PHASES = ("hand over", "first decision", "replies")
+"""Parts of the pause around an engine swap: until the new epoch starts, until it executes a batch, until clients get
+replies."""
+SLOWEST_SWAPS = 3
+"""How many of the slowest swaps get a row of their own."""
+VERDICT_WORDS: dict[Verdict, str] = {
+    "better": "better",
+    "worse": "WORSE",
+    "higher": "higher",
+    "lower": "lower",
+    "within_noise": "within noise",
+    "unknown": "too few repeats",
+}
+
+
+def number(value: float | None, digits: int = 1) -> str:
+    """Return a number with separators of thousands, or "-" for None."""
+    return "-" if value is None else f"{value:,.{digits}f}"
+
+
+def layout_of(result: Result) -> list[Block]:
+    """Return what there is to say about a result."""
+    if isinstance(result, Runs):
+        return list(_runs_layout(result))
+    return _swaps_layout(result) if isinstance(result, Swaps) else [*demo_lines(result)]
+
+
+# --- `bench run`, `simulate` and `saturation` -----------------------------------------------------------------------
+
+
+def _runs_layout(result: Runs) -> Iterator[Block]:
+    runs = result.runs
+    if result.mode == "simulated":
+        yield "simulated, in virtual time:"
+    yield runs_table(runs)
+    if runs[0].spread is not None and runs[0].repeats > 1:
+        yield f"intervals {meaning_of(runs[0].spread)}:"
+        ends = {
+            name: [f"{each.text(i.low)} to {each.text(i.high)}" if i else "-" for i in map(each.interval, runs)]
+            for name, each in SPEED.items()
+        }
+        yield _by_run(runs, ends)
+    if any(run.messages_per_decision for run in runs):
+        yield "sent between the members for each decision:"
+        names = {each.name.replace("messages", "msgs").replace("ing", ""): each for each in (*MESSAGES, *BYTES)}
+        yield _by_run(runs, {name: [each.text(each.of(run)) for run in runs] for name, each in names.items()})
+    if any(run.events for run in runs):
+        yield "faults and changes, and the longest time without a reply around them:"
+        events = [", ".join(f"{_event_words(each)} at {each.t_s:.1f} s" for each in run.events) for run in runs]
+        yield _by_run(runs, {"events": events, "pause ms": [PAUSE.text(run.commit_gap_ms) for run in runs]})
+    yield from _notes(runs)
+    yield from (f"left out: {each.reason}" for each in result.left_out)
+    yield from result.notes
+    if result.mode != "simulated":
+        yield from _place(result)
+    if isinstance(result, Saturation):
+        yield _saturation_line(result)
+
+
+def _event_words(event: Event) -> str:
+    return f"{event.kind} {event.target}".strip()
+
+
+def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> Table:
+    """Return a table with these columns behind those that name each run."""
+    keys = {
+        "engine": [run.engine for run in runs],
+        "n": [f"{run.groups}x{run.replicas}" if run.groups > 1 else str(run.replicas) for run in runs],
+        "bytes": [str(run.payload_bytes) for run in runs],
+    }
+    has_rates = any(run.rate for run in runs)
+    if not has_rates or len({run.outstanding for run in runs}) > 1:
+        keys["in flight"] = [f"{run.outstanding:,}" for run in runs]
+    if has_rates:
+        keys["rate"] = [number(run.rate, 0) for run in runs]
+    return Table([*keys, *columns], list(zip(*keys.values(), *columns.values(), strict=True)), len(keys))
+
+
+def runs_table(runs: Sequence[Run]) -> Table:
+    """Return one row per run. The processor time for a command replaces the messages where it says more."""
+    shown = {name: (each, min(1, each.digits)) for name, each in (SPEED | {"cmds/ block": COMMANDS}).items()}
+    if any(run.link_delays for run in runs):
+        del shown["p99.9 ms"]
+        shown["link delays"] = DELAYS, 1
+    if any(run.callers or run.groups > 1 or run.messages_per_decision for run in runs):
+        shown["cpu ms/ cmd"] = CPU, 2 if runs[0].callers else 3
+    else:
+        shown["msgs/ block"] = ALL_MESSAGES, 1
+    columns = {name: [number(each.of(run), digits) for run in runs] for name, (each, digits) in shown.items()}
+    columns["safe"] = ["NO" if not run.is_safe else "-" if run.lost is None else "yes" for run in runs]
+    return _by_run(runs, columns)
+
+
+def figures_table(runs: Sequence[Run]) -> Table:
+    """Return a column per run, and a row per figure that any of them has."""
+    known = [each for each in FIGURES if any(each.of(run) is not None for run in runs)]
+    rows = [(f"{each.name}, {each.unit}", *(each.text(each.of(run)) for run in runs)) for each in known]
+    for name in dict.fromkeys(name for run in runs for name in run.engine_options):
+        rows.append((name, *(str(run.engine_options.get(name, "-")) for run in runs)))
+    return Table(("", *labels_of(runs)), rows)
+
+
+def own_load_notes(run: Run) -> list[str]:
+    """Return what limits the value of a run of a user's own application; nothing for another run."""
+    if run.application is None:
+        return []
+    notes = []
+    if run.refused:
+        notes.append(
+            f"{run.refused:,} commands ({run.refused_share:.1%}) were refused or have failed, and count in the "
+            f"throughput. Most often: {run.refusal}"
+        )
+    if run.changed_state is False:
+        notes.append("the state is as it was before the load: check that the commands do what you want to measure")
+    states = {True: "are equal", False: "DIFFER: see `bftkit check-app`", None: "could not all be compared"}
+    return [*notes, f"the members' states {states[run.equal_state]}; lost or repeated commands are not counted"]
+
+
+def _notes(runs: Sequence[Run]) -> list[str]:
+    """Return what limits the value of the figures."""
+    sizes = {run.replicas: run.processes for run in runs if run.mode == "clients"}
+    notes = [f"{nodes} nodes shared {count} processes" for nodes, count in sizes.items() if count and count < nodes]
+    for run in runs:
+        load = f"{run.rate:,g} commands/s" if run.rate else f"{run.outstanding:,} outstanding"
+        name = f"{run.engine} with {run.replicas} nodes and {load}"
+        notes += [f"{name}: {note}" if len(runs) > 1 else note for note in own_load_notes(run)]
+        if verdicts := run.verdicts:
+            notes.append(f"{name}: {len(verdicts)} of {run.groups} groups shared the load")
+            notes += [f"{name}: group {each.group} is NOT SAFE" for each in verdicts if not each.is_safe]
+        if run.unknown:
+            notes.append(f"{name}: {run.unknown:,} commands of unknown outcome")
+        if run.is_too_short:
+            notes.append(
+                f"{name}: replies took longer than the measurement, so its throughput means little; "
+                "use more --seconds or fewer --outstanding"
+            )
+    return notes
+
+
+def _place(result: Runs) -> list[str]:
+    machine = result.environment
+    here = f"{machine.get('cpu')}, {machine.get('cores')} cores, {machine.get('python')}"
+    if result.mode == "cluster":
+        return [f"the load generator ran on {here}"]
+    shared = (
+        "nodes and load generator share one process, so real clients see other figures"
+        if result.mode == "in-process"
+        else "all processes and the load generator share one machine"
+    )
+    return [f"{here}, {machine.get('file_system')}", shared]
+
+
+def _saturation_line(result: Saturation) -> str:
+    limit = f"{result.quantile} within {result.limit_ms:g} ms"
+    rate, exceeded = result.rate_tx_s, result.exceeded_at_tx_s
+    if rate is None:
+        return f"{limit}: at none of the rates tried, down to {exceeded:,.0f} commands per second"
+    beyond = f"exceeded at {exceeded:,.0f}" if exceeded is not None else "the highest rate tried"
+    return f"{limit}: up to {rate:,.0f} commands per second, {beyond}"
+
+
+# --- `bench compare` ------------------------------------------------------------------------------------------------
+
+
+def pair_table(pair: Pair) -> Table:
+    """Return one row per figure of a combination that both documents contain, with the medians of its repeats."""
+    rows = []
+    for figure in FIGURES:
+        found = pair.figures.get(figure.key)
+        if found is not None:
+            medians = (figure.text(side.median) for side in (found.before, found.after))
+            change = "-" if found.change is None else f"{found.change:+.1%}"
+            rows.append((f"{figure.name}, {figure.unit}", *medians, change, VERDICT_WORDS[found.verdict]))
+    return Table(("", "before", "after", "change", ""), rows)
+
+
+def comparison_layout(comparison: Comparison) -> list[Block]:
+    """Return a table for each common combination, what else differs between the documents, and a summary."""
+    blocks: list[Block] = []
+    for pair in comparison.pairs:
+        blocks += [combination_words(pair.settings), pair_table(pair), ""]
+    return [
+        *blocks,
+        *(f"only before: {combination_words(each)}" for each in comparison.only_before),
+        *(f"only after: {combination_words(each)}" for each in comparison.only_after),
+        *(f"measured in different environments: {each}" for each in comparison.environment_differs),
+        comparison_summary(comparison),
+    ]
+
+
+def comparison_summary(comparison: Comparison) -> str:
+    """Return how many figures got better or worse, and how many would seem to by chance alone."""
+    if comparison.count("unknown"):
+        return "too few repeats to compare: run both measurements with `--repeat 3` or more"
+    counts: tuple[Verdict, ...] = ("better", "worse", "within_noise")
+    verdicts = ", ".join(f"{comparison.count(verdict)} {verdict.replace('_', ' ')}" for verdict in counts)
+    one_in = round(1 / max(pair.chance for pair in comparison.pairs))
+    return f"{verdicts}; without any change, 1 figure in {one_in:,} would still seem better or worse"
+
+
+# --- `bench swap` ---------------------------------------------------------------------------------------------------
+
+
+def phases_ms(swap: SwapFigures) -> tuple[int, int, int] | None:
+    """Divide the pause around an engine swap into `SWAP_PHASES`; None if no replica reported how long it paused.
+
+    Replicas and clients measure independently, so the last phase may come out as 0.
+    """
+    handover, pause, gap = swap.handover_ms, swap.pause_ms, swap.commit_gap_ms
+    if handover is None or pause is None:
+        return None
+    return handover, max(0, pause - handover), max(0, gap - pause)
+
+
+def phases_table(swaps: Sequence[SwapFigures]) -> Table:
+    """Return the median phases by new engine, then the slowest swaps; no rows if no phases are known."""
+    known = [(swap, phases) for swap in swaps if (phases := phases_ms(swap)) is not None]
+    rows = []
+    for engine in dict.fromkeys(swap.to for swap, _ in known):
+        found = [(*phases, swap.commit_gap_ms) for swap, phases in known if swap.to == engine]
+        medians = (f"{median(column):.0f}" for column in zip(*found, strict=True))
+        rows.append((f"to {engine}", str(len(found)), *medians))
+    known.sort(key=lambda each: -each[0].commit_gap_ms)
+    for swap, phases in known[:SLOWEST_SWAPS]:
+        rows.append((f"{swap.before} -> {swap.to}", "slow", *map(str, phases), str(swap.commit_gap_ms)))
+    return Table(("", "swaps", *SWAP_PHASES, "pause, ms"), rows)
+
+
+def _swaps_layout(result: Swaps) -> list[Block]:
+
+    gaps = result.commit_gap_ms
+    between = f"between {result.before} and {result.to}"
+    if result.pairs > 2:
+        between = f"with {result.pairs} pairs of engines"
+    lines = [
+        f"{result.swaps} swaps {between}, {result.replicas} replicas",
+        f"longest pause around each swap: p50 {gaps.p50:g} ms, p99 {gaps.p99:g} ms, max {gaps.max:g} ms",
+        f"median latency {number(result.median_commit_latency_ms)} ms, {result.throughput_tx_s:,.0f} commands per "
+        "second",
+        f"{result.committed:,} commands committed, {result.lost:,} lost, {result.duplicated:,} duplicated, "
+        f"{result.unknown:,} of unknown outcome, states {'equal' if result.equal_state else 'DIFFER'}",
+    ]
+    phases = phases_table(result.each)
+    return [*lines, phases] if phases.rows else [*lines]
+
+
+# --- `demo` ---------------------------------------------------------------------------------------------------------
+
+
+def demo_lines(result: DemoResult) -> list[str]:
+    """Return what was not shown, the verdict, and what was measured."""
+    unknown = f", {result.unknown:,} unknown" if result.unknown else ""
+    tls, fsync = "mTLS" if result.tls else "no TLS", "fsync to disk" if result.fsync else "no fsync to a disk"
+    return [
+        *(f"! {missing}" for missing in result.missing),
+        f"verdict {result.verdict}: {result.committed:,} commands committed, {result.lost:,} lost, "
+        f"{result.duplicated:,} duplicated{unknown}, {result.agreeing}/{result.replicas} equal state root",
+        f"{result.throughput_tx_s:,.0f} commands per second · {result.processes} processes · {tls} · {fsync}",
+    ]
+
+
+# --- CSV ------------------------------------------------------------------------------------------------------------
+
+
+def csv_of(result: Result) -> str:
+    """Return a row for each interval of each repeat: the settings, the `Sample`, and the whole repeat's figures."""
+    if isinstance(result, Runs):
+        rows = [row for run in result.runs for row in _run_rows(run)]
+    else:
+        rows = _sample_rows(result.timeline, result.events)
+    text = StringIO()
+    writer = csv.DictWriter(text, rows[0], lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(rows)
+    return text.getvalue()
+
+
+def _run_rows(run: Run) -> Iterator[dict[str, Any]]:
+    for at, timeline in enumerate((run.spread.timelines if run.spread else []) or [run.timeline]):
+        whole = {
+            f"run.{each.key}": found.values[at] if found and len(found.values) == run.repeats else None
+            for each in FIGURES
+            for found in [each.interval(run)]
+        }
+        # A result holds the events of its median repeat only.
+        for row in _sample_rows(timeline, run.events if timeline == run.timeline else []):
+            yield {**settings_of(run), "repeat": at + 1, **row, "safe": run.is_safe, **whole}
+
+
+def _sample_rows(timeline: Sequence[Sample], events: Sequence[Event]) -> list[dict[str, Any]]:
+    rows = [
+        asdict(sample) | {"events": "; ".join(_event_words(each) for each in events if began <= each.t_s < sample.t_s)}
+        for began, sample in zip([0.0, *(each.t_s for each in timeline)], timeline, strict=False)
+    ]
+    return rows or [dict.fromkeys((*Sample.__struct_fields__, "events"))]

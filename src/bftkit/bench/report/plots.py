@@ -1,0 +1,304 @@
+"""The plots of a result, drawn by matplotlib (extra `plots`) to fit the text width of a paper with two columns.
+
+An engine has the same colour, marker and line in every plot, so they can also be printed in grey.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from io import BytesIO
+from math import nan
+from textwrap import fill
+from typing import Any, Literal, NamedTuple
+
+import matplotlib.style
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure as Canvas
+from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
+
+from bftkit.bench.report.figures import BYTES, COMMANDS, CPU, MESSAGES, P50, P99, PAUSE, THROUGHPUT, Figure
+from bftkit.bench.report.settings import LOADS, labels_of
+from bftkit.bench.report.statistics import interval_of, meaning_of
+from bftkit.bench.results import Event, Interval, Observed, Result, Run, Runs, Sample, Swaps
+
+WIDTH_INCHES = 7.0
+MOST_COLUMNS = 4
+MOST_LABELS = 12
+"""More events than this in one timeline are marked, but not named."""
+LOGARITHMIC_FROM = 10
+"""An axis that need not start at 0 is logarithmic if its values differ by this factor."""
+ENGINES = ("raft", "pbft", "hotstuff")
+COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
+"""Those of Okabe and Ito, which colour-blind readers can tell apart."""
+STYLE: dict[str, Any] = {
+    "font.size": 8,
+    "axes.titlesize": 8,
+    "axes.grid": True,
+    "axes.axisbelow": True,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "grid.color": "0.92",
+    "lines.linewidth": 1.2,
+    "lines.markersize": 4.5,
+    "errorbar.capsize": 2,
+    "text.parse_math": False,
+    "pdf.fonttype": 42,  # publishers refuse the default, Type 3
+    "svg.fonttype": "none",
+    "svg.hashsalt": "bftkit",
+}
+OVER_TIME = {THROUGHPUT: "throughput_tx_s", P50: "p50_ms", P99: "p99_ms"}
+
+
+class Plot(NamedTuple):
+    """A drawing with one or more panels."""
+
+    name: str
+    """That of its files."""
+    caption: str
+    canvas: Canvas
+
+    def render(self, kind: Literal["svg", "pdf"]) -> bytes:
+        """Return the content of a file, which holds no date."""
+        file = BytesIO()
+        unwanted = ("CreationDate",) if kind == "pdf" else ("Date", "Creator", "Format", "Type")
+        with matplotlib.style.context(STYLE, after_reset=True):
+            self.canvas.savefig(file, format=kind, metadata=dict.fromkeys(unwanted))
+        return file.getvalue()
+
+
+class Bar(NamedTuple):
+    """One row of `bars`."""
+
+    name: str
+    values: Sequence[Interval | float | None]
+    """One for each figure."""
+    colour: str = COLOURS[0]
+
+
+@matplotlib.style.context(STYLE, after_reset=True)
+def plots_of(result: Result) -> list[Plot]:
+    """Return every plot for which a result has data."""
+    if isinstance(result, Runs):
+        plots = list(_plots_of_runs(result.runs))
+        if result.mode != "simulated":
+            return plots
+        for plot in plots:
+            plot.canvas.supxlabel("simulated, in virtual time", x=0.995, ha="right", size=7, color="0.35")
+        return [plot._replace(name=f"simulated-{plot.name}") for plot in plots]
+    plots = [_timeline({"": [result]})] if result.timeline else []
+    if isinstance(result, Swaps):
+        gaps: dict[str, list[float]] = {}
+        for swap in result.each:
+            gaps.setdefault(f"from {swap.before} to {swap.to}", []).append(swap.commit_gap_ms)
+        caption = (
+            "The longest time without a reply from 1 s before a swap to 2 s after it. A bar ends at the median, and "
+            "each dot is one of several swaps."
+        )
+        plots.append(Plot("pauses", caption, bars([PAUSE], [Bar(k, [interval_of(v)]) for k, v in gaps.items()])))
+    return plots
+
+
+def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
+    spread = runs[0].spread
+    repeats = "Each value is a single run, so the spread is unknown."
+    if spread is not None and spread.repeats > 1:
+        repeats = f"Values are medians. An error bar is the interval {meaning_of(spread)}."
+    if runs[0].faults:
+        repeats = f"The values cover whole runs, the faults included. {repeats}"
+    if timed := [run for run in runs if run.timeline]:
+        yield _timeline(_panels(timed, ()))
+    loads = "Each point is one load."
+    if len({(run.rate, run.outstanding) for run in runs}) == 1:
+        loads = "One load was measured; several values of --rate or --outstanding give a curve."
+    yield Plot("latency-throughput", f"Latency against throughput. {loads} {repeats}", _curves(runs, (P50, P99), LOADS))
+    offered = " The offered rate limits throughput: this is not the capacity." if all(run.rate for run in runs) else ""
+    purposes = "that all members send to each other for one decision: to order it, to spread its batches, and the rest."
+    has_sizes = len({run.replicas for run in runs}) > 1
+    looks = _looks([run.engine for run in runs])
+    for name, caption, figures in (
+        ("throughput", f"Throughput and latency{' against the number of members' * has_sizes}.{offered}", OVER_TIME),
+        ("pauses", PAUSE.meaning, (PAUSE,)),
+        ("messages", f"Messages {purposes}", MESSAGES),
+        ("bytes", f"Bytes {purposes}", BYTES),
+        ("cost", "Processor time of all members together, and the commands that share one decision.", (CPU, COMMANDS)),
+    ):
+        if not (known := [each for each in figures if any(each.of(run) is not None for run in runs)]):
+            continue
+        rows = [
+            Bar(label, [each.interval(run) for each in known], looks[run.engine]["color"])
+            for label, run in zip(labels_of(runs), runs, strict=True)
+        ]
+        yield Plot(name, f"{caption} {repeats}", _curves(runs, known, ["replicas"]) if has_sizes else bars(known, rows))
+
+
+# --- Panels and axes ------------------------------------------------------------------------------------------------
+
+
+def _panels(runs: Sequence[Run], along: Collection[str]) -> dict[str, list[Run]]:
+    """Return the runs that differ only in their engine and in the settings `along`, by the title of their panel."""
+    panels: dict[str, list[Run]] = {}
+    for title, run in zip(labels_of(runs, ("engine", *along)), runs, strict=True):
+        panels.setdefault(title.replace("replicas", "members"), []).append(run)
+    return panels
+
+
+def _looks(engines: Sequence[str]) -> dict[str, dict[str, Any]]:
+    return {
+        engine: {"color": COLOURS[at % 6], "marker": "os^Dv"[at % 5], "linestyle": ("-", "--", "-.", ":")[at % 4]}
+        for at, engine in enumerate(dict.fromkeys([*ENGINES, *engines]))
+    }
+
+
+def _grid(titles: Sequence[str], figures: Sequence[Figure], x: str, *, stacked: bool) -> tuple[Canvas, Any]:
+    """Return a canvas and its axes, by title and then figure. The figures of a title are a column if `stacked`."""
+    rows, columns = (len(figures), len(titles)) if stacked else (len(titles), len(figures))
+    width = WIDTH_INCHES if stacked or columns > 1 else WIDTH_INCHES / 2
+    canvas = Canvas(figsize=(width, 0.8 + 1.45 * rows), layout="constrained")
+    is_one_scale = figures[0] in (*MESSAGES, *BYTES)
+    grid = canvas.subplots(rows, columns, squeeze=False, sharex=True, sharey=is_one_scale or ("col", "row")[stacked])
+    for axes in grid[-1]:
+        axes.set_xlabel(x)
+    panels = grid.T if stacked else grid
+    for title, panel in zip(titles, panels, strict=True):
+        panel[0 if stacked else len(panel) // 2].set_title(fill(title, 100 // columns if stacked else 80))
+        for figure, axes in zip(figures, panel, strict=True):
+            if not stacked or title == titles[0]:
+                axes.set_ylabel(f"{figure.name}\n({figure.unit})")
+    return canvas, panels
+
+
+def _tick(value: float, _: int | None) -> str:
+    return f"{value / 1e6:g}M" if value >= 1e6 else f"{value:,g}"
+
+
+def _finish(canvas: Canvas, panels: Any, figures: Sequence[Figure]) -> None:
+    """Scale each vertical axis, either from 0 or logarithmically, and add one legend."""
+    for figure, axes in zip(figures, panels[0], strict=True):
+        drawn = [each.dataLim for each in axes.get_shared_y_axes().get_siblings(axes)]
+        low, high = min(each.y0 for each in drawn), max(each.y1 for each in drawn)
+        if figure != THROUGHPUT and 0 < LOGARITHMIC_FROM * low <= high:
+            axes.set_yscale("log")
+            axes.set_ylim(low / 1.4, high * 1.4)
+            axes.yaxis.set_major_locator(LogLocator(subs=(1, 3) if high < 300 * low else (1,)))
+            axes.yaxis.set_minor_formatter(NullFormatter())
+        else:
+            axes.set_ylim(0, 1.1 * high if high > 0 else 1)
+        axes.yaxis.set_major_formatter(FuncFormatter(_tick))
+    lines = {name: line for axes in panels.flat for line, name in zip(*axes.get_legend_handles_labels(), strict=True)}
+    if lines:
+        canvas.legend(lines.values(), lines, loc="outside upper center", ncols=5, frameon=False, handlelength=3)
+    canvas.align_ylabels()
+
+
+def _errors(intervals: Sequence[Interval]) -> list[list[float]] | None:
+    errors = [[each.median - each.low for each in intervals], [each.high - each.median for each in intervals]]
+    return errors if any(len(each.values) > 1 for each in intervals) else None
+
+
+# --- Kinds of plots -------------------------------------------------------------------------------------------------
+
+
+def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[str]) -> Canvas:
+    """Draw a line for each engine along the settings that vary: over the members, or else over throughput."""
+    found, looks, by_size = _panels(runs, along), _looks([run.engine for run in runs]), "replicas" in along
+    label = "members" if by_size else f"{THROUGHPUT.name} ({THROUGHPUT.unit})"
+    canvas, panels = _grid([*found], figures, label, stacked=1 < len(found) <= MOST_COLUMNS)
+    for shown, panel in zip(found.values(), panels, strict=True):
+        # In the order of the load, not of throughput: the curve of an overloaded cluster bends back.
+        shown.sort(key=lambda run: (run.replicas, run.rate is None, run.rate, run.outstanding))
+        places = [interval_of([run.replicas]) if by_size else THROUGHPUT.interval(run) for run in shown]
+        for figure, axes in zip(figures, panel, strict=True):
+            for engine, look in looks.items():
+                own = [(x, figure.interval(run)) for x, run in zip(places, shown, strict=True) if run.engine == engine]
+                if points := [(x, y) for x, y in own if x and y]:
+                    xs, ys = zip(*points, strict=True)
+                    medians = ([each.median for each in side] for side in (xs, ys))
+                    axes.errorbar(*medians, _errors(ys), _errors(xs), label=engine, mfc="none", elinewidth=0.7, **look)
+    axes = panels[0][0]
+    if by_size:
+        axes.set_xscale("log")
+        axes.set_xticks(sorted({run.replicas for run in runs}))
+        axes.xaxis.set_minor_locator(NullLocator())
+    else:
+        axes.set_xlim(0, 1.08 * max(1, *(each.dataLim.x1 for each in panels.flat)))
+        axes.xaxis.set_major_locator(MaxNLocator(4))
+    axes.xaxis.set_major_formatter(FuncFormatter(_tick))
+    _finish(canvas, panels, figures)
+    return canvas
+
+
+def _timeline(found: "dict[str, list[Run]] | dict[str, list[Observed]]") -> Plot:
+    canvas, panels = _grid([*found], [*OVER_TIME], "time (s)", stacked=len(found) <= MOST_COLUMNS)
+    every = [run for runs in found.values() for run in runs]
+    looks = _looks([run.engine for run in every if isinstance(run, Run)])
+    caption = f"Throughput and latency over time, in intervals of {every[0].timeline[0].t_s:.2g} s. A command counts "
+    caption += "when its reply arrives; an interval without replies has no latency."
+    if any(run.events for run in every):
+        caption += " Dotted vertical lines mark faults and changes."
+    if any(isinstance(run, Run) and run.repeats > 1 for run in every):
+        caption += " A line is the repeat with the median throughput; its band covers all repeats."
+    for runs, panel in zip(found.values(), panels, strict=True):
+        for key, axes in zip(OVER_TIME.values(), panel, strict=True):
+            for run in runs:
+                look = looks[run.engine] | {"label": run.engine} if isinstance(run, Run) else {"color": "0.15"}
+                repeats = run.spread.timelines if isinstance(run, Run) and run.spread else []
+                _series(axes, key, run.timeline, repeats, look | {"marker": "", "linewidth": 1})
+        _mark(panel, [event for run in runs for event in run.events])
+    panels[0][0].set_xlim(0, max(run.timeline[-1].t_s for run in every))
+    _finish(canvas, panels, [*OVER_TIME])
+    return Plot("timeline", caption, canvas)
+
+
+def _series(axes: Axes, key: str, line: list[Sample], repeats: list[list[Sample]], look: dict[str, Any]) -> None:
+    """Draw one value of the samples as steps, over the range of the repeats."""
+    edges = [0.0, *(sample.t_s for sample in line)]
+    times = [edge for at in range(len(line)) for edge in edges[at : at + 2]]
+
+    def steps(timelines: list[list[Sample]], choose: Any) -> list[float]:
+        values = ([getattr(each[at], key) for each in timelines if at < len(each)] for at in range(len(line)))
+        return [choose((one for one in each if one is not None), default=nan) for each in values for _ in range(2)]
+
+    axes.plot(times, steps([line], min), **look)
+    if repeats:
+        axes.fill_between(times, steps(repeats, min), steps(repeats, max), color=look["color"], alpha=0.2, linewidth=0)
+
+
+def _mark(panel: Sequence[Axes], events: Sequence[Event]) -> None:
+    """Draw a line for each event. Events within a second, as those of several runs are, share one label."""
+    groups: list[list[Event]] = []
+    for event in sorted(events, key=lambda event: event.t_s):
+        if not groups or event.t_s - groups[-1][0].t_s >= 1:
+            groups.append([])
+        groups[-1].append(event)
+        for axes in panel:
+            axes.axvline(event.t_s, color="0.35", linestyle=":", linewidth=0.8)
+    if not 0 < len(groups) <= MOST_LABELS:
+        return
+    labels = []
+    for group in groups:
+        targets = {event.target for event in group}
+        words = ", ".join(dict.fromkeys(event.kind for event in group))
+        labels.append(fill(f"{words} {group[0].target}" if len(targets) == 1 else words, 12, max_lines=3))
+    above = panel[0].secondary_xaxis("top")
+    above.set_xticks([group[0].t_s for group in groups], labels, size=7)
+    above.spines["top"].set_visible(False)
+
+
+@matplotlib.style.context(STYLE, after_reset=True)
+def bars(figures: Sequence[Figure], rows: Sequence[Bar]) -> Canvas:
+    """Draw a panel for each figure. A bar ends at the median, with the interval and a dot for each repeat."""
+    canvas = Canvas(figsize=(WIDTH_INCHES, 0.7 + 0.25 * len(rows)), layout="constrained")
+    (panels,) = canvas.subplots(1, len(figures), squeeze=False, sharey=True, sharex=figures[0] in (*MESSAGES, *BYTES))
+    for column, (figure, axes) in enumerate(zip(figures, panels, strict=True)):
+        for place, row in enumerate(rows):
+            value = row.values[column]
+            if found := value if isinstance(value, Interval) else interval_of([value]):
+                bar = axes.barh(place, found.median, 0.65, xerr=_errors([found]), color=row.colour, alpha=0.75)
+                axes.bar_label(bar, [figure.text(found.median)], padding=4, size=7)
+                if len(found.values) > 1:
+                    axes.plot(found.values, [place] * len(found.values), "k.")
+        axes.set_xlabel(f"{figure.name}\n({figure.unit})")
+        axes.xaxis.set(major_locator=MaxNLocator(3), major_formatter=FuncFormatter(_tick))
+        axes.margins(x=0.3)
+        axes.grid(visible=False, axis="y")
+    panels[0].set_yticks(range(len(rows)), [row.name for row in rows])
+    panels[0].invert_yaxis()
+    return canvas

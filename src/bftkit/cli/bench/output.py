@@ -1,0 +1,98 @@
+"""What the benchmarks and the demonstration do with a result: print it, and write a page, CSV and plots."""
+
+import shlex
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import rich_click as click
+from click import get_current_context
+
+from bftkit.cli.main import FINE, UNSAFE
+from bftkit.cli.options import add_options, emit, for_plots, html_option, in_a_folder, json_option, table, wrapped
+
+if TYPE_CHECKING:
+    from bftkit.bench.report.layout import Block
+    from bftkit.bench.results import Result
+
+_OPTIONS = (
+    html_option,
+    click.option(
+        "--plots",
+        type=click.Path(path_type=Path, file_okay=False, writable=True),
+        callback=for_plots,
+        help="Also write each plot into this folder, as SVG and PDF.",
+    ),
+    click.option(
+        "--csv",
+        type=click.Path(path_type=Path, dir_okay=False, writable=True),
+        callback=in_a_folder,
+        help="Also write throughput and latency over time to this CSV file.",
+    ),
+    json_option,
+)
+
+
+@dataclass(frozen=True)
+class Output:
+    """Where a result goes."""
+
+    as_json: bool
+    html: Path | None
+    plots: Path | None
+    csv: Path | None
+
+    def show(self, result: "Result", text: str | None = None) -> int:
+        """Print a result, or `text` in place of its tables; then write the files, and return the exit code."""
+        from bftkit.bench.report.layout import csv_of, layout_of
+
+        result = msgspec.structs.replace(result, command=result.command or repeating_command())
+        emit(msgspec.to_builtins(result), text or as_text(layout_of(result)), as_json=self.as_json)
+        if self.csv is not None:
+            self.csv.write_text(csv_of(result), encoding="utf-8")
+        if self.html is not None or self.plots is not None:
+            from bftkit.bench.report.pages import result_page
+            from bftkit.bench.report.plots import plots_of
+
+            plots = plots_of(result)
+            if self.html is not None:
+                self.html.write_text(result_page(result, plots), encoding="utf-8")
+            if self.plots is not None:
+                self.plots.mkdir(exist_ok=True)
+                for plot in plots:
+                    (self.plots / f"{plot.name}.svg").write_bytes(plot.render("svg"))
+                    (self.plots / f"{plot.name}.pdf").write_bytes(plot.render("pdf"))
+        return FINE if result.is_safe else UNSAFE
+
+
+def output_options(function: Callable[..., int]) -> Callable[..., int]:
+    """Add `--html`, `--plots`, `--csv` and `--json`, which the function gets as one parameter `output`."""
+
+    @wraps(function)
+    def verb(*, as_json: bool, html: Path | None, plots: Path | None, csv: Path | None, **others: Any) -> int:
+        return function(output=Output(as_json, html, plots, csv), **others)
+
+    return add_options(verb, _OPTIONS)
+
+
+def repeating_command() -> str:
+    """Return the running command line for a shell, without the options of `Output`: a repeat overwrites no file."""
+    root, files = get_current_context().find_root(), ("--html", "--plots", "--csv")
+    words, kept = iter(root.obj), []
+    for word in words:
+        if word in files:
+            next(words, None)
+        elif word.partition("=")[0] not in (*files, "--json"):
+            kept.append(word)
+    return f"{root.info_name} {shlex.join(kept)}"
+
+
+def as_text(blocks: "Iterable[Block]") -> str:
+    """Return paragraphs and tables for a terminal."""
+    return "\n".join(
+        "\n".join(wrapped([each])) if isinstance(each, str) else table(each.columns, each.rows, keys=each.keys)
+        for each in blocks
+    )
