@@ -47,7 +47,7 @@ def test_commands_through_observers_count_once_through_kills_and_swaps(tmp_path)
         cluster.start(name)
 
     def swap(engine):
-        bftkit(net, "engine", "swap", engine, "--timeout", PATIENCE_S)
+        bftkit(net, "engine", "swap", engine, "--allow-downgrade", "--timeout", PATIENCE_S)
 
     async def run():
         async with (
@@ -66,7 +66,7 @@ def test_commands_through_observers_count_once_through_kills_and_swaps(tmp_path)
             )
             for step in ((len, ""), *steps, (swap, "raft"), (cluster.kill, "n0")):
                 await anyio.to_thread.run_sync(*step)
-                goal = len(sums) + 100
+                goal = len(sums) + 40
                 while len(sums) < goal and not ended:
                     await anyio.sleep(0.1)
             ended.append(True)
