@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import time
 from urllib.request import Request, urlopen
 
 import anyio
@@ -44,7 +45,7 @@ def test_commands_through_observers_count_once_through_kills_and_swaps(tmp_path)
 
     def restart(name):
         cluster.kill(name)
-        cluster.start(name)
+        anyio.from_thread.run_sync(cluster.start, name)  # a node dies with the thread that has started it
 
     def swap(engine):
         bftkit(net, "engine", "swap", engine, "--allow-downgrade", "--timeout", PATIENCE_S)
@@ -90,7 +91,7 @@ def test_commands_through_observers_count_once_through_kills_and_swaps(tmp_path)
         assert json.loads(cluster.log("o3").splitlines()[-1])["event"] == "stopped"
 
 
-def test_an_observer_follows_one_group_of_several(tmp_path):
+def test_an_observer_follows_one_group_of_several_and_starts_again_as_a_machine(tmp_path):
     cluster = ProcessCluster(tmp_path, replicas=1, engine="raft")
     net = cluster.folder = tmp_path / "sharded"
     genesis = write_testnet(net, NewCluster(replicas=1, groups=2, engine="raft", base_port=0, application=COUNTER))
@@ -104,6 +105,31 @@ def test_an_observer_follows_one_group_of_several(tmp_path):
         assert read["result"] == 5
         assert read["height"] >= added["height"]
         assert [bftkit(net, "call", "value", "--group", group)["result"] for group in (0, 1)] == [0, 5]
+        bftkit(net, "cluster", "add", "o1", "--timeout", PATIENCE_S)
+        cluster.stop("o1")
+        cluster.start("o1")
+        while "listens for the groups" not in cluster.log("o1"):
+            assert cluster.exit_codes()["o1"] is None, cluster.log("o1")
+            time.sleep(0.1)
+
+
+def test_an_observer_with_a_database_of_its_own_continues_after_a_kill(tmp_path):
+    async def run():
+        async with Client.open(cluster.folder, observer=address, open_timeout_s=PATIENCE_S) as client:
+            for total in range(1, 31):
+                assert (await client.submit(b"eve 1", timeout=PATIENCE_S)).result == b"%d" % total
+                if total % 10 == 0:
+                    cluster.kill("o1")
+                    cluster.start("o1")
+            assert await client.query(b"eve", timeout=PATIENCE_S) == b"30"
+
+    application = "bftkit.batteries.sqlite_kv:SqliteKeyValue"
+    with ProcessCluster(tmp_path, replicas=1, engine="raft", application=application) as cluster:
+        address = new_observer(
+            cluster.folder / "o1", cluster.folder, [cluster_of(cluster.folder).members[0].client_address]
+        )
+        cluster.start("o1")
+        anyio.run(run)
 
 
 def test_a_gateway_serves_from_an_observer(tmp_path):

@@ -20,10 +20,13 @@ from bftkit.client.reconfigure import ChangeConditions
 from bftkit.config.loader import LimitsSection
 from bftkit.core.limits import ENVELOPE_BYTES, HIGHEST
 from bftkit.errors import ConfigurationError, NotReady, StateDiverged
+from bftkit.network.dialer import dial
 from bftkit.node.events import CertificateRenewed, EngineChanged, PeerRefused
+from bftkit.node.observing.parts import ObserverParts
 from bftkit.plugins import load_engines
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.wire.auth import SigningKey
+from bftkit.wire.framing import FrameType, frame_header
 from tests.node.patience import refusal_says
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -222,6 +225,21 @@ async def test_a_client_trusts_only_the_observer_that_it_has_named(tmp_path):
             await Client.open(tmp_path, address=first.address, sessions=0)
         with pytest.raises(ConfigurationError, match="host:port"):
             Client.open(tmp_path, observer="o1")
+
+
+@pytest.mark.parametrize(
+    "frames",
+    [[(FrameType.GOSSIP, 100)], [(FrameType.PIECE, 1 << 20)] * 5, [(FrameType.VOTE, 100)], [(FrameType.ADMIN, 100)]],
+    ids=["malformed", "too long", "a vote", "a client's request"],
+)
+async def test_a_member_closes_the_connection_of_a_faulty_observer_and_goes_on(tmp_path, frames):
+    async with members(tmp_path) as (node,):
+        new_observer(tmp_path / "o1", tmp_path, [address := cluster_of(tmp_path).members[0].client_address])
+        connection = await dial(ObserverParts(tmp_path / "o1").dialling, address, "n0")
+        connection.send([frame_header(kind, size) + bytes(size) for kind, size in frames])
+        await connection.run(lambda frames: None)
+        await node.call(Notes.put, "sky", "blue")
+        assert not node.runtime.member.observers.served
 
 
 async def test_a_running_observer_takes_a_renewed_certificate(tmp_path):
