@@ -153,9 +153,11 @@ class Demo:
             if self._now() > deadline:
                 raise NotReady("the load generator did not finish in time")
             self._note_crashes(cluster)
-            if self._must_kill:
+            # The timeline shows one undisturbed second before the first event.
+            may_act = "progress" in load.events
+            if may_act and self._must_kill:
                 self._kill_or_restart(cluster)
-            if self._successor and not self._swap_problem:
+            if may_act and self._successor and not self._swap_problem:
                 try:
                     self._swap_engine(cluster.directory)
                 except BftkitError as error:

@@ -281,8 +281,11 @@ def read_result(path: Path) -> Result:
     """Read what a verb printed with `--json`; ConfigurationError if the file contains anything else."""
     try:
         content = msgspec.json.decode(path.read_bytes())
-        if isinstance(content, dict) and "error" in content:
-            raise ConfigurationError(f"{path} contains no figures: that run failed with {content['error']!r}")
+        match content:
+            case {"error": reason}:
+                raise ConfigurationError(f"{path} contains no figures: that run failed with {reason!r}")
+            case {"runs": [{"mode": mode}, *_]}:
+                content = {"kind": "runs", "mode": mode} | content  # version 0.1 wrote neither
         result: Result = msgspec.convert(content, Result)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ConfigurationError(f"{path} is no output of `bftkit bench run --json` or the like: {error}") from error

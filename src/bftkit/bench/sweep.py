@@ -1,5 +1,6 @@
 """Measure many combinations of settings, here or one at a time on each machine of a Dask cluster."""
 
+import sys
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -70,7 +71,7 @@ def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") ->
             f"there are {cluster.jobs} worker threads on {len(machines)} machines, and each machine may only measure "
             "one thing at a time: start one worker per machine, with --nworkers 1 --nthreads 1"
         )
-    return dict(expect_equal(environments))
+    return {**expect_equal(environments), "command": sys.argv[1:]}
 
 
 def expect_equal(environments: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:

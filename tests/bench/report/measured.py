@@ -3,7 +3,7 @@
 import msgspec
 
 from bftkit.bench.report.summary import median_run, run_figures
-from bftkit.bench.results import Run, Runs
+from bftkit.bench.results import Event, Run, Runs, Sample
 
 PLAN = {
     "mode": "clients",
@@ -63,3 +63,26 @@ def result(*runs, **environment):
 def document(*runs, **environment):
     """Return what `bench run --json` prints."""
     return msgspec.to_builtins(result(*runs, **environment))
+
+
+def killed(engine, replicas, rate=1000.0, **fields):
+    """Return three repeats with a kill in the second of three seconds. They reach 0.9, 1 and 0.7 of the rate."""
+    traffic = {"ordering": 2.0 * replicas**2, "spreading": 3.0 * replicas, "other": 0.0}
+    latency = replicas * len(engine) + rate / 100
+    repeats = [
+        made_up(
+            **{"engine": engine, "replicas": replicas, "rate": rate, "faults": ["kill:leader@1"]} | fields,
+            throughput_tx_s=share * rate,
+            latency_ms={"p50": latency * slower, "p99": 5 * latency * slower},
+            timeline=[
+                Sample(1.0, share * rate, 10.0, 20.0),
+                Sample(2.0, 0.0, None, None),
+                Sample(3.0, rate, 900.0, 950.0),
+            ],
+            events=[Event(1.1, "kill", "n0", 1000 * slower)],
+            messages_per_decision=traffic,
+            bytes_per_decision={name: 100 * count for name, count in traffic.items()},
+        )
+        for share, slower in ((0.9, 2), (1.0, 0.5), (0.7, 1))
+    ]
+    return median_run(repeats)

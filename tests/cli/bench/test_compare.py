@@ -74,6 +74,10 @@ def test_figures_of_a_run_that_lost_something_are_no_success(compare):
     assert compare(BASE, document(entry([2000, 2000, 2000], verdict={**VERDICT, "lost": 1}))) == UNSAFE
 
 
+def test_a_document_without_kind_and_mode_is_read(compare):
+    assert compare({name: BASE[name] for name in ("runs", "left_out", "environment")}, BASE) == FINE
+
+
 def test_an_invalid_document_is_named(compare, capsys):
     assert compare(BASE, {"swaps": 5}) == USAGE
     assert "after.json is no output of `bftkit bench run --json`" in capsys.readouterr().err

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import platform
+import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
@@ -35,6 +36,7 @@ def environment(data: Path) -> dict[str, Any]:
         "file_system": file_system(data),
         "load_average": os.getloadavg()[0],
         "isolation": "processes",
+        "command": sys.argv[1:],
     }
     return {**found, "digest": digest_of(found)}
 

@@ -65,7 +65,10 @@ def layout_of(result: Result) -> list[Block]:
     """Return what there is to say about a result."""
     if isinstance(result, Runs):
         return list(_runs_layout(result))
-    return _swaps_layout(result) if isinstance(result, Swaps) else [*demo_lines(result)]
+    if isinstance(result, Swaps):
+        return _swaps_layout(result)
+    events = [(_event_words(each), number(each.t_s), PAUSE.text(each.commit_gap_ms)) for each in result.events]
+    return [*demo_lines(result), *([Table(("event", "at s", "pause ms"), events)] if events else [])]
 
 
 # --- `bench run`, `simulate` and `saturation` -----------------------------------------------------------------------

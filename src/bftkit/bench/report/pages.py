@@ -12,7 +12,7 @@ from bftkit.bench.report.figures import FIGURES, P50, P99, THROUGHPUT
 from bftkit.bench.report.layout import Block, Table, comparison_layout, figures_table, layout_of
 from bftkit.bench.report.plots import COLOURS, Bar, Plot, bars
 from bftkit.bench.report.settings import combination_words, common_settings
-from bftkit.bench.results import Result, Runs, Swaps
+from bftkit.bench.results import DemoResult, Result, Runs, Swaps
 
 
 def _tag(name: str, text: str, style: str = "") -> str:
@@ -23,7 +23,9 @@ def _tag(name: str, text: str, style: str = "") -> str:
 def _words(value: Any) -> str:
     if isinstance(value, Mapping):
         return ", ".join(f"{name} {_words(part)}" for name, part in value.items() if part is not None)
-    return f"{value:,.4g}" if isinstance(value, float) else str(value)
+    if isinstance(value, list | tuple):
+        return " ".join(map(_words, value))
+    return f"{round(value, 4):,}" if type(value) in (int, float) else str(value)
 
 
 def _definitions(heading: str, terms: Mapping[str, Any]) -> str:
@@ -81,7 +83,7 @@ def result_page(result: Result, plots: Sequence[Plot]) -> str:
         _blocks(plots),
         _tag("h2", "Numbers"),
         _blocks(blocks),
-        _definitions("Where it was measured", result.environment),
+        _definitions("Where it was measured", result.environment | {"command": None}),
         _definitions("What the numbers mean", meanings),
     )
 
@@ -94,7 +96,9 @@ def _verdict(result: Result) -> str:
         return _tag("p", f"{text}: {wrong}" if wrong else f"{text}.", "bad")
     if any(None in (run.lost, run.equal_state) for run in runs):
         return _tag("p", "No violation was found, but not everything could be checked: see the notes below.")
-    return _tag("p", "No command was lost or executed twice, and all running replicas had the same state.", "good")
+    if isinstance(result, DemoResult) and result.missing:
+        return _tag("p", f"Safe, but incomplete: {'; '.join(result.missing)}.", "bad")
+    return _tag("p", "No command was lost or executed twice, and all replicas had the same state.", "good")
 
 
 def comparison_page(comparison: Comparison, names: tuple[str, str], environment: Mapping[str, Any]) -> str:

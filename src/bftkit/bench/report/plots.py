@@ -3,7 +3,7 @@
 An engine has the same colour, marker and line in every plot, so they can also be printed in grey.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from io import BytesIO
 from math import nan
 from textwrap import fill
@@ -101,24 +101,30 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
     repeats = "Each value is a single run, so the spread is unknown."
     if spread is not None and spread.repeats > 1:
         repeats = f"Values are medians. An error bar is the interval {meaning_of(spread)}."
-    if runs[0].faults:
-        repeats = f"The values cover whole runs, the faults included. {repeats}"
+    whole = " The faults are included." if runs[0].faults else ""
+    calm = " Counted before the first fault." if runs[0].faults else ""
     if timed := [run for run in runs if run.timeline]:
         yield _timeline(_panels(timed, ()))
     loads = "Each point is one load."
     if len({(run.rate, run.outstanding) for run in runs}) == 1:
         loads = "One load was measured; several values of --rate or --outstanding give a curve."
-    yield Plot("latency-throughput", f"Latency against throughput. {loads} {repeats}", _curves(runs, (P50, P99), LOADS))
+    yield Plot(
+        "latency-throughput", f"Latency against throughput. {loads}{whole} {repeats}", _curves(runs, (P50, P99), LOADS)
+    )
     offered = " The offered rate limits throughput: this is not the capacity." if all(run.rate for run in runs) else ""
     purposes = "that all members send to each other for one decision: to order it, to spread its batches, and the rest."
     has_sizes = len({run.replicas for run in runs}) > 1
     looks = _looks([run.engine for run in runs])
     for name, caption, figures in (
-        ("throughput", f"Throughput and latency{' against the number of members' * has_sizes}.{offered}", OVER_TIME),
+        (
+            "throughput",
+            f"Throughput and latency{' against the number of members' * has_sizes}.{offered}{whole}",
+            OVER_TIME,
+        ),
         ("pauses", PAUSE.meaning, (PAUSE,)),
-        ("messages", f"Messages {purposes}", MESSAGES),
-        ("bytes", f"Bytes {purposes}", BYTES),
-        ("cost", "Processor time of all members together, and the commands that share one decision.", (CPU, COMMANDS)),
+        ("messages", f"Messages {purposes}{calm}", MESSAGES),
+        ("bytes", f"Bytes {purposes}{calm}", BYTES),
+        ("cost", f"Processor time of all members together, and commands in one decision.{calm}", (CPU, COMMANDS)),
     ):
         if not (known := [each for each in figures if any(each.of(run) is not None for run in runs)]):
             continue
@@ -225,7 +231,7 @@ def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[st
     return canvas
 
 
-def _timeline(found: "dict[str, list[Run]] | dict[str, list[Observed]]") -> Plot:
+def _timeline(found: Mapping[str, Sequence[Observed]]) -> Plot:
     canvas, panels = _grid([*found], [*OVER_TIME], "time (s)", stacked=len(found) <= MOST_COLUMNS)
     every = [run for runs in found.values() for run in runs]
     looks = _looks([run.engine for run in every if isinstance(run, Run)])

@@ -46,10 +46,13 @@ class Output:
     csv: Path | None
 
     def show(self, result: "Result", text: str | None = None) -> int:
+        """Add the running command line to a new result, and `write` it."""
+        return self.write(msgspec.structs.replace(result, command=repeating_command()), text)
+
+    def write(self, result: "Result", text: str | None = None) -> int:
         """Print a result, or `text` in place of its tables; then write the files, and return the exit code."""
         from bftkit.bench.report.layout import csv_of, layout_of
 
-        result = msgspec.structs.replace(result, command=result.command or repeating_command())
         emit(msgspec.to_builtins(result), text or as_text(layout_of(result)), as_json=self.as_json)
         if self.csv is not None:
             self.csv.write_text(csv_of(result), encoding="utf-8")

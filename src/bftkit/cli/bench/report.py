@@ -17,4 +17,4 @@ def report(*, file: Path, output: Output) -> int:
     """
     from bftkit.bench.results import read_result
 
-    return output.show(read_result(file))
+    return output.write(read_result(file))

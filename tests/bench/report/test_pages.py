@@ -1,0 +1,54 @@
+"""The HTML reports: well-formed, self-contained, and with the right figures."""
+
+import re
+
+from msgspec.structs import replace
+
+from bftkit.bench.report.comparison import compare
+from bftkit.bench.report.figures import THROUGHPUT
+from bftkit.bench.report.pages import comparison_page, result_page
+from bftkit.bench.report.plots import plots_of
+from bftkit.bench.results import Event, Sample
+from tests.bench.report.measured import ENVIRONMENT, VERDICT, entry, made_up, result
+from tests.bench.report.reader import Reader
+from tests.cli.test_demo import FIGURES as DEMO
+
+
+def self_contained(page):
+    read = Reader(page)
+    assert not {tag for tag, _ in read.elements} & {"script", "link", "img", "iframe", "image"}
+    assert not re.search(r'https?:|url\((?!#)|@import|\bsrc=|\bhref="(?!#)', page)
+    assert set(re.findall(r'(?:url\(|href=")#(\w+)', page)) <= {each.get("id") for _, each in read.elements}
+    assert "default-src 'none'" in page
+    assert "prefers-color-scheme: dark" in page
+    assert "One <fast> core" in read.text
+    assert THROUGHPUT.meaning in read.text
+    return read
+
+
+def test_a_run_without_any_reply_and_with_a_hostile_name_has_a_page():
+    name = r"<script>$\x$"
+    found = result(made_up(engine=name, throughput_tx_s=0.0, timeline=[Sample(1.0, 0.0, None, None)]))
+    read = self_contained(result_page(found, plots_of(found)))
+    assert name in read.drawn
+    assert found.command in read.text
+
+
+def test_damage_comes_first():
+    assert Reader(result_page(result(entry([5])), [])).of_class("good")
+    read = Reader(result_page(result(entry([5]), entry([9], verdict={**VERDICT, "lost": 1}, engine="solo")), []))
+    assert "these figures mean nothing: solo, 4 replicas" in read.text.partition("Settings")[0]
+    assert read.of_class("bad")
+
+
+def test_a_comparison_shows_both_sides():
+    found = compare(result(entry([111] * 3)), result(entry([37] * 3)))
+    read = self_contained(comparison_page(found, ("a.json", "b.json"), ENVIRONMENT))
+    assert {"a.json", "b.json", "111", "37"} <= set(read.drawn)
+    assert "-66.7%WORSE" in read.text
+
+
+def test_the_page_of_the_demonstration_has_its_timeline():
+    events = [Event(1.0, "kill", "n0"), Event(4.0, "return", "n0"), Event(8.0, "swap", "raft")]
+    demo = replace(DEMO, timeline=[Sample(second, 5.0, 1.0, 2.0) for second in range(1, 11)], events=events)
+    assert {"time (s)", "kill n0", "return n0", "swap raft"} <= set(Reader(result_page(demo, plots_of(demo))).drawn)

@@ -1,0 +1,68 @@
+"""The plots: which runs form a line, where its points are, and what the axes say."""
+
+from math import nan
+
+import pytest
+
+from bftkit.bench.report.plots import plots_of
+from tests.bench.report.measured import entry, killed, result
+
+
+def drawn(*runs):
+    return {plot.name: plot for plot in plots_of(result(*runs))}
+
+
+@pytest.fixture(scope="module")
+def sweep():
+    return drawn(*(killed(engine, n, rate) for engine in ("raft", "hotstuff") for n in (7, 4) for rate in (2e3, 1e3)))
+
+
+def points(axes):
+    return {each.get_label(): each.lines[0].get_xydata().tolist() for each in axes.containers}
+
+
+def test_each_plot_names_its_axes_with_units_and_its_engines(sweep):
+    assert list(sweep) == ["timeline", "latency-throughput", "throughput", "pauses", "messages", "bytes"]
+    for plot in sweep.values():
+        assert plot.canvas.axes[0].get_ylabel().endswith(("(ms)", "(commands/s)", "(per decision)"))
+        assert plot.canvas.axes[-1].get_xlabel() in ("time (s)", "members", "throughput (commands/s)")
+        assert [text.get_text() for text in plot.canvas.legends[0].texts][:2] == ["raft", "hotstuff"]
+
+
+def test_a_cluster_under_several_loads_is_a_curve_of_medians(sweep):
+    axes = sweep["latency-throughput"].canvas.axes[0]
+    assert axes.get_title() == "7 members"
+    assert points(axes) == {"raft": [[900, 38], [1800, 48]], "hotstuff": [[900, 66], [1800, 76]]}
+    across, upright = (each.get_segments()[0].tolist() for each in axes.containers[0].lines[2])
+    assert (across, upright) == ([[700, 38], [1000, 38]], [[900, 19], [900, 76]])
+
+
+def test_ordering_and_spreading_are_apart_and_no_zero_is_hidden(sweep):
+    ordering, spreading, other = sweep["messages"].canvas.axes[::2]
+    assert (points(ordering)["raft"], points(spreading)["raft"]) == ([[4, 32], [7, 98]], [[4, 12], [7, 21]])
+    assert other.get_ylim()[0] == 0
+
+
+def test_a_timeline_marks_its_events_and_invents_no_latency_in_a_pause(sweep):
+    throughput, latency, _ = sweep["timeline"].canvas.axes[::4]
+    assert list(latency.lines[0].get_xdata()) == [0, 1, 1, 2, 2, 3]
+    assert list(latency.lines[0].get_ydata()) == pytest.approx([10, 10, nan, nan, 900, 900], nan_ok=True)
+    assert {y for x, y in throughput.collections[0].get_paths()[0].vertices if x == 0} == {1400, 2000}
+    (mark,) = throughput.child_axes[0].get_xticklabels()
+    assert (mark.get_text(), mark.get_position()[0]) == ("kill n0", 1.1)
+
+
+def test_with_one_size_a_bar_ends_at_the_median_and_each_repeat_is_a_dot():
+    axes = drawn(entry([200, 100, 300]), entry([400], engine="raft", outstanding=1))["throughput"].canvas.axes[0]
+    assert [bar.get_width() for bar in axes.patches] == [200, 400]
+    assert [list(line.get_xdata()) for line in axes.lines if line.get_marker() == "."] == [[200, 100, 300]]
+    assert [text.get_text() for text in axes.get_yticklabels()] == ["pbft, 6,400 outstanding", "raft, 1 outstanding"]
+
+
+def test_simulated_plots_say_so_and_hold_no_real_run():
+    simulated = entry([5], mode="simulated")
+    for name, plot in drawn(simulated).items():
+        assert name.startswith("simulated-")
+        assert "simulated" in plot.canvas.get_supxlabel()
+    with pytest.raises(ValueError, match="no others"):
+        result(simulated, entry([5]))
