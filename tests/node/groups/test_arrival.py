@@ -24,6 +24,7 @@ from bftkit.network.credentials import write_signing_key
 from bftkit.node.from_files import is_placed, node_parts
 from bftkit.node.groups.arrival import GroupPlace
 from bftkit.plugins import load_engines
+from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.messages import MAX_LINKS
 from tests.replica.epochs.changes import OPERATOR, change_of, link_from
 from tests.replica.parts import KEYS
@@ -48,7 +49,7 @@ class Story:
         self.data = self.folder / "data/group-0"
         self.data.mkdir()
         self.first = self.newest = self.place().chain.genesis
-        self.links = ()
+        self.links: tuple[EpochTransition, ...] = ()
         for change, whom in ((with_learner, N3), (with_member, N3), (without_member, "n3"), (with_learner, N3)):
             self.append(change(self.newest.config, whom))
 

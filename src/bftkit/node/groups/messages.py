@@ -1,5 +1,6 @@
 """What a supervisor and its workers send each other over a socket pair. Frames of peers and clients do not pass."""
 
+from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any, Literal
 
@@ -31,7 +32,7 @@ class WorkerReport(msgspec.Struct, frozen=True, tag=True):
 
     request: WorkerRequest
     groups: dict[int, GroupState]
-    metrics: dict[int, dict[str, dict[tuple[str, ...], float | bool | Distribution]]]
+    metrics: dict[int, dict[str, Mapping[tuple[str, ...], float | bool | Distribution]]]
 
 
 class WorkerLog(msgspec.Struct, frozen=True, tag=True):
