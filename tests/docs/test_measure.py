@@ -14,6 +14,8 @@ def test_the_page_runs(page):
     page.replacements = {
         "--seconds 5": "--seconds 1",
         "--engine raft --repeat 5": f"{SMALL} --repeat 3",
+        "--engine raft,pbft,hotstuff --replicas 4,7,16": "--engine raft --replicas 3",
+        "@5 --seconds 14": "@1 --seconds 2",
         "--tolerance 10": "--tolerance 1e9",
         "--limit-ms 200": f"--limit-ms 200 {SMALL} --trials 1",
         "--mode in-process": f"--mode in-process {SMALL}",

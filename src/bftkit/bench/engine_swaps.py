@@ -86,10 +86,21 @@ class Swapper:
             request.cancel()  # no effect on completed ones
         self._stack.__exit__(*details)
 
-    def start(self, engine: str, *, allow_missing: bool = False, fall_back_after_s: float = 0.0) -> "Future[Swap]":
+    def start(
+        self,
+        engine: str,
+        *,
+        allow_missing: bool = False,
+        fall_back_after_s: float = 0.0,
+        options: dict[str, Any] | None = None,
+    ) -> "Future[Swap]":
         """Request a swap to an engine. The future returns the completed swap, or raises why there was none."""
         request = SwapRequest(
-            engine=engine, allow_downgrade=True, allow_missing=allow_missing, fall_back_after_s=fall_back_after_s
+            engine=engine,
+            options=options or {},
+            allow_downgrade=True,
+            allow_missing=allow_missing,
+            fall_back_after_s=fall_back_after_s,
         )
         self._requested.append(self._portal.start_task_soon(self._swap, request))
         return self._requested[-1]

@@ -145,6 +145,8 @@ class Run(Observed, frozen=True, kw_only=True):
     """The longest of the `events`."""
     link_delays: float | None = None
     cpu_s_per_1000_tx: float | None = None
+    relay_late_p99_ms: float | None = None
+    """How much longer than planned the links of a real run took, because the relay waited for a processor."""
     generator_cpu_share: float | None = None
     commands_per_block: float | None = None
     messages_per_block: float | None = None

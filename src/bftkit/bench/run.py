@@ -9,6 +9,10 @@ from typing import Any, Literal
 import msgspec
 
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench.experiment import traffic
+from bftkit.bench.experiment.faults import Fault
+from bftkit.bench.experiment.network import Network, fitting_options
+from bftkit.bench.experiment.real_run import check_real_run, run_experiment
 from bftkit.bench.load.cluster import NodeProcess
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
@@ -33,7 +37,7 @@ START_AND_END_S = 180.0
 
 
 class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What to measure."""
+    """What to measure; ConfigurationError if the network or the faults do not fit the rest."""
 
     engine: str
     replicas: int
@@ -52,6 +56,23 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """How many processes share the nodes; 0: as many as suit this machine."""
     load: UserLoad | None = None
     """None: `Tally` and its commands."""
+    network: Network | None = None
+    """None: the nodes and the client connect directly."""
+    faults: tuple[Fault, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.is_experiment:
+            if self.groups > 1 or self.processes:
+                raise ConfigurationError(
+                    "a network or faults need one group and a process for each member: "
+                    "leave out --groups and --processes"
+                )
+            check_real_run(self.replicas, self.network, self.faults, self.seconds)
+
+    @property
+    def is_experiment(self) -> bool:
+        """Whether it has a network or faults, which only `run_once` provides."""
+        return self.network is not None or bool(self.faults)
 
     @property
     def application(self) -> str:
@@ -65,7 +86,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     def settings(self) -> dict[str, Any]:
         """Return the settings, as they stand in the figures of a run."""
-        return {name: getattr(self, name) for name in PLAN_SETTINGS}
+        in_words = {"network": self.network and str(self.network), "faults": tuple(map(str, self.faults))}
+        return {name: getattr(self, name) for name in PLAN_SETTINGS} | in_words
 
 
 PLAN_SETTINGS: tuple[str, ...] = tuple(name for name in RunPlan.__struct_fields__ if name != "load")
@@ -81,6 +103,14 @@ class ClusterSetup:
     def host(self, folders: Sequence[Path]) -> NodeProcess:
         """Return one process for the nodes of some folders."""
         return host(folders)
+
+
+class CountingSetup(ClusterSetup):
+    """Nodes that also count what they send, by purpose; not for the workers of several groups."""
+
+    def host(self, folders: Sequence[Path]) -> NodeProcess:
+        """Return one process for the nodes of some folders."""
+        return NodeProcess(folders[0], program=traffic, arguments=list(map(str, folders)))
 
 
 def load_config(plan: RunPlan, client: str | InMemory, folder: Path, only: int | None = None) -> LoadConfig:
@@ -124,15 +154,18 @@ def run_once(
     With `alone_s`, the latency at low load is measured first, for so many seconds. NotReady if the cluster does not
     start or the load generator fails.
     """
-    bytes_per_s = datapath_limit(plan.replicas)  # before any node uses the processor
+    spec = load_engine(plan.engine)
+    setup = setup or (ClusterSetup() if plan.groups > 1 else CountingSetup())
+    # Before any node uses the processor. Over a network, the machine's limit says nothing.
+    limit = None if plan.network else datapath_limit(plan.replicas) / plan.payload_bytes
     processes = min(plan.processes, plan.replicas) or process_count(plan.replicas)
-    if plan.groups > 1:
-        processes = plan.replicas  # each is the supervisor of a machine's workers
-    setup = setup or ClusterSetup()
-    spec, is_shared = load_engine(plan.engine), processes < plan.replicas * plan.groups
+    if plan.groups > 1 or plan.is_experiment:
+        processes = plan.replicas  # each is the supervisor of a machine's workers, or can be killed alone
+    is_shared = processes < plan.replicas * plan.groups
+    options = fitting_options(spec, plan.network) if plan.is_experiment else long_timeouts(spec) if is_shared else {}
+    settings = {"mode": "clients", **plan.settings(), "processes": processes, "engine_options": options}
     with tempfile.TemporaryDirectory(prefix="bftkit-bench-", dir=directory) as folder:
         net = Path(folder) / "net"
-        options = long_timeouts(spec) if is_shared else {}
         cluster = NewCluster(
             replicas=plan.replicas,
             groups=plan.groups,
@@ -143,22 +176,30 @@ def run_once(
             genesis_arguments=plan.genesis_arguments,
         )
         setup.write(net, cluster, plan)
-        with hosted_cluster(net, processes, setup.host) as hosts:
-            config = load_config(plan, str(net), Path(folder))
-            config = msgspec.structs.replace(config, alone_s=alone_s, pids=tuple(hosts.pids))
-            # Replicas that wait for each other's processor time reply late, and are not broken.
-            if is_shared:
-                config = msgspec.structs.replace(config, settle_s=SHARED_TIMEOUT_S, status_s=SHARED_TIMEOUT_S)
-            events = run_load(config, on_event)
-        measured = events["measured"]
-        figures = run_figures(
-            {"mode": "clients", **plan.settings(), "processes": processes, **own_figures(plan.load, events)},
-            events,
-            tls=all_use_tls(measured["after"]),
-            fsync=syncs_to_disk(net) and all_synced(measured["before"], measured["after"]),
-        )
-        limit = bytes_per_s / plan.payload_bytes
-        return msgspec.structs.replace(figures, limit_tx_s=limit, share_of_limit=figures.throughput_tx_s / limit)
+        hosts = hosted_cluster(net, processes, setup.host)
+        config = msgspec.structs.replace(load_config(plan, str(net), Path(folder)), alone_s=alone_s)
+        # Replicas that wait for each other's processor time reply late, and are not broken.
+        if is_shared:
+            config = msgspec.structs.replace(config, settle_s=SHARED_TIMEOUT_S, status_s=SHARED_TIMEOUT_S)
+        if plan.is_experiment:
+            events, happened = run_experiment(hosts, config, plan.network, plan.faults, on_event)
+            settings |= happened
+        else:
+            with hosts:
+                events = run_load(msgspec.structs.replace(config, pids=tuple(hosts.pids)), on_event)
+        before, after = events["measured"]["before"], events["measured"]["after"]
+        # With faults, `after` may follow `before` at once: then the syncs of the warm-up count too.
+        has_synced = all_synced([{}] * len(after) if plan.faults else before, after)
+        settings |= own_figures(plan.load, events)
+        figures = run_figures(settings, events, tls=all_use_tls(after), fsync=syncs_to_disk(net) and has_synced)
+    messages, size = traffic.per_decision(events["measured"]["sent"], figures.messages_per_block)
+    return msgspec.structs.replace(
+        figures,
+        messages_per_decision=messages,
+        bytes_per_decision=size,
+        limit_tx_s=limit,
+        share_of_limit=limit and figures.throughput_tx_s / limit,
+    )
 
 
 def run_in_process(plan: RunPlan, on_event: Callable[[dict[str, Any]], None], _: Path | None = None) -> Run:

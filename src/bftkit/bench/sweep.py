@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from bftkit.bench import run
+from bftkit.bench.experiment.injector import FAILED_SWAP
 from bftkit.bench.load.environment import environment
 from bftkit.bench.report.comparison import environment_differences
 from bftkit.bench.report.summary import median_run
@@ -45,7 +46,10 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
         if self.cluster is not None:
             return median_run([self.cluster.measure(plan, on_event) for _ in range(self.repeat)])
         measure = run.run_once if self.mode == "clients" else run.run_in_process
-        return median_run([measure(plan, on_event, self.directory) for _ in range(self.repeat)])
+        repeats = [measure(plan, on_event, self.directory) for _ in range(self.repeat)]
+        middle = median_run(repeats)
+        failures = [event for each in repeats for event in each.events if event.kind == FAILED_SWAP]
+        return msgspec.structs.replace(middle, events=[*dict.fromkeys([*middle.events, *failures])])
 
 
 def measure_on_worker(how: tuple[Measurement, Mapping[str, Any]], plan: RunPlan) -> Run:

@@ -56,8 +56,10 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
                 named = [leader]
             elif name == "follower":
                 named = [each for each in range(replicas) if each not in (leader, *down, *found)][-1:]
+            elif re.fullmatch(r"n\d{1,3}", name):  # in larger clusters, n3 is called n03
+                named = [each for each in range(replicas) if each == int(name[1:])]
             else:
-                named = [each for each in range(replicas) if name in (f"n{each}", network and network.region_of(each))]
+                named = [each for each in range(replicas) if network and network.region_of(each) == name]
             if not named:
                 raise ConfigurationError(
                     f"{self}: {name!r} names no member; use leader, follower, n0 to n{replicas - 1}, or their regions"

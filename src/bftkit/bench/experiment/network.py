@@ -3,6 +3,7 @@
 from math import ceil, isfinite
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
@@ -127,7 +128,9 @@ def load_network(source: str) -> Network:
         raise ConfigurationError(f"{source}: {error.strerror}; give a TOML file, or {FIVE_REGIONS.name}") from None
     except (msgspec.DecodeError, UnicodeDecodeError, ConfigurationError) as error:
         raise ConfigurationError(f"{source} describes no network: {error}") from None
-    return msgspec.structs.replace(network, name=network.name or Path(source).stem)
+    # Results are compared by this name, so an edited file must get another one.
+    checksum = crc32(msgspec.json.encode(network))
+    return msgspec.structs.replace(network, name=f"{network.name or Path(source).stem} ({checksum:08x})")
 
 
 def fitting_options(spec: EngineSpec, network: Network | None) -> dict[str, Any]:

@@ -25,16 +25,17 @@ import anyio
 import msgspec
 from anyio.abc import TaskStatus
 
+from bftkit.bench.experiment.traffic import read_counts
 from bftkit.bench.load.arrivals import DueTimes, sleep_until
 from bftkit.bench.load.cluster import cpu_seconds
 from bftkit.bench.load.in_process import InMemory, in_process_client
-from bftkit.bench.load.own_commands import TIMEOUT_S, OwnCommands
+from bftkit.bench.load.own_commands import OUTAGE_PAUSE_S, TIMEOUT_S, OwnCommands
 from bftkit.bench.load.timeline import Timeline
 from bftkit.bench.load.verdict import Replicas, compare_states, joint_verdict, judge
 from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Lane, make_lanes
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.errors import BftkitError, ClientError, OutcomeUnknown, Overloaded
+from bftkit.errors import BftkitError, ClientError, NotReady, OutcomeUnknown, Overloaded
 from bftkit.node.process import die_with_parent
 from bftkit.node.safety.data_folder import raise_open_files
 from bftkit.observability.histograms import LogLinearHistogram
@@ -44,6 +45,8 @@ ENVELOPE_COMMANDS = 100
 PAUSE_MS = 150
 """Pauses between replies from this length on are reported as `resumed`."""
 WATCH_S = 0.5
+LOOK_S = 1.5
+"""Timeout for a status while members may be down."""
 ENOUGH = signal.SIGUSR1
 """The signal that ends a load with `hold_s`, after `measured` was reported."""
 OPEN_S = 90.0
@@ -87,6 +90,11 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Processes whose processor time is measured."""
     watch: bool = False
     """Report the replicas' status every half second, and when replies resume after a pause."""
+    awaits_links: bool = False
+    """Begin only when every member is connected to all others."""
+    looks_s: tuple[float, ...] = ()
+    """When to report the status as `look`, ahead of faults. Costs are measured until the first look, and commands
+    that no member can take are submitted again."""
     hold_s: float = 0.0
     """How long the load continues after the measurement, unless `ENOUGH` arrives earlier."""
     parent: int = 0
@@ -140,7 +148,8 @@ class LoadGenerator:
         self.envelope: int = 1 if single else min(config.envelope_commands, fitting, share)
         self._senders = max(1, config.outstanding // self.envelope)
         """Envelopes in flight. If there are fewer than groups, each sender serves several lanes in turn."""
-        self._own = OwnCommands(Path(config.commands_file)) if config.commands_file else None
+        file = config.commands_file
+        self._own = OwnCommands(Path(file), expects_outages=bool(config.looks_s)) if file else None
         payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # the lanes' are not sent then
         self.lanes: list[Lane] = make_lanes(max(groups, self._senders), payload_bytes, self.envelope)
         """They belong to the groups in turn."""
@@ -175,6 +184,8 @@ class LoadGenerator:
                 for _ in range(config.callers or 1)
             ]
             clients = callers[0]
+            if config.awaits_links:
+                await _await_links(clients, config.status_s)
             self.report("open", status=await _status(clients, config.status_s) if self._own else None)
             # Otherwise the garbage collector would walk through all lanes during the measurement.
             gc.collect()
@@ -203,6 +214,8 @@ class LoadGenerator:
                         await anyio.sleep(0.01)
                 tasks.cancel_scope.cancel()
             self.unknown = set(self._in_flight)
+            if config.looks_s:
+                await _await_links(clients, config.status_s)  # the verdict covers the members that were down
             verdicts = [await self._verdict(each, self.lanes[at :: self._groups]) for at, each in enumerate(clients)]
             self.report(
                 "done",
@@ -269,21 +282,40 @@ class LoadGenerator:
 
     async def _measure(self, clients: Sequence[Target]) -> None:
         status = await _status(clients, self.config.status_s)
-        cpu, own = self._cpu(), time.process_time()
+        cpu, own, sent = self._cpu(), time.process_time(), self._sent()
         total = self._total = Window()
         self._second, self._timeline = Window(), Timeline(total.began)
         reasons = Counter[str]() if self._own is None else self._own.reasons
         reasons.clear()
         self.report("measuring", at=total.began, status=status)
-        for second in range(1, ceil(self.config.seconds) + 1):
-            await sleep_until(total.began + min(second, self.config.seconds))
-            self._next_second()
-        self._total = None
-        # Read the clocks first: the summary takes time itself.
-        ended, later, own = time.monotonic(), self._cpu(), time.process_time() - own
-        self._note_overdue(total, ended)
+        costs: dict[str, Any] = {}
+
+        def costs_so_far() -> dict[str, Any]:
+            used = [late - early for early, late in zip(cpu, self._cpu(), strict=True) if early is not None and late]
+            return {
+                "cpu_s": sum(used) if used and len(used) == len(cpu) else None,
+                "cpu_commands": total.commands,
+                "sent": [late - early for early, late in zip(sent, self._sent(), strict=True)],
+            }
+
+        async def look() -> None:
+            nonlocal costs
+            for at_s in self.config.looks_s:
+                await sleep_until(total.began + at_s)
+                found = await _status(clients, LOOK_S if costs else self.config.status_s)
+                costs = costs or {**costs_so_far(), "after": found}
+                self.report("look", status=found)
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(look)
+            for second in range(1, ceil(self.config.seconds) + 1):
+                await sleep_until(total.began + min(second, self.config.seconds))
+                self._next_second()
+            self._total = None
+            # Read the clocks first: the summary takes time itself.
+            ended, of_all, own = time.monotonic(), costs_so_far(), time.process_time() - own
+            self._note_overdue(total, ended)
         summary = total.summary(ended)
-        used = [after - before for before, after in zip(cpu, later, strict=True) if before is not None and after]
         self.report(
             "measured",
             **summary,
@@ -291,9 +323,8 @@ class LoadGenerator:
             refusal=max(reasons, key=reasons.__getitem__, default=None),
             latency_us=total.latency_us.dump(),
             generator_cpu_share=own / summary["seconds"],
-            cpu_s=sum(used) if used and len(used) == len(cpu) else None,
             before=status,
-            after=await _status(clients, self.config.status_s),
+            **(costs or {**of_all, "after": await _status(clients, self.config.status_s)}),
         )
 
     def _next_second(self) -> None:
@@ -312,6 +343,9 @@ class LoadGenerator:
     def _cpu(self) -> list[float | None]:
         own = (os.getpid(),) if isinstance(self.config.client, InMemory) else ()
         return [cpu_seconds(pid) for pid in self.config.pids + own]
+
+    def _sent(self) -> list[int]:
+        return read_counts(Path(self.config.client)) if isinstance(self.config.client, str) else []
 
     # -- lanes ------------------------------------------------------------------------------------
 
@@ -359,6 +393,11 @@ class LoadGenerator:
             except Overloaded as error:
                 await anyio.sleep(error.retry_after)
                 continue
+            except NotReady:
+                if not self.config.looks_s:
+                    raise
+                await anyio.sleep(OUTAGE_PAUSE_S)
+                continue
             except OutcomeUnknown as error:
                 if error.is_final:
                     raise
@@ -391,6 +430,15 @@ class LoadGenerator:
             window.commands += count
             window.refused += refused
             window.latency_us.record(latency_us, count)
+
+
+async def _await_links(clients: Sequence[Target], status_s: float) -> None:
+    """Wait until all members answer and are connected to each other; NotReady after `OPEN_S`."""
+    with anyio.move_on_after(OPEN_S):
+        while any(status.get("unconnected", True) for status in await _status(clients, status_s)):
+            await anyio.sleep(0.1)
+        return
+    raise NotReady(f"the members have not all connected to each other within {OPEN_S:g} s")
 
 
 async def _status(clients: Sequence[Target], timeout: float) -> list[dict[str, Any]]:

@@ -12,6 +12,8 @@ from bftkit.errors import ClientError, CommandFailed, NotReady, OutcomeUnknown, 
 
 TIMEOUT_S = 60.0
 """How long a command may take before the measurement fails."""
+OUTAGE_PAUSE_S = 0.1
+"""Pause before a command is submitted again that no member could take, in a run with faults."""
 MOST_REASONS = 100
 """Reasons that are counted; each may contain the command's arguments."""
 
@@ -26,7 +28,8 @@ def write_commands(file: Path, commands: Sequence[Sequence[bytes]]) -> None:
 class OwnCommands:
     """Submits the commands of a file in turn, and counts why they are refused."""
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, *, expects_outages: bool = False) -> None:
+        self._expects_outages = expects_outages
         self._commands = [*map(cycle, msgspec.msgpack.decode(file.read_bytes(), type=list[list[bytes]]))]
         self.reasons: Counter[str] = Counter()
         """How often commands were refused, by reason."""
@@ -44,6 +47,8 @@ class OwnCommands:
             except ClientError as error:
                 failures = error.failures or dict.fromkeys(range(len(commands)), error)
             again = {place: each.retry_after for place, each in failures.items() if isinstance(each, Overloaded)}
+            if self._expects_outages:
+                again |= {place: OUTAGE_PAUSE_S for place, each in failures.items() if isinstance(each, NotReady)}
             for place in failures.keys() - again.keys():
                 self._count(failures[place])
                 refused += 1

@@ -29,7 +29,7 @@ def observed(events: dict[str, dict[str, Any]]) -> dict[str, Any]:
 def run_figures(plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls: bool, fsync: bool | None) -> Run:
     """Return a run with the fields in `plan`, and the figures from the load generator's events."""
     measured = events["measured"]
-    commands, cpu_s = measured["commands"], measured["cpu_s"]
+    commands, cpu_s = measured.get("cpu_commands", measured["commands"]), measured["cpu_s"]
     return Run(
         **plan | observed(events) | _per_block(measured["before"], measured["after"]),
         latency_ms=msgspec.convert(measured, Latency),

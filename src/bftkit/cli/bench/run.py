@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
+from bftkit.cli.bench.experiment import EXPERIMENT_OPTIONS, experiment_options
 from bftkit.cli.bench.options import (
     callers_of,
     directory_option,
@@ -20,6 +21,7 @@ from bftkit.cli.bench.options import (
 from bftkit.cli.bench.output import Output, output_options
 from bftkit.cli.bench.own_load import LoadChoice, own_load_options, refuse_options
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
+from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Integer, Number, print_progress, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
@@ -43,6 +45,7 @@ FOR_NEW_CLUSTERS = (
     "--dir",
     "--dask",
     "--genesis-argument",
+    *EXPERIMENT_OPTIONS,
 )
 FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
 
@@ -122,6 +125,7 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
     type=click.IntRange(1, 100),
     help="Runs per combination; the median counts.",
 )
+@experiment_options
 @own_load_options
 @optional_cluster(
     "Measure this running cluster, by its folder or HOST:PORT of any member. THIS WRITES COMMANDS: those of --command, "
@@ -157,6 +161,7 @@ def run(
     Afterwards each cluster is checked for lost and repeated commands; with an application or a cluster of your own,
     for equal states only. Engines that need more nodes are left out.
     """
+    from bftkit.bench.experiment.real_run import experiment_notes
     from bftkit.bench.results import Runs
     from bftkit.bench.run import RunPlan
     from bftkit.bench.running_cluster import RunningCluster
@@ -194,11 +199,21 @@ def run(
         # Signals are handled again here, so a second Ctrl-C ends the wait for a cluster that has stopped.
         if running is not None:
             _undo(running, own[0])
-    return output.show(Runs(mode=runs[0].mode, runs=runs, left_out=left_out, environment=machine))
+    notes = experiment_notes(runs, settings["network"])
+    code = output.show(Runs(mode=runs[0].mode, runs=runs, left_out=left_out, notes=notes, environment=machine))
+    return code or _code_of_swaps(runs)
+
+
+def _code_of_swaps(runs: "Sequence[Run]") -> int:
+    from bftkit.bench.experiment.injector import FAILED_SWAP
+
+    return CHECK_FAILED if any(event.kind == FAILED_SWAP for each in runs for event in each.events) else FINE
 
 
 def _check_new_cluster(mode: str, groups: int, processes: int, *, needs_processes: bool) -> None:
     refuse_options(("--group",), "needs --cluster; the groups of a new cluster are --groups")
+    if mode == "in-process":
+        refuse_options(EXPERIMENT_OPTIONS, "needs node processes: use it with --mode clients")
     if mode == "in-process" and (processes or needs_processes):
         raise click.UsageError("--processes, --dir and --callers need node processes: use them with --mode clients")
     if groups > 1 and (mode == "in-process" or processes):

@@ -1,0 +1,198 @@
+"""Give the connections of a cluster on this machine the delay and bandwidth of a network, without root.
+
+The relay has a port for each pair of caller and member, and passes the encrypted bytes on when they are due. It uses a
+plain selector: an event loop's task switches for each message would take processor time from the members.
+"""
+
+import selectors
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count
+from pathlib import Path
+
+from bftkit.admin.testnet import HOST, choose_ports
+from bftkit.bench.experiment.network import Link, Network
+from bftkit.config.addresses import own_addresses
+from bftkit.config.loader import NODE_FILE, load_node_config
+from bftkit.network.listener import host_and_port
+from bftkit.observability.histograms import LogLinearHistogram
+from bftkit.plugins import load_engines
+
+WINDOW_BYTES = 8 << 20
+"""The most bytes under way in one direction of a connection, like the window of TCP."""
+READ_BYTES = 256 << 10
+RECORD_BYTES = 16 << 10
+"""What is read at once from a link of limited bandwidth: a TLS record is of no use before its last byte."""
+QUEUE_S = 0.02
+"""A link that is busy for longer takes no more bytes, so the sender feels backpressure."""
+RETRY_S = 0.01
+"""Pause before the relay looks again at a cut link, a full window or a receiver that does not read."""
+EARLY_S = 0.0005
+"""Selectors round a timeout up to whole milliseconds. Timers run so much earlier, and are right on average."""
+
+End = int | None
+"""A member's index; None for the clients, which share one machine."""
+
+
+class _Flow:
+    """One direction of a connection."""
+
+    def __init__(self, source: socket.socket, sink: socket.socket, ends: tuple[End, End], link: Link) -> None:
+        self.source, self.sink, self.ends, self.link = source, sink, ends, link
+        self.chunks: deque[tuple[float, bytes]] = deque()
+        """Each with the time of its arrival; an empty one is the end of the stream."""
+        self.held_bytes = 0
+
+
+class Relay:
+    """The links of one cluster. Open ports with `listen`, serve them within `running`, and `close` at the end."""
+
+    def __init__(self, network: Network) -> None:
+        self.partitions: tuple[frozenset[int], ...] = ()
+        """Sets of members that are cut off from the others. Their bytes wait, as TCP would send them again."""
+        self.slow_ms: dict[End, float] = {}
+        """Further delay of all that a member sends. Any thread may replace this and `partitions`."""
+        self.late_us: LogLinearHistogram = LogLinearHistogram()
+        """How much later than planned the relay has run its timers, while `is_timed`."""
+        self.is_timed: bool = False
+        self._network = network
+        self._selector = selectors.DefaultSelector()
+        self._sockets: set[socket.socket] = set()
+        self._busy_until: dict[tuple[End, End], float] = {}
+        self._timers: list[tuple[float, int, Callable[[_Flow], None], _Flow]] = []
+        self._order = count()
+
+    def listen(self, caller: End, member: int, member_port: int, port: int = 0) -> int:
+        """Open a port through which a caller reaches a member's port, and return it."""
+        listener = socket.create_server((HOST, port), backlog=socket.SOMAXCONN)
+        listener.setblocking(False)
+        self._sockets.add(listener)
+        accept = partial(self._accept, listener, caller, member, member_port)
+        self._selector.register(listener, selectors.EVENT_READ, accept)
+        return int(listener.getsockname()[1])
+
+    def route(self, folders: Sequence[Path]) -> None:
+        """Lead all connections of a new testnet's members, given in their order, through the relay.
+
+        The members move to ports that they do not announce, so no connection can go around it.
+        """
+        ports, engines = choose_ports(0, 2 * len(folders)), load_engines()
+        for own, folder in enumerate(folders):
+            file = folder / NODE_FILE
+            config = load_node_config(file, engines)
+            _, announced = host_and_port(own_addresses(config.node, config.genesis).client_address)
+            self.listen(None, own, ports[2 * own + 1], announced)
+            others = {each.name: self.listen(own, at, ports[2 * at]) for at, each in enumerate(folders) if at != own}
+            peers = "".join(f'{name} = "{HOST}:{port}"\n' for name, port in others.items())
+            text = file.read_text(encoding="utf-8").replace("\n[peers]\n", f"\n[peers]\n{peers}")
+            file.write_text(text.replace('\nlisten = ""', f'\nlisten = "{HOST}:{ports[2 * own]}"'), encoding="utf-8")
+
+    @contextmanager
+    def running(self) -> Iterator[Future[None]]:
+        """Serve in a thread; the future is done early, with the error, if that fails."""
+        enough = threading.Event()
+        with ThreadPoolExecutor(1, "relay") as thread:
+            try:
+                yield thread.submit(self._serve, enough)
+            finally:
+                enough.set()
+
+    def close(self) -> None:
+        """Close all ports and connections."""
+        self._selector.close()
+        for each in self._sockets:
+            each.close()
+
+    def _serve(self, enough: threading.Event) -> None:
+        timers = self._timers
+        while not enough.is_set():
+            wait_s = timers[0][0] - EARLY_S - time.monotonic() if timers else RETRY_S
+            for key, _ in self._selector.select(min(wait_s, RETRY_S)):
+                key.data()
+            until = time.monotonic() + EARLY_S
+            while timers and timers[0][0] <= until:
+                due, _, action, flow = heappop(timers)
+                if flow.source in self._sockets:
+                    if self.is_timed:
+                        self.late_us.record(max(0, int((time.monotonic() - due) * 1e6)))
+                    action(flow)
+
+    def _at(self, due: float, action: Callable[[_Flow], None], flow: _Flow) -> None:
+        heappush(self._timers, (due, next(self._order), action, flow))
+
+    def _accept(self, listener: socket.socket, caller: End, member: int, member_port: int) -> None:
+        try:
+            near, _ = listener.accept()
+        except (BlockingIOError, ConnectionError):  # the caller has given up
+            return
+        far = socket.socket()
+        for each in (near, far):
+            each.setblocking(False)
+            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._sockets.add(each)
+        far.connect_ex((HOST, member_port))  # if the member is down, the first read fails
+        self._resume(_Flow(near, far, (caller, member), self._network.link(caller, member)))
+        self._resume(_Flow(far, near, (member, caller), self._network.link(member, caller)))
+
+    def _resume(self, flow: _Flow) -> None:
+        if flow.held_bytes >= WINDOW_BYTES:
+            self._at(time.monotonic() + RETRY_S, self._resume, flow)
+        else:
+            self._selector.register(flow.source, selectors.EVENT_READ, partial(self._read, flow))
+
+    def _read(self, flow: _Flow) -> None:
+        link, now = flow.link, time.monotonic()
+        try:
+            data = flow.source.recv(RECORD_BYTES if link.mbit else READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        sent = self._busy_until[flow.ends] = max(now, self._busy_until.get(flow.ends, now)) + link.sending_s(len(data))
+        due = sent + (link.delay_ms + self.slow_ms.get(flow.ends[0], 0.0)) / 1000
+        if not flow.chunks:
+            self._at(due, self._write, flow)
+        flow.chunks.append((due, data))
+        flow.held_bytes += len(data)
+        if not data or sent - now > QUEUE_S or flow.held_bytes >= WINDOW_BYTES:
+            self._selector.unregister(flow.source)
+            if data:
+                self._at(max(now, sent - QUEUE_S), self._resume, flow)
+
+    def _write(self, flow: _Flow) -> None:
+        (sender, receiver), chunks, now = flow.ends, flow.chunks, time.monotonic()
+        is_cut = None not in flow.ends and any((sender in side) != (receiver in side) for side in self.partitions)
+        while chunks and not is_cut:
+            due, data = chunks[0]
+            if due > now + EARLY_S:
+                self._at(due, self._write, flow)
+                return
+            if not data:
+                self._end(flow)
+                return
+            try:
+                written = flow.sink.send(data)
+            except BlockingIOError:
+                break
+            except OSError:
+                written = len(data)  # The receiver has gone. The other direction ends the connection, after its delay.
+            flow.held_bytes -= written
+            chunks.popleft()
+            if written < len(data):
+                chunks.appendleft((due, data[written:]))
+        if chunks:
+            self._at(now + RETRY_S, self._write, flow)
+
+    def _end(self, flow: _Flow) -> None:
+        for each in (flow.source, flow.sink):
+            with suppress(KeyError):  # not being read
+                self._selector.unregister(each)
+            self._sockets.remove(each)
+            each.close()
