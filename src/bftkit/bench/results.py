@@ -137,6 +137,10 @@ class Run(Observed, frozen=True, kw_only=True):
     """As planned, in the words of `--fault`."""
     engine_options: dict[str, Any] = {}
     """Those that differ from the engine's defaults, such as timeouts that fit the network."""
+    link_ms: float | None = None
+    """Of a simulated run, as the next two: the delay, if all links have the same."""
+    sync_ms: float | None = None
+    seed: int | None = None
 
     measured_s: float
     latency_ms: Latency

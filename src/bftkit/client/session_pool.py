@@ -1,6 +1,7 @@
 """The sessions of one client, sans-I/O: commands go to the least busy one."""
 
 import secrets
+from collections.abc import Callable
 
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
@@ -25,9 +26,16 @@ class SessionPool:
     """The sessions of one client; methods take milliseconds and return what to send, as those of a session do."""
 
     def __init__(
-        self, key: SigningKey, domain: bytes, quorum: Quorum, settings: ClientSettings, reachability: Reachability
+        self,
+        key: SigningKey,
+        domain: bytes,
+        quorum: Quorum,
+        settings: ClientSettings,
+        reachability: Reachability,
+        random_bytes: Callable[[int], bytes] = secrets.token_bytes,
     ) -> None:
-        self.tag: bytes = secrets.token_bytes(TAG_BYTES)
+        self._random_bytes = random_bytes
+        self.tag: bytes = random_bytes(TAG_BYTES)
         """The end of all nonces of this client, by which members find its connections."""
         self._key = key
         self._domain = domain
@@ -51,7 +59,7 @@ class SessionPool:
 
     def new_nonce(self) -> bytes:
         """Return the nonce for another session or read."""
-        return secrets.token_bytes(NONCE_BYTES - TAG_BYTES) + self.tag
+        return self._random_bytes(NONCE_BYTES - TAG_BYTES) + self.tag
 
     def _new_session(self, place: int) -> ClientSession:
         about = (self.new_nonce(), self._quorum, self._settings.policy)

@@ -95,11 +95,11 @@ def options_of(spec: EngineSpec, settings: Settings) -> Any:
         raise ConfigurationError(f"{spec.name} does not take these options: {error}") from error
 
 
-def expect_possible(spec: EngineSpec, members: int) -> None:
+def expect_possible(spec: EngineSpec, members: int, most: int = MOST_MEMBERS) -> None:
     """Raise ConfigurationError if a group of this size cannot be simulated, or is too small for the engine."""
-    if not spec.min_members <= members <= MOST_MEMBERS:
+    if not spec.min_members <= members <= most:
         raise ConfigurationError(
-            f"a simulated group of {spec.name} has {spec.min_members} to {MOST_MEMBERS} replicas, not {members}"
+            f"a simulated group of {spec.name} has {spec.min_members} to {most} replicas, not {members}"
         )
 
 

@@ -168,11 +168,7 @@ def run(
     from bftkit.bench.sweep import Measurement, environment_of_workers
 
     choice, running = LoadChoice(application, lines, file, keys, payloads, genesis_arguments), None
-    shapes: list[dict[str, Any]] = [{"outstanding": each} for each in loads]
-    if callers:
-        refuse_options(FOR_ONE_CLIENT, "does not apply with --callers: each caller sends one command at a time")
-        shapes = [{"outstanding": each, "callers": each, "submit": "single"} for each in callers]
-    shapes = [shape | {"rate": rate} for shape in shapes for rate in rates]
+    shapes = load_shapes(loads, callers, rates)
     if cluster is None:
         _check_new_cluster(mode, max(groups), settings["processes"], needs_processes=bool(directory or callers))
         (kinds, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
@@ -208,6 +204,15 @@ def _code_of_swaps(runs: "Sequence[Run]") -> int:
     from bftkit.bench.experiment.injector import FAILED_SWAP
 
     return CHECK_FAILED if any(event.kind == FAILED_SWAP for each in runs for event in each.events) else FINE
+
+
+def load_shapes(loads: list[int], callers: list[int], rates: list[float | None]) -> list[dict[str, Any]]:
+    """Return the fields of `RunPlan` for each combination of `--outstanding` or `--callers` with `--rate`."""
+    shapes: list[dict[str, Any]] = [{"outstanding": each} for each in loads]
+    if callers:
+        refuse_options(FOR_ONE_CLIENT, "does not apply with --callers: each caller sends one command at a time")
+        shapes = [{"outstanding": each, "callers": each, "submit": "single"} for each in callers]
+    return [shape | {"rate": rate} for shape in shapes for rate in rates]
 
 
 def _check_new_cluster(mode: str, groups: int, processes: int, *, needs_processes: bool) -> None:

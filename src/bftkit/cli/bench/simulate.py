@@ -1,70 +1,117 @@
-"""`bftkit bench simulate`: link delays per request and messages per block, in virtual time."""
+"""`bftkit bench simulate`: throughput, latency and cost of groups with a machine for each member, in virtual time."""
 
+import itertools
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
 import rich_click as click
 
-from bftkit.bench.results import Runs
-from bftkit.cli.bench.options import positive_numbers, possible_groups
-from bftkit.cli.bench.output import Output, output_options
+from bftkit.cli.bench.experiment import experiment_options
+from bftkit.cli.bench.options import possible_groups
+from bftkit.cli.bench.output import Output, output_options, repeating_command
+from bftkit.cli.bench.run import load_shapes, run
 from bftkit.cli.main import UNSAFE
-from bftkit.cli.options import (
-    Integer,
-    Number,
-    emit,
-    print_progress,
-)
+from bftkit.cli.options import Integer, Number, emit, print_progress
+from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
 
+if TYPE_CHECKING:
+    from bftkit.bench.experiment.faults import Fault
+    from bftkit.bench.results import LeftOut
 
-@click.command("simulate")
-@click.option("--engine", "engines", default="pbft", show_default=True, help="Engines, separated by commas.")
+AS_IN_RUN = (
+    "--engine", "--replicas", "--payload", "--seconds", "--submit", "--outstanding", "--callers", "--envelope",
+    "--rate", "--repeat",
+)  # fmt: skip
+MODEL = "each simulated member has one processor of its own, and clients take no time; prices in microseconds"
+
+
+@click.command("simulate", params=[option for option in run.params if option.opts[0] in AS_IN_RUN])
+@experiment_options
 @click.option(
-    "--replicas", default="4", show_default=True, callback=positive_numbers, help="Numbers of members, with commas."
-)
-@click.option(
-    "--link-ms",
-    default=10.0,
-    show_default=True,
-    type=Number(0, min_open=True),
-    help="Delay of a message between two machines.",
+    "--prices",
+    metavar="NAME=US,...",
+    help="Processor time for each kind of work, as an earlier run has printed it. By default it is measured first.",
 )
 @click.option("--sync-ms", default=0.1, show_default=True, type=Number(0), help="How long a disk sync takes.")
-@click.option(
-    "--seed",
-    default=0,
-    show_default=True,
-    type=Integer(0),
-    help="Determines when clients send, and to which replica first.",
-)
+@click.option("--seed", default=0, show_default=True, type=Integer(0), help="Of the first run; repeats count on.")
 @dask_option
 @output_options
 def simulate(
     *,
     engines: str,
     replicas: list[int],
-    link_ms: float,
+    payloads: list[int],
+    loads: list[int],
+    callers: list[int],
+    rates: list[float | None],
+    repeat: int,
+    prices: str | None,
     sync_ms: float,
     seed: int,
     scheduler: str | None,
     output: Output,
+    **settings: Any,
 ) -> int:
-    """Measure latency in a simulated network, in virtual time: the result is the same on every machine.
+    """Measure up to 100 members in virtual time, each with a processor of its own, as fast as one of this machine.
 
-    It shows how often a request crosses the network and how many messages a block takes. Computation takes no virtual
-    time, so it says nothing about throughput.
+    Loads, networks and faults are those of `bench run`; members may also turn Byzantine. Equal --prices and --seed give
+    equal figures. One core does the work of all members: for large groups use a low --rate, few --seconds, and --dask.
     """
-    from bftkit.bench.simulated import SimulatedPlan, simulate_group
+    from bftkit.bench.load.environment import environment
+    from bftkit.bench.report.summary import median_run
+    from bftkit.bench.results import Runs
+    from bftkit.bench.simulated.prices import measure_prices, parse_prices
+    from bftkit.bench.simulated.run import Machine, SimulatedPlan, simulate_task
     from bftkit.testing.campaign.tasks import in_turn
 
-    groups, left_out = possible_groups(engines.split(","), replicas)
-    engine, members = groups[0]
-    plan = SimulatedPlan(engine=engine, replicas=members, link_ms=link_ms, sync_ms=sync_ms, seed=seed)
-    runs = []
+    groups, left_out = _groups(engines.split(","), replicas, settings["faults"])
+    plans = [
+        SimulatedPlan(engine=engine, replicas=count, payload_bytes=size, **settings | shape)
+        for (engine, count), size, shape in itertools.product(groups, payloads, load_shapes(loads, callers, rates))
+    ]
+    tasks, done = list(itertools.product(plans, range(seed, seed + repeat))), []
+    with ends_on_signals():
+        if prices is None:
+            print_progress("measuring prices on a real cluster of four nodes")
+        machine = Machine(measure_prices() if prices is None else parse_prices(prices), sync_ms)
     with cluster_at(scheduler) as cluster:
-        for (engine, members), run in zip(groups, in_turn(simulate_group, plan, groups, cluster), strict=True):
-            if isinstance(run, str):
-                violation = f"{engine} with {members} replicas: {run}"
+        for found in in_turn(simulate_task, machine, tasks, cluster):
+            if isinstance(found, str):
+                violation = f"{found} (--prices {machine.prices})"
                 emit({"error": violation, "kind": "Violation"}, violation, as_json=output.as_json)
                 return UNSAFE
-            print_progress(f"{engine}, {members} replicas, {link_ms:g} ms")
-            runs.append(run)
-    return output.show(Runs(mode="simulated", runs=runs, left_out=left_out))
+            done.append(found)
+            print_progress(f"{len(done)} of {len(tasks)}: {found.engine}, {found.replicas} replicas")
+    return output.show(
+        Runs(
+            mode="simulated",
+            runs=[median_run(done[first : first + repeat]) for first in range(0, len(done), repeat)],
+            left_out=left_out,
+            notes=[f"{MODEL}: {machine.prices}"],
+            # With given prices, nothing depends on this machine.
+            environment=({} if prices else environment(Path.cwd())) | msgspec.to_builtins(machine) | {"seed": seed},
+            command=repeating_command() + ("" if prices else f" --prices {machine.prices}"),
+        )
+    )
+
+
+def _groups(
+    engines: list[str], replicas: list[int], faults: "tuple[Fault, ...]"
+) -> "tuple[list[tuple[str, int]], list[LeftOut]]":
+    """Return as `possible_groups`, without the engines that cannot survive the faults."""
+    from bftkit.bench.results import LeftOut
+    from bftkit.core.quorum import FaultModel
+    from bftkit.plugins import load_engine
+
+    groups, left_out = possible_groups(engines, replicas)
+    if all(fault.kind != "byzantine" for fault in faults):
+        return groups, left_out
+    later = [fault.target for fault in faults if fault.kind == "engine"]
+    weak = [name for name in engines + later if load_engine(name).fault_model is FaultModel.CRASH]
+    kept = [group for group in groups if group[0] not in weak]
+    if not kept or set(weak) & set(later):
+        raise click.UsageError(f"{weak[-1]} tolerates no Byzantine member")
+    dropped = (group for group in groups if group not in kept)
+    return kept, [*left_out, *(LeftOut(name, size, f"{name} tolerates no Byzantine member") for name, size in dropped)]

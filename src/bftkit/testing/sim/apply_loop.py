@@ -27,7 +27,6 @@ class SimulatedApplyLoop:
     def __init__(self, member: SimulatedMemberContext, stage: ApplyLoop) -> None:
         self._member = member
         self._stage = stage
-        stage.answered_at_once = ANSWERED_AT_ONCE
         self._jobs: deque[Any] = deque()
         self._working = False
 

@@ -27,7 +27,13 @@ CLUSTER = "simulated"
 
 
 def every_settings(  # what a group consists of
-    spec: EngineSpec, replicas: int, options: Any, workload: Workload, profile: Profile, signatures: Signatures
+    spec: EngineSpec,
+    replicas: int,
+    options: Any,
+    workload: Workload,
+    profile: Profile,
+    signatures: Signatures,
+    tuning: ReplicaTuning | None = None,
 ) -> list[ReplicaSettings]:
     """Return the settings of each member. Raises ConfigurationError if the engine rejects a group of this size.
 
@@ -35,7 +41,7 @@ def every_settings(  # what a group consists of
     version of the application, so a run without any begins with the newest.
     """
     limits = _limits(workload.limits, profile)
-    tuning = _tuning(profile, limits)
+    tuning = tuning or _tuning(profile, limits)
     version = 1 if profile.swaps else supported_version(workload.new_machine())
     genesis = _genesis(spec, replicas, options, limits, signatures, version)
     genesis = msgspec.structs.replace(genesis, arguments=encode_arguments(workload.genesis_arguments))

@@ -56,7 +56,7 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.engine_specs import FindEngine
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
-from bftkit.testing.sim.apply_loop import FINE, MemberObserver, SimulatedApplyLoop
+from bftkit.testing.sim.apply_loop import ANSWERED_AT_ONCE, FINE, MemberObserver, SimulatedApplyLoop
 from bftkit.testing.sim.client_links import ClientLinks, Line
 from bftkit.testing.sim.clock import TRUE_RATE, VirtualClock
 from bftkit.testing.sim.codec import Packed, SimulatedCodec
@@ -92,6 +92,8 @@ class SimulatedNode(SimulatedMemberContext):
     member: MemberMachine
     replica: Replica
     executor: Executor
+    memory_bytes: int = MEMORY_BYTES
+    answered_at_once: int = ANSWERED_AT_ONCE
 
     def __init__(
         self,
@@ -163,6 +165,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.member = MemberMachine(*parts, lanes=lanes, fewest_for_lanes=1, observer=self._audit)
         disk, hit = self._disk, self.crash_plan.reached
         stage = ApplyLoop(self.executor, disk.bodies, disk.state, self.clock, lambda outcome: None, hit)
+        stage.answered_at_once = self.answered_at_once
         self.frontend: SimulatedFrontend = SimulatedFrontend(self, self.links, self.member, self.executor)
         self.application: SimulatedApplyLoop = SimulatedApplyLoop(self, stage)
         self._performers = self._effect_handlers()
@@ -190,7 +193,7 @@ class SimulatedNode(SimulatedMemberContext):
         )
         chunk_bytes = settings.tuning.snapshot_chunk_bytes
         state = open_state(self.executor, self.disk, self.clock, chunk_bytes, self.crash_plan.reached)
-        self._disk = ReplicaDisk(self.log, BodyCache(self.log, MEMORY_BYTES), state, self._passed_in_sync)
+        self._disk = ReplicaDisk(self.log, BodyCache(self.log, self.memory_bytes), state, self._passed_in_sync)
         records = (LoggedRecord(item.index, item.kind, item.epoch, item.payload) for item in self.log.records())
         self.replica = recover_replica(settings, self.executor, state, records, self.log.next_index, self.find_engine)
         for digest, index in self.replica.bodies.indices():

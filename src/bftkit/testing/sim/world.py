@@ -18,7 +18,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import ConfigurationError
 from bftkit.execution.first_state import begin
 from bftkit.execution.state_machine import supported_version
-from bftkit.replica.settings import ReplicaSettings
+from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.testing.byzantine.members import (
     TWINS,
     ByzantineMembers,
@@ -33,7 +33,7 @@ from bftkit.testing.checks.reconfig_trace import EVERY, TracingCheckers
 from bftkit.testing.checks.reconfiguration import ChangeWatch
 from bftkit.testing.checks.reference_machine import ReferenceMachine
 from bftkit.testing.checks.safety import Checkers
-from bftkit.testing.engine_specs import Settings, engine_finder, expect_possible, spec_of, usual_options
+from bftkit.testing.engine_specs import MOST_MEMBERS, Settings, engine_finder, expect_possible, spec_of, usual_options
 from bftkit.testing.faults.damage_map import FaultAtlas, Spare
 from bftkit.testing.faults.disk_rollback import DiskRollbacks
 from bftkit.testing.faults.injector import FaultInjector
@@ -86,6 +86,14 @@ class World:
     atlas: FaultAtlas
     """Which disks may be damaged: no more members may lose their log than may be Byzantine."""
 
+    # Benchmarks replace these in a subclass.
+    most_members: int = MOST_MEMBERS
+    node_type: type[SimulatedNode] = SimulatedNode
+    network_type: type[Network] = Network
+    links_type: type[ClientLinks] = ClientLinks
+    tuning: ReplicaTuning | None = None
+    """None: small bounds, which follow from the profile."""
+
     def __init__(  # noqa: PLR0913  # which run, of what, and what to do with it: all but the seed has a default
         self,
         seed: int,
@@ -116,7 +124,7 @@ class World:
         tolerate the faults.
         """
         spec = spec_of(engine)
-        expect_possible(spec, replicas)
+        expect_possible(spec, replicas, self.most_members)
         arguments = (seed, engine, replicas, profile, settings, workload, options)
         self.replay = replay_line(*arguments) if decisions is None and not byzantine else ""
         profile = profile_of(profile, seed)
@@ -124,7 +132,7 @@ class World:
         choices = Choices(seed, record=record, decisions=decisions)
         self.signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
         workload = workload or _usual_workload(profile, engine)
-        member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures)
+        member_settings = every_settings(spec, replicas, options, workload, profile, self.signatures, self.tuning)
         self.settings: ReplicaSettings = member_settings[0]
         self.tolerated: int = tolerated_byzantine(self.settings)
         """How many Byzantine members the engine tolerates."""
@@ -144,13 +152,13 @@ class World:
         self.nodes = []
         self.instances = [tuple(at for at, owner in enumerate(owners) if owner == index) for index in range(replicas)]
         altering = [index for index, how in byzantine.items() if how != TWINS]
-        self.network: Network = Network(context, len(owners), self._deliver, self._channel_changed, altering)
-        self.links: ClientLinks = ClientLinks(context, self.nodes, self.instances)
+        self.network: Network = self.network_type(context, len(owners), self._deliver, self._channel_changed, altering)
+        self.links: ClientLinks = self.links_type(context, self.nodes, self.instances)
         self.clients: list[SimulatedClient] = self.links.clients
         shared = (context, self.network, self.links, self.nodes, self.instances)
         self.members: SimulatedMembers = SimulatedMembers(*shared, self.send)
         parts = (context, self.members, self.links, self.signatures, workload, engine_finder(engine))
-        self.nodes += [SimulatedNode(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
+        self.nodes += [self.node_type(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():
             make_byzantine(context, self.members, index, how)
         self._make_wrong_clocks(profile)

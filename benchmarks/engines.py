@@ -1,0 +1,178 @@
+"""Run the series behind the pages on choosing an engine and on throughput, and write their tables.
+
+`python -m benchmarks.engines real` needs a quiet machine for about five minutes: it measures prices and real clusters,
+and compares them with the simulator. `simulated` needs only processor time, at the saved prices. Single series and
+`prices` may be named too. The exit code is 1 if the simulator is further from the real runs than the page allows.
+"""
+
+import argparse
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from bftkit.bench.results import Run, Runs
+from bftkit.bench.simulated.prices import Prices, measure_prices, parse_prices
+
+SAVED = Path(__file__).with_suffix(".json")
+DOCS = Path(__file__).parents[1] / "docs"
+PAGES = (DOCS / "start/choose-an-engine.md", DOCS / "explanation/what-limits-throughput.md")
+TABLE = re.compile(r"(<!-- benchmarks.engines: (\w+) -->\n\n)(?:\|.*\n)+")
+ENGINES = {"raft": "Raft", "pbft": "PBFT", "hotstuff": "HotStuff"}
+DELAYS = {"raft": 4, "pbft": 5, "hotstuff": 8}
+"""Message delays from a call to its result, as the page derives them."""
+TOLERANCES = {"median latency": 0.20, "processor time": 0.35}
+
+ALL = "--engine raft,pbft,hotstuff"
+LIGHT = "--link-ms 50 --rate 200 --envelope 10"
+REAL = {
+    "distant": f"run {ALL} --replicas 4,7 {LIGHT} --seconds 8",
+    "modelled": f"simulate {ALL} --replicas 4,7 {LIGHT} --seconds 8",
+    "loaded": f"run {ALL} --seconds 3 --repeat 3",
+    "alone": f"run {ALL} --callers 1 --seconds 2",
+    "envelopes": f"run {ALL} --envelope 1 --outstanding 640 --seconds 2",
+}
+SIMULATED = {
+    "delays": f"simulate {ALL} --link-ms 50 --callers 1 --seconds 20",
+    "regions": f"simulate {ALL} --replicas 7 --network five-regions --rate 200 --envelope 10 --fault kill:leader@3",
+    "growth": f"simulate {ALL} --replicas 4,7,16,31 {LIGHT} --seconds 2 --prices {Prices(0, 0, 0, 0, 0)}",
+    "capacity": f"simulate {ALL} --replicas 4,7,16 --seconds 1",
+}
+
+
+class Saved(msgspec.Struct):
+    prices: str = ""
+    series: dict[str, Runs] = {}
+
+    def runs(self, name: str) -> list[Run]:
+        return self.series[name].runs if name in self.series else []
+
+
+def saved() -> Saved:
+    return msgspec.json.decode(SAVED.read_bytes(), type=Saved) if SAVED.exists() else Saved()
+
+
+def measure(arguments: str, prices: str) -> Runs:
+    """Run a verb of `bftkit bench`; return its result without the timelines."""
+    words = [*arguments.split(), "--json"]
+    if words[0] == "simulate" and "--prices" not in words:
+        words += ["--prices", prices]
+    printed = subprocess.check_output([sys.executable, "-m", "bftkit", "bench", *words])
+    result = msgspec.json.decode(printed, type=Runs)
+    return replace(result, runs=[replace(run, timeline=[], spread=None) for run in result.runs])
+
+
+def errors(found: Saved) -> dict[tuple[str, int], list[float]]:
+    """Return by how much the simulator exceeds the real runs: by figure and group size, for each engine."""
+    shares: dict[tuple[str, int], list[float]] = {}
+    for name, figure in zip(TOLERANCES, (_median_ms, _cpu_us), strict=True):
+        for real, model in zip(found.runs("distant"), found.runs("modelled"), strict=False):
+            shares.setdefault((name, real.replicas), []).append(figure(model) / figure(real) - 1)
+    return shares
+
+
+def _median_ms(run: Run) -> float:
+    return run.latency_ms.p50
+
+
+def _cpu_us(run: Run) -> float:
+    return run.cpu_s_per_1000_tx * 1000
+
+
+def _throughput(run: Run) -> float:
+    return run.throughput_tx_s
+
+
+def _other_per_link_s(run: Run) -> float:
+    decisions_per_s = run.throughput_tx_s / run.commands_per_block
+    return run.messages_per_decision.other * decisions_per_s / (run.replicas * (run.replicas - 1))
+
+
+def _table(title: str, *parts: Iterable[Sequence[str]]) -> str:
+    rows = [(title, *ENGINES.values()), ("---", *["--:"] * len(ENGINES))]
+    rows += [row for part in parts for row in part] or [("not measured", *[""] * len(ENGINES))]
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def tables(found: Saved) -> dict[str, str]:
+    """Return the tables of both pages by name."""
+
+    def rows(series: str, label: str, figure: Callable[[Run], float]) -> list[list[str]]:
+        by_size: dict[int, list[str]] = {}
+        for run in found.runs(series):
+            by_size.setdefault(run.replicas, [label.format(run.replicas)]).append(f"{float(f'{figure(run):.3g}'):,g}")
+        return list(by_size.values())
+
+    prices = asdict(parse_prices(found.prices))
+    return {
+        "real": _table(
+            "real",
+            rows("loaded", "commands a second, with 6,400 in flight: median of three runs", _throughput),
+            rows("loaded", "the slowest run", lambda run: run.throughput_spread_tx_s[0]),
+            rows("loaded", "the fastest run", lambda run: run.throughput_spread_tx_s[1]),
+            rows("loaded", "median latency under that load, ms", _median_ms),
+            rows("alone", "median latency of a single caller, ms", _median_ms),
+            rows("distant", "median latency with 50 ms on every link and a light load, {} members", _median_ms),
+        ),
+        "delays": _table(
+            "simulated, 50 ms on every link",
+            rows("delays", "message delays, as derived", lambda run: DELAYS[run.engine]),
+            rows("delays", "median latency of a single caller, ms", _median_ms),
+            rows("delays", "the same in message delays", lambda run: run.link_delays),
+        ),
+        "regions": _table(
+            "simulated, seven members",
+            rows("regions", "median latency, ms", _median_ms),
+            rows("regions", "longest time without a reply, ms", lambda run: run.events[0].commit_gap_ms),
+        ),
+        "batching": _table(
+            "real, processor time of four nodes for one command, µs",
+            rows("alone", "one command in flight", _cpu_us),
+            rows("envelopes", "640 in flight, each signed separately", _cpu_us),
+            rows("loaded", "6,400 in flight, 100 signed together", _cpu_us),
+        ),
+        "prices": "| work | µs |\n|---|--:|\n" + "".join(f"| `{name}` | {us:g} |\n" for name, us in prices.items()),
+        "capacity": _table("simulated, commands a second", rows("capacity", "{} members", _throughput)),
+        "growth": _table(
+            "simulated, messages",
+            rows("growth", "ordering, for each decision: {} members", lambda run: run.messages_per_decision.ordering),
+            rows("growth", "batches, for each decision: {} members", lambda run: run.messages_per_decision.spreading),
+            rows("growth", "other, for each decision: {} members", lambda run: run.messages_per_decision.other),
+            rows("growth", "other, for each link and second: {} members", _other_per_link_s),
+        ),
+        "errors": _table(
+            "error of the simulator",
+            ([f"{name}, {size} members", *map("{:+.0%}".format, row)] for (name, size), row in errors(found).items()),
+        ),
+    }
+
+
+def filled(page: Path, found: Saved) -> str:
+    """Return a page with the tables of these results."""
+    new = tables(found)
+    return TABLE.sub(lambda match: match[1] + new[match[2]], page.read_text(encoding="utf-8"))
+
+
+def main() -> int:
+    series, groups = REAL | SIMULATED, {"real": ["prices", *REAL], "simulated": [*SIMULATED], "pages": []}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="+", choices=[*groups, "prices", *series])
+    found = saved()
+    for name in [name for given in parser.parse_args().names for name in groups.get(given, [given])]:
+        if name == "prices":
+            found.prices = str(measure_prices())
+        else:
+            found.series[name] = measure(series[name], found.prices)
+        SAVED.write_bytes(msgspec.json.encode(found) + b"\n")
+    for page in PAGES:
+        page.write_text(filled(page, found), encoding="utf-8")
+    print(*tables(found).values(), sep="\n")
+    return int(any(max(map(abs, row)) > TOLERANCES[name] for (name, _), row in errors(found).items()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,186 @@
+"""The load of `bench run` in virtual time: the same lanes, sent through the sessions of a real client."""
+
+from collections.abc import Callable
+from typing import Any, cast
+
+from bftkit.bench.load.arrivals import DueTimes
+from bftkit.bench.load.timeline import Timeline
+from bftkit.bench.load.workload import Lane, make_lanes
+from bftkit.bench.run import RunPlan
+from bftkit.bench.simulated.world import PricedWorld
+from bftkit.client.config import ClientSettings
+from bftkit.client.connector import Reachability
+from bftkit.client.memory import ITEM_BYTES
+from bftkit.client.replies import SessionReply, decode_reply
+from bftkit.client.retry_policy import SessionPolicy
+from bftkit.client.session import CommandRun, NotAccepted, RunExecuted, Transmit
+from bftkit.client.session_pool import SessionPool
+from bftkit.core.ids import ReplicaIndex, canonical
+from bftkit.errors import NotReady, Overloaded
+from bftkit.execution.requests import AnyReply, client_domain
+from bftkit.observability.histograms import LogLinearHistogram
+from bftkit.replica.settings import ReplicaSettings
+from bftkit.testing.checks.tagged_machine import tagged
+from bftkit.testing.sim.client import TICK_US, SimulatedClient
+from bftkit.testing.sim.signing import SimulatedKey
+from bftkit.wire.auth import SigningKey
+
+
+class _SeededPool(SessionPool):
+    def __init__(self, world: PricedWorld, *parts: Any) -> None:
+        self._world = world
+        super().__init__(*parts)
+
+    def new_nonce(self) -> bytes:
+        nonce = super().new_nonce()
+        self._world.checkers.asks_for_session(nonce)
+        return nonce
+
+
+class Caller:
+    """One client, with what `ClientLinks` needs of a `SimulatedClient` that does not read. Its work takes no time."""
+
+    def __init__(self, world: PricedWorld, sessions: int, policy: SessionPolicy, done: Callable[[Lane], None]) -> None:
+        self._world, self._done, self._number = world, done, len(world.clients)
+        self.holder: bytes = b"bench"
+        self.public_key: bytes = world.signatures.public_key("bench")
+        key, first = cast(SigningKey, SimulatedKey(world.signatures, self.public_key)), world.settings
+        settings = ClientSettings(holder=self.holder, sessions=sessions, policy=policy.fitting(first.limits))
+        parts = (key, client_domain(first.genesis), first.membership.quorum, settings, Reachability(()))
+        self.pool: SessionPool = _SeededPool(world, *parts, world.choices.random("nonces", self._number).randbytes)
+        self.pool.avoided.unavailable = world.links.unavailable
+        self.tag: bytes = self.pool.tag
+        self.one_suffices: bool = first.membership.quorum.weak == 1
+        self._epoch, self._is_flush_planned = 0, False
+        self._lanes: dict[CommandRun, list[tuple[Lane, list[bytes]]]] = {}
+        self._missing: dict[Lane, int] = {}
+        """The commands of each lane's envelope that have no result."""
+        world.links.add(cast(SimulatedClient, self))
+        world.events.after(TICK_US, self._tick)
+
+    @property
+    def _now_ms(self) -> int:
+        return self._world.events.now_us // 1000
+
+    def submit(self, lane: Lane) -> None:
+        """Have the lane's next envelope executed. All that is submitted at one moment is signed together."""
+        self._missing[lane] = len(lane.commands)
+        self._queue(lane, lane.commands)
+
+    def _queue(self, lane: Lane, commands: list[bytes]) -> None:
+        try:
+            session = self.pool.next_session(self._now_ms, len(commands) * (len(commands[0]) + ITEM_BYTES))
+        except (Overloaded, NotReady):
+            self._world.events.after(TICK_US, self._queue, lane, commands)
+            return
+        for run, offset, count in session.submit(commands):
+            self._lanes.setdefault(run, []).append((lane, run.commands[offset : offset + count]))
+        if not self._is_flush_planned:
+            self._is_flush_planned = True
+            self._world.events.after(0, self._flush)
+
+    def _flush(self) -> None:
+        self._is_flush_planned = False
+        self._post(self.pool.flush(self._now_ms))
+
+    def _post(self, sends: list[Transmit]) -> None:
+        for send in sends:
+            for member in send.replicas:
+                self._world.links.request(member, self._number, send.data)
+
+    def _tick(self) -> None:
+        leaders = (node.index for node in self._world.machines if node.alive and node.leads and not node.is_frozen)
+        self.pool.prefer_leader(next(leaders, None))
+        self._post(self.pool.on_tick(self._now_ms))
+        self._world.events.after(TICK_US, self._tick)
+
+    def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
+        """Handle a member's reply. The lanes of a run whose outcome cannot be known stay in flight."""
+        payload = canonical(reply)
+        self._post(self.pool.on_reply(member, cast(SessionReply, decode_reply(payload)), payload, self._now_ms))
+        for run in self.pool.take_finished():
+            for lane, commands in self._lanes.pop(run, ()):
+                if isinstance(run.outcome, NotAccepted):
+                    self._world.events.after(TICK_US, self._queue, lane, commands)
+                elif isinstance(run.outcome, RunExecuted):
+                    self._missing[lane] -= len(commands)
+                    if not self._missing[lane]:
+                        self._done(lane)
+
+    def channel(self, member: ReplicaIndex, up: bool) -> None:
+        """Record that the connection to a member has opened or closed."""
+        self._post((self.pool.on_connected if up else self.pool.on_disconnected)(member, self._now_ms))
+
+    def on_availability(self) -> None:
+        """Send the requests that only unavailable members have to an available one too."""
+        self._post(self.pool.on_availability(self._now_ms))
+
+    def enter_epoch(self, settings: ReplicaSettings) -> None:
+        """Accept replies by the quorum of a later epoch."""
+        if settings.epoch > self._epoch:
+            self._epoch, self.one_suffices = settings.epoch, settings.membership.quorum.weak == 1
+            self.pool.use_quorum(settings.membership.quorum)
+            self._post(self.pool.send_again(self._now_ms))
+
+
+class SimulatedLoad:
+    """A closed or an open loop, as `LoadGenerator` drives it. Times are seconds of virtual time."""
+
+    def __init__(self, world: PricedWorld, plan: RunPlan) -> None:
+        self._events = world.events
+        fitting = max(1, SessionPolicy().run_bytes // plan.payload_bytes)
+        self.envelope: int = 1 if plan.submit == "single" else min(plan.envelope_commands, fitting, plan.outstanding)
+        self.lanes: list[Lane] = make_lanes(plan.outstanding // self.envelope, plan.payload_bytes, self.envelope)
+        for lane in self.lanes:
+            lane.commands = [tagged(0, command)[: plan.payload_bytes] for command in lane.commands]
+        policy = SessionPolicy() if plan.callers else SessionPolicy(run_commands=plan.envelope_commands)
+        sessions = 1 if plan.callers else min(plan.replicas, 4)
+        self.callers: list[Caller] = [Caller(world, sessions, policy, self._on_reply) for _ in range(plan.callers or 1)]
+        self._due_times = DueTimes(self.envelope / plan.rate) if plan.rate else None
+        self.in_flight: dict[Lane, float] = {}
+        """When each envelope without a reply was due."""
+        self.replies_ms: list[int] = []
+        """The time of each reply."""
+        self.latency_us: LogLinearHistogram = LogLinearHistogram()
+        self._timeline: Timeline | None = None
+        self._has_ended = False
+
+    @property
+    def now(self) -> float:
+        """Virtual time."""
+        return self._events.now_us / 1e6
+
+    def start(self) -> None:
+        """Let all lanes send."""
+        for lane in self.lanes:
+            self._plan(lane)
+
+    def measure(self) -> Timeline:
+        """Record replies from now on, in `latency_us` and the returned timeline, which starts at 0."""
+        self._began_us, self._timeline = self._events.now_us, Timeline(0.0)
+        return self._timeline
+
+    def end(self) -> None:
+        """Send and record no more. In an open loop, overdue envelopes count as if their replies arrived now."""
+        self._has_ended, self._timeline = True, None
+        if self._due_times is not None:
+            for due, envelopes in [*((due, 1) for due in self.in_flight.values()), *self._due_times.missed(self.now)]:
+                self.latency_us.record(max(0, round((self.now - due) * 1e6)), envelopes * self.envelope)
+
+    def _plan(self, lane: Lane) -> None:
+        due = self.now if self._due_times is None else self._due_times.take(self.now)
+        self._events.after(max(0, round((due - self.now) * 1e6)), self._send, lane, due)
+
+    def _send(self, lane: Lane, due: float) -> None:
+        if not self._has_ended:
+            self.in_flight[lane] = due
+            self.callers[lane.number % len(self.callers)].submit(lane)
+
+    def _on_reply(self, lane: Lane) -> None:
+        lane.executed += 1
+        latency_us = round((self.now - self.in_flight.pop(lane)) * 1e6)
+        self.replies_ms.append(self._events.now_us // 1000)
+        if self._timeline is not None:
+            self._timeline.record((self._events.now_us - self._began_us) / 1e6, latency_us, self.envelope)
+            self.latency_us.record(latency_us, self.envelope)
+        self._plan(lane)

@@ -1,0 +1,165 @@
+"""Measure one combination of settings in virtual time. Equal plans, prices and seeds give equal figures."""
+
+from collections.abc import Callable
+from typing import Any, cast
+
+import msgspec
+
+from bftkit.bench.experiment.faults import check_faults
+from bftkit.bench.experiment.injector import pause_after_ms
+from bftkit.bench.experiment.network import fitting_options
+from bftkit.bench.load.tally import Tally
+from bftkit.bench.results import Checked, Latency, Run, Traffic
+from bftkit.bench.run import WARM_UP_S, RunPlan
+from bftkit.bench.simulated.faults import SimulatedFaults
+from bftkit.bench.simulated.load import SimulatedLoad
+from bftkit.bench.simulated.prices import Prices
+from bftkit.bench.simulated.world import PricedWorld
+from bftkit.errors import ConfigurationError, NotReady
+from bftkit.plugins import load_engine
+from bftkit.testing.checks.safety import Violation
+
+PATIENCE_S = 120.0
+"""Virtual time for the first replies, and for equal states at the end."""
+CHECK_EVERY = 64
+"""Events between two checks whether a wait is over."""
+
+
+class SimulatedPlan(RunPlan, frozen=True, kw_only=True):
+    """What to simulate: one group that runs `Tally`. ConfigurationError for others, and if a fault does not fit."""
+
+    def __post_init__(self) -> None:
+        if self.groups > 1 or self.load is not None:
+            raise ConfigurationError("a simulated benchmark has one group, and the built-in application")
+        check_faults(self.faults, self.replicas, self.network, self.seconds)
+
+
+class Machine(msgspec.Struct, frozen=True):
+    """What each simulated member runs on."""
+
+    prices: Prices
+    sync_ms: float = 0.1
+    """How long a sync of the log takes."""
+
+
+class SimulatedRun:
+    """One run. ConfigurationError if the plan cannot be carried out."""
+
+    def __init__(self, plan: SimulatedPlan, machine: Machine, seed: int = 0) -> None:
+        self._plan, self._spec = plan, load_engine(plan.engine)
+        self.world: PricedWorld = PricedWorld(
+            seed, self._spec, plan.replicas, plan.network, machine.prices, machine.sync_ms
+        )
+        self._settings = plan.settings() | {"sync_ms": machine.sync_ms, "seed": seed}
+        self._load = SimulatedLoad(self.world, plan)
+
+    def warm_up(self) -> None:
+        """Start members and load, and wait until it is steady. NotReady if the group does not reply."""
+        plan, load = self._plan, self._load
+        for node in self.world.machines:
+            node.start()
+        if is_ready := self._wait(PATIENCE_S, lambda: all(caller.pool.is_open for caller in load.callers)):
+            load.start()
+            is_ready = self._wait(PATIENCE_S, lambda: len(load.replies_ms) >= (1 if plan.rate else len(load.lanes)))
+        if not is_ready:
+            raise NotReady(
+                f"{plan.engine} with {plan.replicas} members does not reply within {PATIENCE_S:g} virtual seconds: "
+                "links, disks or processors are too slow for the load or for its timeouts"
+            )
+        # Short links reach a steady state sooner, and their seconds are the most expensive ones to simulate.
+        self._wait(min(WARM_UP_S, 0.3 + 30 * (plan.network.longest_delay_ms / 1000 if plan.network else 0)))
+
+    def measure(self) -> Run:
+        """Apply the faults and return the checked figures; call `warm_up` first. Violation if an invariant breaks."""
+        plan, load, world = self._plan, self._load, self.world
+        began_us, timeline, before = world.events.now_us, load.measure(), self._totals()
+        faults = SimulatedFaults(world, plan.network, plan.faults)
+        # As in real runs, costs are those before the first fault.
+        self._wait(min((fault.at_s for fault in plan.faults), default=plan.seconds) - 1e-6)
+        costs = _costs([late - early for early, late in zip(before, self._totals(), strict=True)])
+        world.events.run(began_us + round(plan.seconds * 1e6))
+        commands = load.latency_us.count
+        load.end()
+        faults.undo_all()
+        verdict = self._verdict(faults)
+        shares = (0.5, 0.99, 0.999, 1.0) if load.latency_us.count else ()
+        latency = Latency(*(load.latency_us.quantile(share) / 1000 for share in shares))
+        link_ms = plan.network.longest_delay_ms if plan.network and len(plan.network.regions) == 1 else None
+        times_s = [began_us / 1e6 + each.t_s for each in faults.events]
+        gaps = (pause_after_ms(at_s, times_s, load.replies_ms) for at_s in times_s)
+        figures = {
+            "mode": "simulated",
+            "processes": None,
+            "link_ms": link_ms,
+            "engine_options": fitting_options(self._spec, plan.network),
+            "committed": len(load.replies_ms) * load.envelope,
+            "measured_s": plan.seconds,
+            "throughput_tx_s": commands / plan.seconds,
+            "latency_ms": latency,
+            "link_delays": latency.p50 / link_ms if latency.p50 and link_ms else None,
+            "timeline": timeline.until(plan.seconds),
+            "events": [msgspec.structs.replace(each, commit_gap_ms=next(gaps)) for each in faults.events],
+        }
+        return Run(**self._settings | figures | costs | msgspec.structs.asdict(verdict))
+
+    def _wait(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
+        events = self.world.events
+        return events.run(events.now_us + round(seconds * 1e6), until, CHECK_EVERY)
+
+    def _totals(self) -> list[float]:
+        world = self.world
+        work = ((node.worked_us, node.member.counters.signatures, node.syncs) for node in world.machines)
+        sums = map(sum, zip(*work, strict=True))
+        return [world.checkers.commits, world.checkers.commands, *sums, *world.messages, *world.bytes]
+
+    def _verdict(self, faults: SimulatedFaults) -> Checked:
+        """Wait for the last replies and for equal heights; compare the correct members with what clients were told."""
+        load, nodes = self._load, [node for node in self.world.machines if node.honest]
+
+        def is_settled() -> bool:
+            ends = {(node.executor.height, node.replica.settings.epoch) for node in nodes}
+            return not load.in_flight and ends == {(nodes[0].replica.commits.height, faults.epoch)}
+
+        self._wait(PATIENCE_S, is_settled)
+        furthest = max(nodes, key=lambda node: node.executor.height)
+        if furthest.replica.settings.epoch < faults.epoch:
+            raise NotReady(f"the change of the engine has not ended within {PATIENCE_S:g} virtual seconds")
+        counts, lost, duplicated = cast(Tally, furthest.machine.machine).counts, 0, 0
+        for lane in load.lanes:
+            for surplus in (counts.get(key, 0) - lane.executed for key in lane.keys):
+                lost += max(0, -surplus)
+                duplicated += max(0, surplus - (lane in load.in_flight))
+        equal = len({(node.executor.height, node.executor.roots()) for node in nodes}) == 1
+        return Checked(lost=lost, duplicated=duplicated, equal_state=equal, unknown=len(load.in_flight) * load.envelope)
+
+
+def _costs(growth: list[float]) -> dict[str, Any]:
+    blocks, commands, cpu_us, signatures, syncs, *traffic = growth
+    if not blocks or not commands:
+        return {}
+    each = [amount / blocks for amount in traffic]
+    return {
+        "cpu_s_per_1000_tx": cpu_us / 1000 / commands,
+        "commands_per_block": commands / blocks,
+        "signatures_per_block": signatures / blocks,
+        "fsyncs_per_block": syncs / blocks,
+        "messages_per_block": sum(each[:3]),
+        "messages_per_decision": Traffic(*each[:3]),
+        "bytes_per_decision": Traffic(*each[3:]),
+    }
+
+
+def simulate_run(plan: SimulatedPlan, machine: Machine, seed: int = 0) -> Run:
+    """Return the figures of one run; raises as `SimulatedRun` and its methods."""
+    run = SimulatedRun(plan, machine, seed)
+    run.warm_up()
+    return run.measure()
+
+
+def simulate_task(machine: Machine, task: tuple[SimulatedPlan, int]) -> Run | str:
+    """Return the figures of a plan with a seed, or the invariant that was broken; Dask workers run this."""
+    plan, seed = task
+    try:
+        return simulate_run(plan, machine, seed)
+    except Violation as violation:
+        return f"{plan.engine} with {plan.replicas} replicas, seed {seed}: {violation}"

@@ -1,0 +1,218 @@
+"""A simulated cluster with the settings of production: each member has one processor, and each link a bandwidth.
+
+These subclasses leave the schedules of ordinary simulations as they are.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from math import ceil
+from typing import Any, cast
+
+from bftkit.bench.experiment.network import Link, Network, fitting_options
+from bftkit.bench.experiment.traffic import purpose_of
+from bftkit.bench.load.tally import Tally
+from bftkit.bench.simulated.prices import Prices
+from bftkit.core.batch import CommittedBatch
+from bftkit.core.engine import EngineSpec
+from bftkit.core.epoch import Limits
+from bftkit.core.ids import ReplicaIndex, canonical
+from bftkit.execution.requests import AnyReply, Result
+from bftkit.member import effects
+from bftkit.node.apply_loop import ANSWERED_AT_ONCE
+from bftkit.node.body_cache import MEMORY_BYTES
+from bftkit.replica.settings import ReplicaTuning
+from bftkit.testing.checks.engine_invariants import load_invariants
+from bftkit.testing.checks.reconfiguration import ChangeWatch
+from bftkit.testing.checks.safety import Checkers
+from bftkit.testing.faults.profile import Profile
+from bftkit.testing.sim.client import SimulatedClient
+from bftkit.testing.sim.client_links import ClientLinks, Line
+from bftkit.testing.sim.network import Network as SimulatedNetwork
+from bftkit.testing.sim.node import SimulatedNode
+from bftkit.testing.sim.workload import Workload
+from bftkit.testing.sim.world import World
+
+LEAST_DELAY_US = 50
+"""No link is faster than one within a rack."""
+
+
+class PricedNode(SimulatedNode):
+    """A member that does one thing at a time. What arrives while it works is handled together, in its next pass."""
+
+    memory_bytes = MEMORY_BYTES
+    answered_at_once = ANSWERED_AT_ONCE
+    prices: Prices
+
+    def __init__(self, *parts: Any) -> None:
+        super().__init__(*parts)
+        self.is_tireless = True  # exempt from the fixed prices of ordinary simulations
+        self.worked_us: float = 0.0
+        self.syncs: int = 0
+        self.slow_us: int = 0
+        """Delay of all that it sends."""
+        self._free_at_us = 0.0
+
+    def start(self) -> None:
+        """Start the member from what its disk holds. Recovery takes no time."""
+        self._inbox = deque[tuple[Callable[..., None], tuple[Any, ...]]]()
+        self._counted_us = 0.0
+        self.is_frozen: bool = False
+        self.leads: bool = False
+        """What it has told clients."""
+        self._is_pass_planned = self._needs_turn = False
+        super().start()
+
+    def charge(self, us: float = 0.0) -> int:
+        """Add work, and that which the member has counted; return the microseconds until all of it is done."""
+        prices, counters, now_us = self.prices, self.member.counters, self.context.events.now_us
+        counted_us = counters.turns * prices.operation + counters.signatures * prices.sign
+        counted_us += self.processor.misses * prices.verify
+        us, self._counted_us = us + counted_us - self._counted_us, counted_us
+        self.worked_us += us
+        self._free_at_us = max(self._free_at_us, now_us) + us
+        return ceil(self._free_at_us - now_us)
+
+    def charge_message(self, size: int) -> int:
+        """Add a message of so many bytes, sent or received; return as `charge`."""
+        return self.charge(self.prices.operation + self.prices.kib * size / 1024)
+
+    def run_when_resumed(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Queue an event for the next pass."""
+        if self.alive:
+            self._inbox.append((function, arguments))
+            if not self._is_pass_planned:
+                self._is_pass_planned = True
+                self.context.events.after(0, self._pass, self.incarnation)
+
+    def thaw(self) -> None:
+        """Continue after `is_frozen`, with all that has arrived meanwhile."""
+        self.is_frozen = False
+        self._pass(self.incarnation)
+
+    def _pass(self, incarnation: int) -> None:
+        if incarnation != self.incarnation or self.is_frozen:
+            return
+        if busy_us := self.charge():
+            self.context.events.after(busy_us, self._pass, incarnation)
+            return
+        self._is_pass_planned = False
+        for _ in range(len(self._inbox)):
+            self.run_event(*self._inbox.popleft())
+        if self._needs_turn:
+            self._needs_turn = False
+            self.run_event(self.turn, ())
+        self.charge()
+
+    def _turn_when_free(self) -> None:
+        self._needs_turn = True
+
+    def _receive(self, sender: int, message: Any) -> None:
+        self.charge_message(len(message))
+        super()._receive(sender, message)
+
+    def _submit(self, line: Line, data: bytes) -> None:
+        self.charge_message(len(data))
+        super()._submit(line, data)
+
+    def _begin_sync(self, job: effects.Sync) -> None:
+        self.syncs += 1
+        self.later(self.charge(self.prices.operation) + self.context.profile.sync_us[0], self.turn, self._sync(job))
+
+    def _effect_handlers(self) -> dict[type, Callable[[Any], None]]:
+        return super()._effect_handlers() | {effects.AnnounceLead: lambda effect: setattr(self, "leads", effect.leads)}
+
+
+class Wires:
+    """The links between all machines. Each carries its messages one after the other."""
+
+    def __init__(self, network: Network | None, nodes: list[PricedNode]) -> None:
+        ends = (None, *range(len(nodes)))
+        self._links = {(one, other): network.link(one, other) if network else Link() for one in ends for other in ends}
+        self._free_at_us = dict.fromkeys(self._links, 0.0)
+        self._nodes = nodes
+        self._events = nodes[0].context.events
+
+    def delay_us(self, sender: int | None, receiver: int | None, size: int) -> int:
+        """Charge the sender and the link for a message, and return the time until it arrives; None is a client."""
+        ends, now_us = (sender, receiver), self._events.now_us
+        link, ready_us = self._links[ends], now_us
+        if sender is not None:
+            ready_us += self._nodes[sender].charge_message(size) + self._nodes[sender].slow_us
+        sent_us = self._free_at_us[ends] = max(ready_us, self._free_at_us[ends]) + link.sending_s(size) * 1e6
+        return ceil(sent_us + max(LEAST_DELAY_US, link.delay_ms * 1000)) - now_us
+
+
+class _WiredNetwork(SimulatedNetwork):
+    wires: Wires
+
+    def _transmit(self, link: int, session: int, sender: int, receiver: int, message: Any) -> None:
+        events, delay_us = self._context.events, self.wires.delay_us(sender, receiver, len(message))
+        events.after(delay_us, self._arrive, link, session, sender, receiver, message, events.now_us)
+
+
+class _WiredClientLinks(ClientLinks):
+    wires: Wires
+
+    def request(self, member: ReplicaIndex, client: int, data: bytes, *, is_copy: bool = False) -> None:
+        delay_us, line = self.wires.delay_us(None, member, len(data)), self.lines[2 * client + is_copy]
+        self._context.events.after(delay_us, self._nodes[member].submit, line, data)
+
+    def answer(self, member: ReplicaIndex, client: SimulatedClient, reply: AnyReply) -> None:
+        delay_us = self.wires.delay_us(member, None, len(canonical(reply)))
+        self._context.events.after(delay_us, client.receive, member, reply)
+
+
+class _LeanCheckers(Checkers):
+    """Keeps nothing for each command: there are millions, and `Tally` shows how often each was executed."""
+
+    _height = 0
+
+    def applied(self, member: ReplicaIndex, batch: CommittedBatch, results: list[Result]) -> None:
+        if batch.height > self._height:
+            self._height = batch.height
+            self.commands += len(results)
+
+
+class PricedWorld(World):
+    """A world without clients and planned faults, whose members run `Tally`."""
+
+    most_members = 100
+    node_type = PricedNode
+    network_type = _WiredNetwork
+    links_type = _WiredClientLinks
+    tuning = ReplicaTuning()
+
+    def __init__(
+        self, seed: int, spec: EngineSpec, replicas: int, network: Network | None, prices: Prices, sync_ms: float
+    ) -> None:
+        profile = Profile(
+            name="measured", sync_us=(round(sync_ms * 1000), 0), apply_us=(0, 0), clients=0, encoded=True,
+            checks_health=True, checkpoint_interval=0, segment_bytes=1 << 20,
+        )  # fmt: skip
+        options, workload = spec.options_type(**fitting_options(spec, network)), Workload(Tally, limits=Limits())
+        super().__init__(seed, profile, engine=spec.name, replicas=replicas, options=options, workload=workload)
+        self.machines: list[PricedNode] = cast(list[PricedNode], self.nodes)
+        self.messages: list[int] = [0, 0, 0]
+        """Between members, in the order of the fields of `Traffic`; so are `bytes`."""
+        self.bytes: list[int] = [0, 0, 0]
+        wires = Wires(network, self.machines)
+        cast(_WiredNetwork, self.network).wires = cast(_WiredClientLinks, self.links).wires = wires
+        for node in self.machines:
+            node.prices = prices
+        self.watchers.executions.append(self._charge_commands)
+
+    def _charge_commands(self, member: ReplicaIndex, batch: CommittedBatch, results: list[Result]) -> None:
+        node = self.machines[member]
+        node.charge(len(results) * node.prices.command)
+
+    def _make_checkers(self, workload: Workload, seed: int) -> Checkers:
+        invariants = load_invariants(self.settings.spec.name, len(self.settings.membership))
+        changes = ChangeWatch(self._observe_log, self._is_time_reached)
+        return _LeanCheckers(None, invariants, self.settings, self.signatures.verify, changes)
+
+    def send(self, sender: int, receiver: int, message: Any) -> None:
+        """Count a frame, and send it."""
+        purpose = purpose_of(message)
+        self.messages[purpose] += 1
+        self.bytes[purpose] += len(message)
+        self.network.send(sender, receiver, message)
