@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import resource
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal, localcontext
@@ -311,3 +312,15 @@ def test_a_recursion_limit_that_is_too_high_is_refused():
             require_machine(Counter())
     finally:
         sys.setrecursionlimit(limit)
+
+
+def test_calls_on_the_event_loop_map_no_memory_at_any_depth():
+    def descend(depth):
+        for _ in range(1_000 if depth else 0):
+            descend(0)
+        if depth:
+            descend(depth - 1)
+
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    run_near_fixed_depth(lambda: descend(600))
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before < 1_000

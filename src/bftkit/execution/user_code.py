@@ -433,7 +433,14 @@ def near_fixed_depth(function: Callable[[A], T], argument: A, room: int = CALLS_
 
 def run_near_fixed_depth(run_loop: Callable[[], T]) -> T:
     """Run an event loop so deep in the stack that the commands which are executed on it need few further calls."""
-    return near_fixed_depth(lambda _: run_loop(), None, CALLS_OF_A_LOOP)
+
+    def run(_: None) -> T:
+        return run_loop()
+
+    # CPython keeps frames in chunks of 16 KiB, and maps and unmaps one for every call that crosses the end of the last.
+    # A frame of just over 512 KiB gets a chunk of twice that size, whose rest holds all frames of the loop.
+    run.__code__ = run.__code__.replace(co_stacksize=1 << 16)
+    return near_fixed_depth(run, None, CALLS_OF_A_LOOP)
 
 
 def _descend(calls: int, function: Callable[[A], T], argument: A) -> T:
