@@ -11,8 +11,8 @@ import msgspec
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.experiment import traffic
 from bftkit.bench.experiment.faults import Fault
-from bftkit.bench.experiment.network import Network, fitting_options
-from bftkit.bench.experiment.real_run import check_real_run, run_experiment
+from bftkit.bench.experiment.network import Network
+from bftkit.bench.experiment.real_run import check_real_run, engine_options, run_experiment
 from bftkit.bench.load.cluster import NodeProcess
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
@@ -162,7 +162,9 @@ def run_once(
     if plan.groups > 1 or plan.is_experiment:
         processes = plan.replicas  # each is the supervisor of a machine's workers, or can be killed alone
     is_shared = processes < plan.replicas * plan.groups
-    options = fitting_options(spec, plan.network) if plan.is_experiment else long_timeouts(spec) if is_shared else {}
+    options = long_timeouts(spec) if is_shared else {}
+    if plan.is_experiment:
+        options = engine_options(spec, plan.network, plan.replicas)
     settings = {"mode": "clients", **plan.settings(), "processes": processes, "engine_options": options}
     with tempfile.TemporaryDirectory(prefix="bftkit-bench-", dir=directory) as folder:
         net = Path(folder) / "net"

@@ -11,12 +11,11 @@ from typing import Any
 
 from bftkit.bench.engine_swaps import Swap, Swapper
 from bftkit.bench.experiment.faults import ROLES, Fault
-from bftkit.bench.experiment.network import Network, fitting_options
+from bftkit.bench.experiment.network import Network
 from bftkit.bench.experiment.relay import Relay
 from bftkit.bench.load.cluster import STOP_TIMEOUT_S, NodeProcess
 from bftkit.bench.results import Event
 from bftkit.errors import ClientError, NotReady
-from bftkit.plugins import load_engine
 
 LOOK_AHEAD_S = 0.2
 """The members' status is requested so long before a fault, and one round trip more."""
@@ -52,9 +51,12 @@ class FaultInjector:
         network: Network | None,
         nodes: Sequence[NodeProcess],
         relay: Relay,
+        *,
         swapper: Callable[[], Swapper],
+        options: dict[str, dict[str, Any]],
     ) -> None:
-        """Prepare; `nodes` has the process of each member, by its index."""
+        """Prepare; `nodes` has the process of each member, by its index, and `options` those of each next engine."""
+        self._options = options
         self._faults, self._network, self._nodes, self._relay, self._swapper = faults, network, nodes, relay, swapper
         starts = [(fault.at_s, True, number) for number, fault in enumerate(faults)]
         ends = [(fault.until_s, False, number) for number, fault in enumerate(faults) if fault.until_s is not None]
@@ -120,7 +122,7 @@ class FaultInjector:
     def _start(self, number: int) -> None:
         fault = self._faults[number]
         if fault.kind == "engine":
-            options = fitting_options(load_engine(fault.target), self._network)
+            options = self._options[fault.target]
             may_miss = any(each.kind != "engine" for each in self._faults)
             self._swaps.append((fault, self._swapper().start(fault.target, allow_missing=may_miss, options=options)))
             return

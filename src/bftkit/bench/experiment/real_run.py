@@ -12,14 +12,18 @@ import msgspec
 from bftkit.bench.engine_swaps import Swapper
 from bftkit.bench.experiment.faults import Fault, check_faults
 from bftkit.bench.experiment.injector import FaultInjector, look_times
-from bftkit.bench.experiment.network import Network, even_network
+from bftkit.bench.experiment.network import Network, even_network, fitting_options
 from bftkit.bench.experiment.relay import Relay
 from bftkit.bench.load.cluster import LocalCluster
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.results import Run
+from bftkit.client.retry_policy import SessionPolicy
+from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError, NotReady
+from bftkit.node.cores import allowed_cores
 from bftkit.node.safety.data_folder import raise_open_files
+from bftkit.plugins import load_engine
 
 MOST_MEMBERS = 32
 """Each has a process, and the relay has a port for each ordered pair."""
@@ -31,6 +35,23 @@ START_AND_END_S = 360.0
 POLL_S = 0.02
 LATE_MS = 10.0
 """If the relay is later than this, the results get a note."""
+MEMBERS_PER_CORE = 4
+CROWDED_TIMEOUT_MS = 3_000
+"""With more members for each core, a view change may otherwise take longer than the timeout for it."""
+PATIENT = SessionPolicy(retry_after_ms=10_000, open_retry_ms=10_000)
+"""For the clients of such members. A client sends a late request to all members, and each puts it into
+a batch. On shared cores that makes the next requests late too: 16 members on two cores never recovered."""
+
+
+def is_crowded(replicas: int) -> bool:
+    """Return whether this machine has too few cores for so many members with the usual timeouts."""
+    return replicas > MEMBERS_PER_CORE * allowed_cores()
+
+
+def engine_options(spec: EngineSpec, network: Network | None, replicas: int) -> dict[str, Any]:
+    """Return the timeouts that fit the network, or longer ones on a crowded machine."""
+    least = CROWDED_TIMEOUT_MS if is_crowded(replicas) else 0
+    return {name: max(least, timeout) for name, timeout in fitting_options(spec, network).items()}
 
 
 def check_real_run(replicas: int, network: Network | None, faults: Sequence[Fault], seconds: float) -> None:
@@ -55,6 +76,14 @@ def experiment_notes(runs: Sequence[Run], network: Network | None) -> list[str]:
         )
     if runs[0].faults:
         notes.append("processor time, messages and bytes are those before the first fault")
+    shaped = [run for run in runs if network or run.faults]
+    longer = [run for run in shaped if run.engine_options != fitting_options(load_engine(run.engine), network)]
+    if longer:
+        notes.append(
+            f"from {min(run.replicas for run in longer)} members on, cores were few, so leaders had a timeout of at "
+            f"least {CROWDED_TIMEOUT_MS / 1000:g} s and clients one of {PATIENT.retry_after_ms / 1000:g} s: "
+            "pauses after faults are longer for that reason"
+        )
     late = (f"{run.engine} with {run.replicas}" for run in runs if (run.relay_late_p99_ms or 0) > LATE_MS)
     if names := ", ".join(dict.fromkeys(late)):
         notes.append(
@@ -87,6 +116,7 @@ def run_experiment(
         config = msgspec.structs.replace(
             config,
             pids=tuple(cluster.pids),
+            policy=PATIENT if is_crowded(len(nodes)) else config.policy,
             awaits_links=True,
             looks_s=look_times(faults, network),
             hold_s=RECOVERY_S,
@@ -95,7 +125,9 @@ def run_experiment(
         load = stack.enter_context(LoadProcess(config))
         relaying = stack.enter_context(relay.running())  # after all forks: it is a thread
         swapper = cache(lambda: stack.enter_context(Swapper(cluster.directory)))
-        injector, is_ending = FaultInjector(faults, network, nodes, relay, swapper), False
+        engines = [fault.target for fault in faults if fault.kind == "engine"]
+        options = {name: engine_options(load_engine(name), network, len(nodes)) for name in engines}
+        injector, is_ending = FaultInjector(faults, network, nodes, relay, swapper=swapper, options=options), False
         deadline = time.monotonic() + config.alone_s + config.seconds + START_AND_END_S
         while "done" not in load.events:
             if time.monotonic() > deadline:

@@ -84,6 +84,7 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Timeout for a replica's status, before and after the measurement."""
     sessions: int = 4
     """In each group."""
+    policy: SessionPolicy = SessionPolicy()
     callers: int | None = None
     """So many clients with default settings and connections of their own share the lanes; None: one client."""
     pids: tuple[int, ...] = ()
@@ -178,14 +179,14 @@ class LoadGenerator:
     async def run(self) -> None:
         """Apply the load, measure it, check the replicas' state, and report all events."""
         config = self.config
+        if config.awaits_links and isinstance(config.client, str):
+            await _await_start(config.client, config.status_s)
         async with AsyncExitStack() as stack:
             callers = [
                 [await stack.enter_async_context(self._target(group)) for group in config.groups]
                 for _ in range(config.callers or 1)
             ]
             clients = callers[0]
-            if config.awaits_links:
-                await _await_links(clients, config.status_s)
             self.report("open", status=await _status(clients, config.status_s) if self._own else None)
             # Otherwise the garbage collector would walk through all lanes during the measurement.
             gc.collect()
@@ -242,8 +243,8 @@ class LoadGenerator:
             return in_process_client(config.client)
         open_client = partial(Client.open, config.client, address=config.address, group=group, open_timeout_s=OPEN_S)
         if config.callers:
-            return open_client()
-        policy = SessionPolicy(run_commands=config.envelope_commands)
+            return open_client(policy=config.policy)
+        policy = msgspec.structs.replace(config.policy, run_commands=config.envelope_commands)
         return open_client(sessions=config.sessions, policy=policy)
 
     async def _warm_up(self) -> None:
@@ -432,11 +433,26 @@ class LoadGenerator:
             window.latency_us.record(latency_us, count)
 
 
+async def _await_start(net: str, status_s: float) -> None:
+    """Do `_await_links` without a session: a request amid their handshakes makes members suspect their leader."""
+    deadline = time.monotonic() + OPEN_S
+    while True:
+        try:
+            async with Client.open(net, sessions=0, open_timeout_s=OPEN_S) as idle:
+                await _await_links([idle], status_s)
+        except NotReady:  # such a client does not wait for the first member to listen
+            if time.monotonic() > deadline:
+                raise
+            await anyio.sleep(WATCH_S)
+        else:
+            return
+
+
 async def _await_links(clients: Sequence[Target], status_s: float) -> None:
     """Wait until all members answer and are connected to each other; NotReady after `OPEN_S`."""
     with anyio.move_on_after(OPEN_S):
         while any(status.get("unconnected", True) for status in await _status(clients, status_s)):
-            await anyio.sleep(0.1)
+            await anyio.sleep(WATCH_S)
         return
     raise NotReady(f"the members have not all connected to each other within {OPEN_S:g} s")
 
