@@ -315,7 +315,9 @@ class Demo:
         if self._swap is not None:
             found.append((self._swap.live_at, "swap", self._swap.record.engine))
         return [
-            Event(at - began, kind, who, commit_gap_ms(replies_ms, int(at * 1000))) for at, kind, who in found if at
+            Event(at - began, kind, who, commit_gap_ms(replies_ms, int(at * 1000)))
+            for at, kind, who in sorted(found)
+            if at
         ]
 
     def _figures(self, load: LoadProcess, *, on_disk: bool, processes: int) -> DemoResult:

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from bftkit.bench.experiment.network import Network
 from bftkit.errors import ConfigurationError
 
 Mode = Literal["clients", "in-process", "cluster", "simulated"]
@@ -51,7 +52,7 @@ class Traffic(msgspec.Struct, frozen=True):
     ordering: float
     """The engine's messages."""
     spreading: float
-    """Batches, their acknowledgements and their certificates."""
+    """Batches of commands."""
     other: float
 
 
@@ -192,6 +193,7 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
     mode: Mode
     runs: list[Run]
     left_out: list[LeftOut] = []
+    network: Network | None = None
     notes: list[str] = []
     """Sentences that a reader of the figures needs; they stand below the table and on the page."""
     environment: dict[str, Any] = {}

@@ -2,13 +2,15 @@
 
 import re
 
+import msgspec
 from msgspec.structs import replace
 
+from bftkit.bench.experiment.network import Network
 from bftkit.bench.report.comparison import compare
 from bftkit.bench.report.figures import THROUGHPUT
 from bftkit.bench.report.pages import comparison_page, result_page
 from bftkit.bench.report.plots import plots_of
-from bftkit.bench.results import Event, Sample
+from bftkit.bench.results import Event, Sample, read_result
 from tests.bench.report.measured import ENVIRONMENT, VERDICT, entry, made_up, result
 from tests.bench.report.reader import Reader
 from tests.cli.test_demo import FIGURES as DEMO
@@ -39,6 +41,14 @@ def test_damage_comes_first():
     read = Reader(result_page(result(entry([5]), entry([9], verdict={**VERDICT, "lost": 1}, engine="solo")), []))
     assert "these figures mean nothing: solo, 4 replicas" in read.text.partition("Settings")[0]
     assert read.of_class("bad")
+
+
+def test_a_saved_result_holds_its_links_and_warnings_precede_the_figures(tmp_path):
+    network = Network(regions=("east", "west"), delay_ms=((1, 40), (45, 2)), members=("west",))
+    (tmp_path / "a").write_bytes(msgspec.json.encode(replace(result(entry([5])), network=network, notes=["too busy"])))
+    text = Reader(result_page(read_result(tmp_path / "a"), [])).text
+    assert "east1 ms40 mswest45 ms2 ms" in text
+    assert text.rindex("too busy") < text.index("bftkit bench run")
 
 
 def test_a_comparison_shows_both_sides():

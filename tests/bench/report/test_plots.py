@@ -24,8 +24,10 @@ def points(axes):
 def test_each_plot_names_its_axes_with_units_and_its_engines(sweep):
     assert list(sweep) == ["timeline", "latency-throughput", "throughput", "pauses", "messages", "bytes"]
     for plot in sweep.values():
-        assert plot.canvas.axes[0].get_ylabel().endswith(("(ms)", "(commands/s)", "(per decision)"))
-        assert plot.canvas.axes[-1].get_xlabel() in ("time (s)", "members", "throughput (commands/s)")
+        label = plot.canvas.axes[0].get_ylabel()
+        assert ("log scale" in label) == (plot.canvas.axes[0].get_yscale() == "log")
+        assert label.replace(", log scale", "").endswith(("(ms)", "(commands/s)", "(per decision)"))
+        assert plot.canvas.axes[-1].get_xlabel() in ("time (s)", "members (log scale)", "throughput (commands/s)")
         assert [text.get_text() for text in plot.canvas.legends[0].texts][:2] == ["raft", "hotstuff"]
 
 
@@ -50,6 +52,12 @@ def test_a_timeline_marks_its_events_and_invents_no_latency_in_a_pause(sweep):
     assert {y for x, y in throughput.collections[0].get_paths()[0].vertices if x == 0} == {1400, 2000}
     (mark,) = throughput.child_axes[0].get_xticklabels()
     assert (mark.get_text(), mark.get_position()[0]) == ("kill n0", 1.1)
+
+
+def test_a_large_sweep_has_a_timeline_for_each_load():
+    plots = drawn(*(killed("raft", n, rate) for n in (4, 7, 16) for rate in (10, 20)))
+    titles = [" ".join(axes.get_title().split()) for axes in plots["timeline-2"].canvas.axes[:3]]
+    assert titles == [f"{n} members, 20 commands/s offered" for n in (4, 7, 16)]
 
 
 def test_with_one_size_a_bar_ends_at_the_median_and_each_repeat_is_a_dot():

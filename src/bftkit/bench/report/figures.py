@@ -70,9 +70,9 @@ COSTS = (
     Figure(
         "cpu_s_per_1000_tx",
         "CPU time",
-        "s per 1,000 commands",
+        "ms/command",
         "less",
-        "Processor time of all replicas together for 1,000 commands. It includes the load generator only if that runs "
+        "Processor time of all replicas together for one command. It includes the load generator only if that runs "
         "in the same process.",
         digits=4,
     ),
@@ -112,8 +112,8 @@ PAUSE = Figure("commit_gap_ms", "pause", "ms", "less", "The longest time without
 DELAYS = Figure("link_delays", "link delays", "per request", "less", "The median latency over the delay of one link.")
 PURPOSES = {
     "ordering": "by the engine, to agree on the order",
-    "spreading": "to spread batches of commands, with their acknowledgements",
-    "other": "for everything else, such as checkpoints",
+    "spreading": "to spread batches of commands",
+    "other": "for everything else, such as status messages and checkpoints",
 }
 MESSAGES, BYTES = (
     tuple(

@@ -6,8 +6,9 @@ from io import StringIO
 from statistics import median
 from typing import Any, NamedTuple
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
+from bftkit.bench.experiment.network import Network
 from bftkit.bench.report.comparison import Comparison, Pair, Verdict
 from bftkit.bench.report.figures import (
     ALL_MESSAGES,
@@ -94,7 +95,12 @@ def _runs_layout(result: Runs) -> Iterator[Block]:
         yield "faults and changes, and the longest time without a reply around them:"
         events = [", ".join(f"{_event_words(each)} at {each.t_s:.1f} s" for each in run.events) for run in runs]
         yield _by_run(runs, {"events": events, "pause ms": [PAUSE.text(run.commit_gap_ms) for run in runs]})
-    yield from _notes(runs)
+    yield from notes_of(result)
+
+
+def notes_of(result: Runs) -> Iterator[str]:
+    """Yield what a reader of the figures must know."""
+    yield from _notes(result.runs)
     yield from (f"left out: {each.reason}" for each in result.left_out)
     yield from result.notes
     if result.mode != "simulated":
@@ -144,6 +150,14 @@ def figures_table(runs: Sequence[Run]) -> Table:
     for name in dict.fromkeys(name for run in runs for name in run.engine_options):
         rows.append((name, *(str(run.engine_options.get(name, "-")) for run in runs)))
     return Table(("", *labels_of(runs)), rows)
+
+
+def network_table(network: Network) -> Table:
+    """Return the one-way delay, and any limit of the bandwidth, from each region to each."""
+    one_each, places = replace(network, members=()), range(len(network.regions))
+    links = [[one_each.link(sender, receiver) for receiver in places] for sender in places]
+    cells = [[f"{each.delay_ms:g} ms" + f", {each.mbit:,g} Mbit/s" * bool(each.mbit) for each in row] for row in links]
+    return Table(("from", *network.regions), [(name, *row) for name, row in zip(network.regions, cells, strict=True)])
 
 
 def own_load_notes(run: Run) -> list[str]:

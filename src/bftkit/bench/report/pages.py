@@ -9,7 +9,15 @@ from typing import Any
 
 from bftkit.bench.report.comparison import Comparison
 from bftkit.bench.report.figures import FIGURES, P50, P99, THROUGHPUT
-from bftkit.bench.report.layout import Block, Table, comparison_layout, figures_table, layout_of
+from bftkit.bench.report.layout import (
+    Block,
+    Table,
+    comparison_layout,
+    figures_table,
+    layout_of,
+    network_table,
+    notes_of,
+)
 from bftkit.bench.report.plots import COLOURS, Bar, Plot, bars
 from bftkit.bench.report.settings import combination_words, common_settings
 from bftkit.bench.results import DemoResult, Result, Runs, Swaps
@@ -45,9 +53,11 @@ def _blocks(blocks: Iterable[Block | Plot]) -> str:
             caption = _tag("figcaption", f"Figure {number}. {block.caption}")
             parts.append(f'<figure><div class="scroll"><svg{drawing}</div>{caption}</figure>')
         elif isinstance(block, Table):
-            head = "".join(_tag("th", name) for name in block.columns)
+            head = "".join(_tag("th", name.replace("/ ", "/")) for name in block.columns)
             rows = "".join(f"<tr>{''.join(_tag('td', cell) for cell in row)}</tr>" for row in block.rows)
             parts.append(f'<div class="scroll"><table><thead><tr>{head}</tr></thead>{rows}</table></div>')
+        elif block.endswith(":"):
+            parts.append(_tag("h3", block[0].upper() + block[1:-1]))
         else:
             parts.append(_tag("p", block))
     return "\n".join(parts)
@@ -71,7 +81,11 @@ def result_page(result: Result, plots: Sequence[Plot]) -> str:
         kind = "Simulated throughput" if result.mode == "simulated" else "Throughput"
         title = f"{kind} and latency of {', '.join(dict.fromkeys(run.engine for run in runs))}"
         settings = _tag("p", f"Settings: {combination_words(common_settings(runs))}.")
-        blocks += ["all figures:", figures_table(runs)]
+        notes = list(notes_of(result))
+        settings += f"<ul>{''.join(_tag('li', note) for note in notes)}</ul>"
+        blocks = [*(each for each in blocks if each not in notes), "all figures:", figures_table(runs)]
+        if result.network is not None:
+            blocks += ["links, one way:", network_table(result.network)]
         meanings = {each.name: each.meaning for each in FIGURES if any(each.of(run) is not None for run in runs)}
     else:
         title = "Engine swaps under load" if isinstance(result, Swaps) else f"bftkit demo with {result.engine}"

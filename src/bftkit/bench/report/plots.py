@@ -14,6 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
+from bftkit.bench.experiment.network import TIMEOUT_OPTIONS
 from bftkit.bench.report.figures import BYTES, COMMANDS, CPU, MESSAGES, P50, P99, PAUSE, THROUGHPUT, Figure
 from bftkit.bench.report.settings import LOADS, labels_of
 from bftkit.bench.report.statistics import interval_of, meaning_of
@@ -102,9 +103,10 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
     if spread is not None and spread.repeats > 1:
         repeats = f"Values are medians. An error bar is the interval {meaning_of(spread)}."
     whole = " The faults are included." if runs[0].faults else ""
+    if runs[0].mode in ("clients", "in-process"):
+        whole += " All members and the load generator share one machine."
     calm = " Counted before the first fault." if runs[0].faults else ""
-    if timed := [run for run in runs if run.timeline]:
-        yield _timeline(_panels(timed, ()))
+    yield from _timelines([run for run in runs if run.timeline])
     loads = "Each point is one load."
     if len({(run.rate, run.outstanding) for run in runs}) == 1:
         loads = "One load was measured; several values of --rate or --outstanding give a curve."
@@ -121,7 +123,7 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
             f"Throughput and latency{' against the number of members' * has_sizes}.{offered}{whole}",
             OVER_TIME,
         ),
-        ("pauses", PAUSE.meaning, (PAUSE,)),
+        ("pauses", PAUSE.meaning + _timeouts(runs), (PAUSE,)),
         ("messages", f"Messages {purposes}{calm}", MESSAGES),
         ("bytes", f"Bytes {purposes}{calm}", BYTES),
         ("cost", f"Processor time of all members together, and commands in one decision.{calm}", (CPU, COMMANDS)),
@@ -133,6 +135,16 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
             for label, run in zip(labels_of(runs), runs, strict=True)
         ]
         yield Plot(name, f"{caption} {repeats}", _curves(runs, known, ["replicas"]) if has_sizes else bars(known, rows))
+
+
+def _timeouts(runs: Sequence[Run]) -> str:
+    found = dict.fromkeys(
+        f"{run.engine} {run.engine_options[name]:,} ms"
+        for run in runs
+        for name in TIMEOUT_OPTIONS
+        if name in run.engine_options
+    )
+    return f" It depends on the timeouts for a leader: {', '.join(found)}." if found else ""
 
 
 # --- Panels and axes ------------------------------------------------------------------------------------------------
@@ -157,7 +169,7 @@ def _grid(titles: Sequence[str], figures: Sequence[Figure], x: str, *, stacked: 
     """Return a canvas and its axes, by title and then figure. The figures of a title are a column if `stacked`."""
     rows, columns = (len(figures), len(titles)) if stacked else (len(titles), len(figures))
     width = WIDTH_INCHES if stacked or columns > 1 else WIDTH_INCHES / 2
-    canvas = Canvas(figsize=(width, 0.8 + 1.45 * rows), layout="constrained")
+    canvas = Canvas(figsize=(width, 1.1 + 1.45 * rows), layout="constrained")
     is_one_scale = figures[0] in (*MESSAGES, *BYTES)
     grid = canvas.subplots(rows, columns, squeeze=False, sharex=True, sharey=is_one_scale or ("col", "row")[stacked])
     for axes in grid[-1]:
@@ -175,16 +187,21 @@ def _tick(value: float, _: int | None) -> str:
     return f"{value / 1e6:g}M" if value >= 1e6 else f"{value:,g}"
 
 
-def _finish(canvas: Canvas, panels: Any, figures: Sequence[Figure]) -> None:
+def _finish(canvas: Canvas, panels: Any, figures: Sequence[Figure], *, is_timeline: bool = False) -> None:
     """Scale each vertical axis, either from 0 or logarithmically, and add one legend."""
     for figure, axes in zip(figures, panels[0], strict=True):
-        drawn = [each.dataLim for each in axes.get_shared_y_axes().get_siblings(axes)]
-        low, high = min(each.y0 for each in drawn), max(each.y1 for each in drawn)
+        shared = axes.get_shared_y_axes().get_siblings(axes)
+        alike = shared
+        if is_timeline and figure != THROUGHPUT:
+            alike = list(panels[:, 1:].flat)  # both latencies get the same scale
+        low, high = min(each.dataLim.y0 for each in alike), max(each.dataLim.y1 for each in alike)
         if figure != THROUGHPUT and 0 < LOGARITHMIC_FROM * low <= high:
             axes.set_yscale("log")
             axes.set_ylim(low / 1.4, high * 1.4)
             axes.yaxis.set_major_locator(LogLocator(subs=(1, 3) if high < 300 * low else (1,)))
             axes.yaxis.set_minor_formatter(NullFormatter())
+            for each in shared:
+                each.set_ylabel(each.get_ylabel().replace(f"({figure.unit})", f"({figure.unit}, log scale)"))
         else:
             axes.set_ylim(0, 1.1 * high if high > 0 else 1)
         axes.yaxis.set_major_formatter(FuncFormatter(_tick))
@@ -205,19 +222,21 @@ def _errors(intervals: Sequence[Interval]) -> list[list[float]] | None:
 def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[str]) -> Canvas:
     """Draw a line for each engine along the settings that vary: over the members, or else over throughput."""
     found, looks, by_size = _panels(runs, along), _looks([run.engine for run in runs]), "replicas" in along
-    label = "members" if by_size else f"{THROUGHPUT.name} ({THROUGHPUT.unit})"
+    label = "members (log scale)" if by_size else f"{THROUGHPUT.name} ({THROUGHPUT.unit})"
     canvas, panels = _grid([*found], figures, label, stacked=1 < len(found) <= MOST_COLUMNS)
     for shown, panel in zip(found.values(), panels, strict=True):
         # In the order of the load, not of throughput: the curve of an overloaded cluster bends back.
         shown.sort(key=lambda run: (run.replicas, run.rate is None, run.rate, run.outstanding))
         places = [interval_of([run.replicas]) if by_size else THROUGHPUT.interval(run) for run in shown]
         for figure, axes in zip(figures, panel, strict=True):
-            for engine, look in looks.items():
+            for place, (engine, look) in enumerate(looks.items()):
                 own = [(x, figure.interval(run)) for x, run in zip(places, shown, strict=True) if run.engine == engine]
                 if points := [(x, y) for x, y in own if x and y]:
                     xs, ys = zip(*points, strict=True)
                     medians = ([each.median for each in side] for side in (xs, ys))
-                    axes.errorbar(*medians, _errors(ys), _errors(xs), label=engine, mfc="none", elinewidth=0.7, **look)
+                    # Caps of different widths stay visible where the error bars of engines coincide.
+                    bar = {"elinewidth": 0.7, "capsize": 4 - place % 3}
+                    axes.errorbar(*medians, _errors(ys), _errors(xs), label=engine, mfc="none", **bar | look)
     axes = panels[0][0]
     if by_size:
         axes.set_xscale("log")
@@ -228,7 +247,31 @@ def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[st
         axes.xaxis.set_major_locator(MaxNLocator(4))
     axes.xaxis.set_major_formatter(FuncFormatter(_tick))
     _finish(canvas, panels, figures)
+    if figures[0] in MESSAGES and axes.get_yscale() == "log":
+        for axes in panels.flat:
+            _growth(axes, sorted({run.replicas for run in runs}))
     return canvas
+
+
+def _growth(axes: Axes, sizes: Sequence[int]) -> None:
+    """Draw n and n² for comparison: on logarithmic axes, a line that grows like one of them runs parallel to it."""
+    for power, name in ((1, "n"), (2, "n²")):
+        axes.plot(sizes, [size**power for size in sizes], color="0.65", linewidth=0.6, zorder=1)
+        axes.annotate(name, (sizes[-1], sizes[-1] ** power), (5, -2), textcoords="offset points", color="0.4", size=7)
+
+
+def _timelines(runs: Sequence[Run]) -> Iterator[Plot]:
+    """Yield timelines that each fit on a page: one for each load if several sizes have several loads."""
+    if not runs:
+        return
+    found = _panels(runs, ())
+    loads = _panels(runs, ["replicas"])
+    if len(found) <= MOST_COLUMNS or len(loads) in (1, len(found)):
+        yield _timeline(found)
+        return
+    for number, load in enumerate(loads.values(), 1):
+        plot = _timeline({title: shown for title, shown in found.items() if shown[0] in load})
+        yield plot._replace(name=f"{plot.name}-{number}")
 
 
 def _timeline(found: Mapping[str, Sequence[Observed]]) -> Plot:
@@ -239,6 +282,9 @@ def _timeline(found: Mapping[str, Sequence[Observed]]) -> Plot:
     caption += "when its reply arrives; an interval without replies has no latency."
     if any(run.events for run in every):
         caption += " Dotted vertical lines mark faults and changes."
+        if isinstance(first := every[0], Run):
+            caption += f" Planned: {', '.join(first.faults)}."
+            caption += " Commands that fall due in a pause add to the throughput after it." if first.rate else ""
     if any(isinstance(run, Run) and run.repeats > 1 for run in every):
         caption += " A line is the repeat with the median throughput; its band covers all repeats."
     for runs, panel in zip(found.values(), panels, strict=True):
@@ -249,7 +295,7 @@ def _timeline(found: Mapping[str, Sequence[Observed]]) -> Plot:
                 _series(axes, key, run.timeline, repeats, look | {"marker": "", "linewidth": 1})
         _mark(panel, [event for run in runs for event in run.events])
     panels[0][0].set_xlim(0, max(run.timeline[-1].t_s for run in every))
-    _finish(canvas, panels, [*OVER_TIME])
+    _finish(canvas, panels, [*OVER_TIME], is_timeline=True)
     return Plot("timeline", caption, canvas)
 
 
@@ -262,7 +308,8 @@ def _series(axes: Axes, key: str, line: list[Sample], repeats: list[list[Sample]
         values = ([getattr(each[at], key) for each in timelines if at < len(each)] for at in range(len(line)))
         return [choose((one for one in each if one is not None), default=nan) for each in values for _ in range(2)]
 
-    axes.plot(times, steps([line], min), **look)
+    # Above the axis, which would hide a throughput of 0.
+    axes.plot(times, steps([line], min), clip_on=False, zorder=3, **look)
     if repeats:
         axes.fill_between(times, steps(repeats, min), steps(repeats, max), color=look["color"], alpha=0.2, linewidth=0)
 
@@ -298,7 +345,7 @@ def bars(figures: Sequence[Figure], rows: Sequence[Bar]) -> Canvas:
             value = row.values[column]
             if found := value if isinstance(value, Interval) else interval_of([value]):
                 bar = axes.barh(place, found.median, 0.65, xerr=_errors([found]), color=row.colour, alpha=0.75)
-                axes.bar_label(bar, [figure.text(found.median)], padding=4, size=7)
+                axes.bar_label(bar, [f"{found.median:{',.0f' if found.median >= 100 else '.3g'}}"], padding=4, size=7)
                 if len(found.values) > 1:
                     axes.plot(found.values, [place] * len(found.values), "k.")
         axes.set_xlabel(f"{figure.name}\n({figure.unit})")

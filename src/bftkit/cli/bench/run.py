@@ -196,8 +196,10 @@ def run(
         if running is not None:
             _undo(running, own[0])
     notes = experiment_notes(runs, settings["network"])
-    code = output.show(Runs(mode=runs[0].mode, runs=runs, left_out=left_out, notes=notes, environment=machine))
-    return code or _code_of_swaps(runs)
+    result = Runs(
+        mode=runs[0].mode, runs=runs, left_out=left_out, network=settings["network"], notes=notes, environment=machine
+    )
+    return output.show(result) or _code_of_swaps(runs)
 
 
 def _code_of_swaps(runs: "Sequence[Run]") -> int:

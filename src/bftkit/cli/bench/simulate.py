@@ -89,6 +89,7 @@ def simulate(
             mode="simulated",
             runs=[median_run(done[first : first + repeat]) for first in range(0, len(done), repeat)],
             left_out=left_out,
+            network=settings["network"],
             notes=[f"{MODEL}: {machine.prices}"],
             # With given prices, nothing depends on this machine.
             environment=({} if prices else environment(Path.cwd())) | msgspec.to_builtins(machine) | {"seed": seed},
