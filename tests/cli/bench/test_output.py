@@ -83,7 +83,7 @@ def test_a_missing_extra_is_named_before_anything_runs(verb, option, monkeypatch
     ("command", "text"),
     [
         ("bench swap --to raft --count 1 --outstanding 100", "swap raft"),
-        ("bench simulate --engine raft --replicas 3", "simulated, in virtual time"),
+        ("bench simulate --engine raft --replicas 3 --rate 200 --seconds 2", "simulated, in virtual time"),
     ],
 )
 def test_measured_results_are_read_again_and_no_plot_stands_twice(command, text, capsys):
@@ -93,3 +93,4 @@ def test_measured_results_are_read_again_and_no_plot_stands_twice(command, text,
     assert {text, "time (s)"} <= set(Reader(Path("page.html").read_text("utf-8")).drawn)
     texts = [tuple(Reader(file.read_text("utf-8")).drawn) for file in Path("plots").glob("*.svg")]
     assert len(set(texts)) == len(texts) > 1
+    assert ("--prices" in json.loads(Path("saved.json").read_bytes())["command"]) == ("simulate" in command)

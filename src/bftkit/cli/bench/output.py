@@ -46,8 +46,8 @@ class Output:
     csv: Path | None
 
     def show(self, result: "Result", text: str | None = None) -> int:
-        """Add the running command line to a new result, and `write` it."""
-        return self.write(msgspec.structs.replace(result, command=repeating_command()), text)
+        """Add the running command line to a result that has none, and `write` it."""
+        return self.write(msgspec.structs.replace(result, command=result.command or repeating_command()), text)
 
     def write(self, result: "Result", text: str | None = None) -> int:
         """Print a result, or `text` in place of its tables; then write the files, and return the exit code."""
