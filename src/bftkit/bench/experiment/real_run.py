@@ -136,7 +136,8 @@ def run_experiment(
                 raise NotReady(f"the relay has failed: {relaying.exception()!r}") from relaying.exception()
             if event := load.next_event(POLL_S):
                 injector.on_event(event)
-                on_event(event)
+                if event["event"] != "progress" or "measured" not in load.events:
+                    on_event(event)
                 relay.is_timed = "measuring" in load.events and "measured" not in load.events
             if injector.advance() and not is_ending:
                 is_ending = True
