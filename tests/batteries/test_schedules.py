@@ -20,6 +20,10 @@ def test_no_bodies_overlap_tokens_rise_and_no_job_or_event_is_lost(engine):
     assert total["with a wrong clock" if engine == "raft" else "leases granted an hour late"]
 
 
+def test_a_member_that_floods_with_wrong_signatures_may_make_the_batch_for_a_timer():
+    assert run_seed("pbft", 10_540)[0] is None
+
+
 def test_a_seed_repeats_its_schedule():
     assert run_seed("raft", 5) == run_seed("raft", 5)
 

@@ -62,7 +62,9 @@ def duplicate_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
 
 def wrongly_signed_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
     """Return a full batch of requests with invalid signatures, each of which costs its receivers a verification."""
-    request = decode_batch(body.blob)[0]
+    if not (originals := decode_batch(body.blob)):
+        return [], 0  # a batch for a timer has no request to imitate
+    request = originals[0]
     count = FULL_BATCH_BYTES // (len(canonical(request)) + 1)
     requests = [
         canonical(msgspec.structs.replace(request, signature=random.randbytes(SIGNATURE_BYTES))) for _ in range(count)
