@@ -34,7 +34,7 @@ from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, HandshakeRefused, Rejected
 from bftkit.execution.requests import OBSERVERS_HOLDER, client_domain
-from bftkit.network.addresses.book import AddressBook
+from bftkit.network.addresses.book import AddressBook, Hints
 from bftkit.network.addresses.search import MemberSearch
 from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import FramedConnection
@@ -239,13 +239,9 @@ def client_parts(
     book = AddressBook(first.cluster_digest(), peers=peers, hints=hints, for_clients=True)
     introduction = None
     if address:
-        # Users know a member by its address for other members, which would refuse a client and report that.
-        for_clients = [pair[1] for known in hints for pair in known.values() if pair[0] == address and pair[1]]
-        if first.groups and not any(address in pair for known in hints for pair in known.values()):
-            # A machine that has joined later may lack this group, and listens only for clients then.
-            for_clients = [each for each in (next_port(address),) if address_rule(each) is None]
+        ports = _ports_of(address, hints, is_sharded=bool(first.groups))
         endpoint = Authenticator(lambda: identity, {}, credentials=credentials, checks_members=False)
-        introduction = partial(introduce, endpoint, [*for_clients[:1], address], book, config.epoch)
+        introduction = partial(introduce, endpoint, ports, book, config.epoch)
     dial = _Dialer(book, identity, credentials)
     return {
         "key": key,
@@ -261,6 +257,16 @@ def client_parts(
             group=first.config.group if first.groups else None,
         ),
     }
+
+
+def _ports_of(address: str, hints: Sequence[Hints], *, is_sharded: bool) -> list[str]:
+    """Return where to dial the member that a user has named by an address, in order."""
+    # Users know a member by its address for other members, which would refuse a client and report that.
+    for_clients = [pair[1] for known in hints for pair in known.values() if pair[0] == address and pair[1]]
+    if is_sharded and not any(address in pair for known in hints for pair in known.values()):
+        # A machine that has joined later may lack this group, and listens only for clients then.
+        for_clients = [each for each in (next_port(address),) if address_rule(each) is None]
+    return [*for_clients[:1], address]
 
 
 class _Dialer(msgspec.Struct, frozen=True):
