@@ -12,6 +12,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from bftkit.clock import Clock
+from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import CredentialFiles, credential_files, server_context
 
@@ -50,7 +51,7 @@ class CertificateWatch:
         """Take changed files until cancelled; call `renewed` with their expiry, or `refused` once with their fault."""
         last = reported = ""
         while True:
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(to_next_tick_s(LOOK_S))
             problem = ""
             try:
                 # In a thread, because a mount may hang.

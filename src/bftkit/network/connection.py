@@ -10,6 +10,7 @@ import msgspec
 from anyio.abc import AsyncResource
 
 from bftkit.clock import Clock, SystemClock
+from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.errors import HandshakeRefused, MalformedMessage, WireError
 from bftkit.network.addresses.record import RECORDS, AddressRecord
 from bftkit.network.outbox import OUTBOX_BYTES, OUTBOX_MESSAGES, WRITE_BYTES, Outbox
@@ -361,7 +362,7 @@ class FramedConnection:
         tick_ms = min(tuning.ping_interval_ms, tuning.frame_timeout_ms, tuning.write_timeout_ms) / 4
         last = self._clock.now_ms()
         while self.reason is None:
-            await anyio.sleep(tick_ms / 1_000)
+            await anyio.sleep(to_next_tick_s(tick_ms / 1_000))
             now = self._clock.now_ms()
             if now - last > 2 * tick_ms:
                 # This process was suspended. The peer's bytes of that time are still unread, so it is not to blame.

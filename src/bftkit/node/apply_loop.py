@@ -17,6 +17,7 @@ from bftkit.clock import Clock
 from bftkit.core.batch import BatchBody, most_commands
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
+from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.errors import StorageError, StorageFull
 from bftkit.execution.executor import Executor
 from bftkit.execution.user_code import has_stack_room, near_fixed_depth
@@ -243,7 +244,7 @@ class ApplyLoop:
     async def keep_up(self) -> None:
         """Queue the upkeep of a typed state whenever it has some, until stopped."""
         while self.executor.rows is not None and not self._stopped:
-            await anyio.sleep(UPKEEP_S)
+            await anyio.sleep(to_next_tick_s(UPKEEP_S))
             if self.state.has_upkeep and not any(type(job) is _Upkeep for job in self._jobs):
                 self._queue(_Upkeep())
                 self._wake.set()

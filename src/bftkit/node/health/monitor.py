@@ -5,6 +5,7 @@ from contextlib import nullcontext
 
 import anyio
 
+from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.member.effects import Sampled
 from bftkit.member.health import CHECK_MS
 from bftkit.node.apply_loop import ApplyLoop
@@ -49,8 +50,8 @@ class HealthMonitor:
                     self._is_reported = bool(stall)
                     self._events.publish(Stalled(stall) if stall else StallEnded())
                 self._driver.done(Sampled(stall, self.stalls.disk_hangs))
-                due_s = anyio.current_time() + CHECK_S
-                await anyio.sleep(CHECK_S)
+                due_s = anyio.current_time() + to_next_tick_s(CHECK_S)
+                await anyio.sleep_until(due_s)
                 self.loop_pauses_ms.record(max(0, round(1_000 * (anyio.current_time() - due_s))))
 
     def explain(self) -> list[str]:

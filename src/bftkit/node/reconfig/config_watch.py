@@ -12,6 +12,7 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.reconfig.policy import EngineProposal
 
 POLL_S = 0.5
@@ -63,7 +64,7 @@ async def watch_genesis_file(path: Path, propose: Callable[[EngineProposal], Awa
     edits = await anyio.to_thread.run_sync(RequestedEngines, path)
     requested: EngineProposal | None = None
     while True:
-        await anyio.sleep(POLL_S)
+        await anyio.sleep(to_next_tick_s(POLL_S))
         requested = await anyio.to_thread.run_sync(edits.newest) or requested
         if requested is not None and await propose(requested):
             requested = None

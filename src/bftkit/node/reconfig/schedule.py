@@ -14,6 +14,7 @@ import msgspec
 
 from bftkit.client.reconfigure import milliseconds
 from bftkit.config.genesis_schema import EpochSection, SlotsSection
+from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.node.reconfig.proposer import RETRY_S, Proposer
 from bftkit.reconfig.policy import EngineProposal
 
@@ -90,7 +91,7 @@ async def keep_schedule(path: Path, proposer: Proposer) -> None:
     done_height, done_ms = 0, 0  # entries up to here are done
     ahead_by, ahead_ms = (AHEAD, AHEAD_MS) if proposer.has_key else (0, 0)
     while True:
-        await anyio.sleep(POLL_S)
+        await anyio.sleep(to_next_tick_s(POLL_S))
         schedule = await anyio.to_thread.run_sync(read_schedule, path, schedule)
         done_ms = max(done_ms, *(link.request.change.not_before_ms for link in replica.transitions), 0)
         now_ms = changes.shown_ms()

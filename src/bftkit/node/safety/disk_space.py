@@ -9,6 +9,7 @@ import anyio
 import anyio.to_thread
 
 from bftkit.clock import Clock
+from bftkit.embedding.ticks import to_next_tick_s
 from bftkit.errors import StorageError
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.driver import MemberDriver
@@ -43,4 +44,4 @@ async def measure_disk(
             measured = DiskMeasured(clock.now_ms(), free, disk.log.total_bytes, snapshots)
             driver.handle(measured)
         fit_segments()  # before the pause, in which one long segment could fill a scarce disk
-        await anyio.sleep(MEASURE_EVERY_S)
+        await anyio.sleep(to_next_tick_s(MEASURE_EVERY_S))
