@@ -29,9 +29,11 @@ TOLERANCES = {"median latency": 0.20, "processor time": 0.35}
 
 ALL = "--engine raft,pbft,hotstuff"
 LIGHT = "--link-ms 50 --rate 200 --envelope 10"
+SPARSE = "--link-ms 50 --rate 50 --envelope 10"
+"""Two cores cannot carry seven real PBFT members under the light load."""
 REAL = {
-    "distant": f"run {ALL} --replicas 4,7 {LIGHT} --seconds 8",
-    "modelled": f"simulate {ALL} --replicas 4,7 {LIGHT} --seconds 8",
+    "distant": f"run {ALL} --replicas 4,7 {SPARSE} --seconds 8",
+    "modelled": f"simulate {ALL} --replicas 4,7 {SPARSE} --seconds 8",
     "loaded": f"run {ALL} --seconds 3 --repeat 3",
     "alone": f"run {ALL} --callers 1 --seconds 2",
     "envelopes": f"run {ALL} --envelope 1 --outstanding 640 --seconds 2",
@@ -107,16 +109,17 @@ def tables(found: Saved) -> dict[str, str]:
             by_size.setdefault(run.replicas, [label.format(run.replicas)]).append(f"{float(f'{figure(run):.3g}'):,g}")
         return list(by_size.values())
 
+    busy = max((found.series[name].environment.get("load_average", 0) for name in REAL if found.runs(name)), default=0)
     prices = asdict(parse_prices(found.prices))
     return {
         "real": _table(
-            "real",
+            f"real, begun at a load average of up to {busy:.0f}",
             rows("loaded", "commands a second, with 6,400 in flight: median of three runs", _throughput),
             rows("loaded", "the slowest run", lambda run: run.throughput_spread_tx_s[0]),
             rows("loaded", "the fastest run", lambda run: run.throughput_spread_tx_s[1]),
             rows("loaded", "median latency under that load, ms", _median_ms),
             rows("alone", "median latency of a single caller, ms", _median_ms),
-            rows("distant", "median latency with 50 ms on every link and a light load, {} members", _median_ms),
+            rows("distant", "median latency with 50 ms on every link and five calls a second, {} members", _median_ms),
         ),
         "delays": _table(
             "simulated, 50 ms on every link",
@@ -145,7 +148,7 @@ def tables(found: Saved) -> dict[str, str]:
             rows("growth", "other, for each link and second: {} members", _other_per_link_s),
         ),
         "errors": _table(
-            "error of the simulator",
+            f"error against real runs, begun at a load average of up to {busy:.0f}",
             ([f"{name}, {size} members", *map("{:+.0%}".format, row)] for (name, size), row in errors(found).items()),
         ),
     }

@@ -83,7 +83,10 @@ def test_a_missing_extra_is_named_before_anything_runs(verb, option, monkeypatch
     ("command", "text"),
     [
         ("bench swap --to raft --count 1 --outstanding 100", "swap raft"),
-        ("bench simulate --engine raft --replicas 3 --rate 200 --seconds 2", "simulated, in virtual time"),
+        (
+            "bench simulate --rate 1000 --seconds 1 --prices sign=20,verify=50,operation=60,command=1,kib=3",
+            "simulated, in virtual time",
+        ),
     ],
 )
 def test_measured_results_are_read_again_and_no_plot_stands_twice(command, text, capsys):

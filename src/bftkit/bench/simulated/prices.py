@@ -23,6 +23,8 @@ from bftkit.plugins import load_engine
 from bftkit.wire.auth import SigningKey, verify
 
 HIGHEST_US = 10_000.0
+SYNC_OPERATIONS = 8
+"""A sync of the log counts as so many operations. Fitted by hand to real runs of the three engines."""
 MEMBERS = 4
 LOADS = ((60, 1, 128, 0.02), (20, 8_000, 32, 0.0), (15, 60, 16_384, 0.0))
 """Calls, commands in each, their bytes, and the pause in seconds. Operations, commands and bytes dominate one each."""
@@ -35,7 +37,7 @@ class Prices(msgspec.Struct, frozen=True):
     verify: float
     """A signature that the node has not seen before."""
     operation: float
-    """A turn of the member, a sync of its log, or a message from or to a peer or a client."""
+    """A turn of the member, or a message from or to a peer or a client."""
     command: float
     """Decoding, executing and answering one command of `Tally`."""
     kib: float
@@ -114,7 +116,8 @@ async def _apply_loads(net: Path, pids: Sequence[int]) -> list[Work]:
                 await anyio.sleep(pause_s)
             done = await _counters(client, pids) - before
             answers = done["requests"] * MEMBERS  # each member verifies each request, and answers it
-            operations = sum(done[name] for name in ("turns", "fsyncs", "messages_sent", "received", "requests"))
+            operations = sum(done[name] for name in ("turns", "messages_sent", "received", "requests"))
+            operations += done["fsyncs"] * SYNC_OPERATIONS
             # Each member receives a command, and one sends it to all others.
             amounts = operations + answers, done["commands"], calls * count * size * (2 * MEMBERS - 1) / 1024
             loads.append(Work(done["cpu_us"], done["signatures"], done["verified"] + answers, amounts))
@@ -123,9 +126,18 @@ async def _apply_loads(net: Path, pids: Sequence[int]) -> list[Work]:
 
 async def _counters(client: Client, pids: Sequence[int]) -> Counter[str]:
     """Return the sums of all nodes' counters, and their processor time as `cpu_us`."""
+    # A quorum replies while the last node still starts or catches up, which is not the work to be measured.
+    deadline = time.monotonic() + OPEN_S
+    while True:
+        statuses = msgspec.to_builtins(await client.admin.status(timeout=OPEN_S))
+        if all("counters" in each and each["applied"] == statuses[0]["applied"] for each in statuses):
+            break
+        if time.monotonic() > deadline:
+            raise NotReady("the nodes that measure the prices do not reach the same height: use --prices")
+        await anyio.sleep(0.05)
     total = Counter[str]()
-    for status, pid in zip(msgspec.to_builtins(await client.admin.status(timeout=OPEN_S)), pids, strict=True):
-        if (cpu_s := cpu_seconds(pid)) is None or "counters" not in status:
+    for status, pid in zip(statuses, pids, strict=True):
+        if (cpu_s := cpu_seconds(pid)) is None:
             raise NotReady("the processor time of a node cannot be read: use --prices")
         total.update(status["counters"], cpu_us=round(cpu_s * 1e6))
     return total

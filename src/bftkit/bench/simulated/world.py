@@ -11,7 +11,7 @@ from typing import Any, cast
 from bftkit.bench.experiment.network import Link, Network, fitting_options
 from bftkit.bench.experiment.traffic import purpose_of
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.simulated.prices import Prices
+from bftkit.bench.simulated.prices import SYNC_OPERATIONS, Prices
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
@@ -116,7 +116,8 @@ class PricedNode(SimulatedNode):
 
     def _begin_sync(self, job: effects.Sync) -> None:
         self.syncs += 1
-        self.later(self.charge(self.prices.operation) + self.context.profile.sync_us[0], self.turn, self._sync(job))
+        busy_us = self.charge(SYNC_OPERATIONS * self.prices.operation)
+        self.later(busy_us + self.context.profile.sync_us[0], self.turn, self._sync(job))
 
     def _effect_handlers(self) -> dict[type, Callable[[Any], None]]:
         return super()._effect_handlers() | {effects.AnnounceLead: lambda effect: setattr(self, "leads", effect.leads)}
