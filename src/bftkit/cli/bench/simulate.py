@@ -84,7 +84,7 @@ def simulate(
                 return UNSAFE
             done.append(found)
             print_progress(f"{len(done)} of {len(tasks)}: {found.engine}, {found.replicas} replicas")
-    return output.show(
+    return output.write(
         Runs(
             mode="simulated",
             runs=[median_run(done[first : first + repeat]) for first in range(0, len(done), repeat)],
