@@ -21,10 +21,10 @@ from benchmarks.variants import CHANGES, ChangedSetup
 from bftkit.bench.load.environment import environment
 from bftkit.bench.load.multi_node import process_count
 from bftkit.bench.report.figures import THROUGHPUT, Figure
-from bftkit.bench.report.layout import Table, number
+from bftkit.bench.report.layout import ReportTable, number
 from bftkit.bench.report.pages import page
 from bftkit.bench.report.plots import Bar, Plot, bars
-from bftkit.bench.results import Checked, Run
+from bftkit.bench.results import CheckedResult, Run
 from bftkit.bench.run import RunPlan, run_once
 from bftkit.cli.bench.options import directory_option, outstanding_option, payload_option, replicas_option
 from bftkit.cli.bench.output import as_text
@@ -53,7 +53,7 @@ Line = dict[str, Any]
 
 
 def is_safe(line: Line) -> bool:
-    return msgspec.convert(line, Checked).is_safe
+    return msgspec.convert(line, CheckedResult).is_safe
 
 
 def chosen_changes(engine: str, names: Sequence[str]) -> tuple[list[str], list[dict[str, str]]]:
@@ -164,7 +164,7 @@ def _safety(runs: Sequence[Run]) -> Line:
     return counted | {"equal_state": all(run.equal_state for run in runs)}
 
 
-def ablation_table(figures: dict[str, Any]) -> Table:
+def ablation_table(figures: dict[str, Any]) -> ReportTable:
     """Return one row per change, after one for the unchanged cluster."""
     default = figures["default"]
     rows = [("nothing", number(default["throughput_tx_s"], 0), "", *_latency_and_safety(default, ""))]
@@ -175,7 +175,7 @@ def ablation_table(figures: dict[str, Any]) -> Table:
         rows.append(
             (change["name"], number(change["throughput_tx_s"], 0), ratio, *_latency_and_safety(change, latency))
         )
-    return Table(("changed", "tx/s", "of default", "idle p50 ms", "default's", "safe"), rows)
+    return ReportTable(("changed", "tx/s", "of default", "idle p50 ms", "default's", "safe"), rows)
 
 
 def _latency_and_safety(line: dict[str, Any], default_latency: str) -> tuple[str, str, str]:

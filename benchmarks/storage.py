@@ -19,7 +19,7 @@ import rich_click as click
 
 from bftkit.bench.load.environment import environment, syncs_to_disk
 from bftkit.bench.report.figures import Figure
-from bftkit.bench.report.layout import Table, number
+from bftkit.bench.report.layout import ReportTable, number
 from bftkit.bench.report.pages import page
 from bftkit.bench.report.plots import Bar, Plot, bars
 from bftkit.cli.bench.options import directory_option
@@ -127,7 +127,7 @@ def measure_storage(seconds: float, directory: Path | None, log: Callable[[str],
     return figures
 
 
-def storage_table(figures: Sequence[dict[str, Any]]) -> Table:
+def storage_table(figures: Sequence[dict[str, Any]]) -> ReportTable:
     """Return one row per load."""
     columns = ("syncs/s", "p50 ms", "p99 ms", "MB/s", "cpu ms", "open ms", "replay MB/s", "disk per payload")
     rows = [
@@ -144,7 +144,7 @@ def storage_table(figures: Sequence[dict[str, Any]]) -> Table:
         )
         for each in figures
     ]
-    return Table(("load", *columns), rows)
+    return ReportTable(("load", *columns), rows)
 
 
 def storage_page(document: Mapping[str, Any]) -> str:

@@ -19,7 +19,7 @@ from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_tls, observed
-from bftkit.bench.results import DemoResult, Event, LeaderKill, MemberReturn
+from bftkit.bench.results import DemoResult, LeaderKill, MemberReturn, RunEvent
 from bftkit.core.quorum import Quorum
 from bftkit.errors import BftkitError, NotReady
 from bftkit.plugins import load_engine
@@ -310,12 +310,12 @@ class Demo:
             return None
         return MemberReturn(member=self._victim, commit_gap_ms=commit_gap_ms(replies_ms, int(self._returned_at * 1000)))
 
-    def _events(self, began: float, replies_ms: list[int]) -> list[Event]:
+    def _events(self, began: float, replies_ms: list[int]) -> list[RunEvent]:
         found = [(self._killed_at, "kill", self._victim), (self._returned_at, "return", self._victim)]
         if self._swap is not None:
             found.append((self._swap.live_at, "swap", self._swap.record.engine))
         return [
-            Event(at - began, kind, who, commit_gap_ms(replies_ms, int(at * 1000)))
+            RunEvent(at - began, kind, who, commit_gap_ms(replies_ms, int(at * 1000)))
             for at, kind, who in sorted(found)
             if at
         ]

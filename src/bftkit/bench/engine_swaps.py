@@ -24,7 +24,7 @@ from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.report.summary import MILLISECONDS, all_synced, all_use_tls, observed
-from bftkit.bench.results import Event, Latency, SwapFigures, Swaps
+from bftkit.bench.results import Latency, RunEvent, SwapFigures, Swaps
 from bftkit.client.reconfigure import EpochRecord, SwapRequest
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady
@@ -222,7 +222,7 @@ def _figures(plan: SwapPlan, swaps: Sequence[Swap], events: dict[str, dict[str, 
         median_commit_latency_ms=measured["p50"],
         **observed(events),
         events=[
-            Event(swap.live_at - began, "swap", found.to, found.commit_gap_ms)
+            RunEvent(swap.live_at - began, "swap", found.to, found.commit_gap_ms)
             for swap, found in zip(swaps, each, strict=True)
         ],
         tls=all_use_tls(done["status"]),

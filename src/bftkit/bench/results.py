@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from bftkit.bench.experiment.network import Network
+from bftkit.bench.experiment.network import Topology
 from bftkit.errors import ConfigurationError
 
 Mode = Literal["clients", "in-process", "cluster", "simulated"]
@@ -33,7 +33,7 @@ class Sample(msgspec.Struct, frozen=True):
     p99_ms: float | None
 
 
-class Event(msgspec.Struct, frozen=True):
+class RunEvent(msgspec.Struct, frozen=True):
     """A fault or a change, as it happened."""
 
     t_s: float
@@ -79,7 +79,7 @@ class Spread(msgspec.Struct, frozen=True):
     """That of each repeat, if there are several."""
 
 
-class Checked(msgspec.Struct, frozen=True, kw_only=True):
+class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
     """What the check after a load has found, see `load.verdict.Verdict`; None where it cannot tell."""
 
     lost: int | None
@@ -93,13 +93,13 @@ class Checked(msgspec.Struct, frozen=True, kw_only=True):
         return not self.lost and not self.duplicated and self.equal_state is not False
 
 
-class GroupVerdict(Checked, frozen=True, kw_only=True):
+class GroupVerdict(CheckedResult, frozen=True, kw_only=True):
     """The check of one group of a sharded cluster."""
 
     group: int
 
 
-class Observed(Checked, frozen=True, kw_only=True):
+class Observed(CheckedResult, frozen=True, kw_only=True):
     """What every load on a cluster yields."""
 
     replicas: int
@@ -108,7 +108,7 @@ class Observed(Checked, frozen=True, kw_only=True):
     tls: bool | None = None
     fsync: bool | None = None
     timeline: list[Sample] = []
-    events: list[Event] = []
+    events: list[RunEvent] = []
 
 
 class Run(Observed, frozen=True, kw_only=True):
@@ -193,7 +193,7 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
     mode: Mode
     runs: list[Run]
     left_out: list[LeftOut] = []
-    network: Network | None = None
+    network: Topology | None = None
     notes: list[str] = []
     """Sentences that a reader of the figures needs; they stand below the table and on the page."""
     environment: dict[str, Any] = {}

@@ -10,8 +10,8 @@ import msgspec
 
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.experiment import traffic
-from bftkit.bench.experiment.faults import Fault
-from bftkit.bench.experiment.network import Network
+from bftkit.bench.experiment.faults import TimedFault
+from bftkit.bench.experiment.network import Topology
 from bftkit.bench.experiment.real_run import check_real_run, engine_options, run_experiment
 from bftkit.bench.load.cluster import NodeProcess
 from bftkit.bench.load.environment import syncs_to_disk
@@ -56,9 +56,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """How many processes share the nodes; 0: as many as suit this machine."""
     load: UserLoad | None = None
     """None: `Tally` and its commands."""
-    network: Network | None = None
+    network: Topology | None = None
     """None: the nodes and the client connect directly."""
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[TimedFault, ...] = ()
 
     def __post_init__(self) -> None:
         if self.is_experiment:

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from bftkit.bench.experiment.network import Network, even_network
+from bftkit.bench.experiment.network import Topology, even_network
 from bftkit.bench.experiment.relay import WINDOW_BYTES, Relay
 
 pytestmark = pytest.mark.network
@@ -40,7 +40,7 @@ def transfer_s(sender, receiver, size=1):
 
 
 def test_each_direction_has_its_delay_and_a_slow_member_adds_to_it(connect):
-    relay, near, far = connect(Network(regions=("a", "b"), delay_ms=((0, 30), (90, 0))))
+    relay, near, far = connect(Topology(regions=("a", "b"), delay_ms=((0, 30), (90, 0))))
     assert transfer_s(near, far) >= 0.029
     assert transfer_s(far, near) >= 0.089
     relay.slow_ms = {0: 100}

@@ -3,7 +3,7 @@
 import msgspec
 
 from bftkit.bench.report.summary import median_run, run_figures
-from bftkit.bench.results import Event, Run, Runs, Sample
+from bftkit.bench.results import Run, RunEvent, Runs, Sample
 
 PLAN = {
     "mode": "clients",
@@ -79,7 +79,7 @@ def killed(engine, replicas, rate=1000.0, **fields):
                 Sample(2.0, 0.0, None, None),
                 Sample(3.0, rate, 900.0, 950.0),
             ],
-            events=[Event(1.1, "kill", "n0", 1000 * slower)],
+            events=[RunEvent(1.1, "kill", "n0", 1000 * slower)],
             messages_per_decision=traffic,
             bytes_per_decision={name: 100 * count for name, count in traffic.items()},
         )

@@ -5,12 +5,12 @@ import re
 import msgspec
 from msgspec.structs import replace
 
-from bftkit.bench.experiment.network import Network
+from bftkit.bench.experiment.network import Topology
 from bftkit.bench.report.comparison import compare
 from bftkit.bench.report.figures import THROUGHPUT
 from bftkit.bench.report.pages import comparison_page, result_page
 from bftkit.bench.report.plots import plots_of
-from bftkit.bench.results import Event, Sample, read_result
+from bftkit.bench.results import RunEvent, Sample, read_result
 from tests.bench.report.measured import ENVIRONMENT, VERDICT, entry, made_up, result
 from tests.bench.report.reader import Reader
 from tests.cli.test_demo import FIGURES as DEMO
@@ -44,7 +44,7 @@ def test_damage_comes_first():
 
 
 def test_a_saved_result_holds_its_links_and_warnings_precede_the_figures(tmp_path):
-    network = Network(regions=("east", "west"), delay_ms=((1, 40), (45, 2)), members=("west",))
+    network = Topology(regions=("east", "west"), delay_ms=((1, 40), (45, 2)), members=("west",))
     (tmp_path / "a").write_bytes(msgspec.json.encode(replace(result(entry([5])), network=network, notes=["too busy"])))
     text = Reader(result_page(read_result(tmp_path / "a"), [])).text
     assert "east1 ms40 mswest45 ms2 ms" in text
@@ -59,6 +59,6 @@ def test_a_comparison_shows_both_sides():
 
 
 def test_the_page_of_the_demonstration_has_its_timeline():
-    events = [Event(1.0, "kill", "n0"), Event(4.0, "return", "n0"), Event(8.0, "swap", "raft")]
+    events = [RunEvent(1.0, "kill", "n0"), RunEvent(4.0, "return", "n0"), RunEvent(8.0, "swap", "raft")]
     demo = replace(DEMO, timeline=[Sample(second, 5.0, 1.0, 2.0) for second in range(1, 11)], events=events)
     assert {"time (s)", "kill n0", "return n0", "swap raft"} <= set(Reader(result_page(demo, plots_of(demo))).drawn)

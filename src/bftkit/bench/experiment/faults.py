@@ -7,7 +7,7 @@ from typing import Literal, get_args
 import msgspec
 
 from bftkit.admin.testnet import size_problem
-from bftkit.bench.experiment.network import LONGEST_DELAY_MS, Network
+from bftkit.bench.experiment.network import LONGEST_DELAY_MS, Topology
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 
@@ -23,7 +23,7 @@ _NUMBER = r"\d+(?:\.\d+)?"
 _FORM = re.compile(rf"(\w+):([^:@]+)(?::([^:@]+))?@({_NUMBER})(?:-({_NUMBER}))?")
 
 
-class Fault(msgspec.Struct, frozen=True, kw_only=True):
+class TimedFault(msgspec.Struct, frozen=True, kw_only=True):
     """One fault or change. Times are seconds from the start of the measurement."""
 
     kind: Kind
@@ -42,7 +42,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
         end = "" if self.until_s is None else f"-{self.until_s:g}"
         return f"{self.kind}:{self.target}{detail and ':'}{detail}@{self.at_s:g}{end}"
 
-    def members(self, replicas: int, network: Network | None, leader: int, down: Collection[int] = ()) -> list[int]:
+    def members(self, replicas: int, network: Topology | None, leader: int, down: Collection[int] = ()) -> list[int]:
         """Return the indexes of the targets; ConfigurationError if there is no such member.
 
         A follower is the last member that neither leads nor is `down`. For a restart, a role means the members that
@@ -68,7 +68,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
         return sorted(set(found))
 
 
-def parse_fault(text: str) -> Fault:
+def parse_fault(text: str) -> TimedFault:
     """Return the fault that `str` writes like this; ConfigurationError if there is none."""
     if (match := _FORM.fullmatch(text)) is None:
         raise ConfigurationError(f"{text!r} is no fault; write kill:leader@20, slow:n1:300@5-10 or engine:raft@8")
@@ -88,7 +88,7 @@ def parse_fault(text: str) -> Fault:
         fields["behaviour"] = _behaviour(text, detail or "")
     elif detail:
         raise ConfigurationError(f"{text}: only `slow` and `byzantine` take a value after the target")
-    return msgspec.convert(fields, Fault)
+    return msgspec.convert(fields, TimedFault)
 
 
 def _behaviour(text: str, detail: str) -> str:
@@ -100,7 +100,7 @@ def _behaviour(text: str, detail: str) -> str:
     return found
 
 
-def check_faults(faults: Sequence[Fault], replicas: int, network: Network | None, seconds: float) -> None:
+def check_faults(faults: Sequence[TimedFault], replicas: int, network: Topology | None, seconds: float) -> None:
     """Raise ConfigurationError unless each fault fits a run of this size and length; EngineError for no engine."""
     for fault in faults:
         if fault.at_s >= seconds or (fault.until_s or 0) > seconds:

@@ -10,11 +10,11 @@ from math import inf
 from typing import Any
 
 from bftkit.bench.engine_swaps import Swap, Swapper
-from bftkit.bench.experiment.faults import ROLES, Fault
-from bftkit.bench.experiment.network import Network
+from bftkit.bench.experiment.faults import ROLES, TimedFault
+from bftkit.bench.experiment.network import Topology
 from bftkit.bench.experiment.relay import Relay
 from bftkit.bench.load.cluster import STOP_TIMEOUT_S, NodeProcess
-from bftkit.bench.results import Event
+from bftkit.bench.results import RunEvent
 from bftkit.errors import ClientError, NotReady
 
 LOOK_AHEAD_S = 0.2
@@ -23,13 +23,13 @@ SAME_MOMENT_S = 0.25
 FAILED_SWAP = "failed swap"
 
 
-def look_times(faults: Sequence[Fault], network: Network | None) -> tuple[float, ...]:
+def look_times(faults: Sequence[TimedFault], network: Topology | None) -> tuple[float, ...]:
     """Return when the load generator must request the status: before the first fault, and before each with a role."""
     ahead_s = LOOK_AHEAD_S + (network.longest_delay_ms / 500 if network else 0)
     return tuple(max(0.0, at_s - ahead_s) for at_s in _times_with_look(faults))
 
 
-def _times_with_look(faults: Sequence[Fault]) -> list[float]:
+def _times_with_look(faults: Sequence[TimedFault]) -> list[float]:
     with_role = [fault.at_s for fault in faults if set(ROLES) & set(fault.target.split("+"))]
     return sorted({*with_role, *sorted(fault.at_s for fault in faults)[:1]})
 
@@ -42,13 +42,13 @@ def pause_after_ms(at_s: float, events_s: Sequence[float], replies_ms: Sequence[
     return length if overlap > 0 else None
 
 
-class FaultInjector:
+class ProcessFaults:
     """The faults of one run. Pass it the load generator's events, and call `advance` every few milliseconds."""
 
     def __init__(
         self,
-        faults: Sequence[Fault],
-        network: Network | None,
+        faults: Sequence[TimedFault],
+        network: Topology | None,
         nodes: Sequence[NodeProcess],
         relay: Relay,
         *,
@@ -67,7 +67,7 @@ class FaultInjector:
         self._active: dict[int, list[int]] = {}
         """The members of each fault that is in force, by its number."""
         self._down: set[int] = set()
-        self._swaps: list[tuple[Fault, Future[Swap]]] = []
+        self._swaps: list[tuple[TimedFault, Future[Swap]]] = []
         self._happened: list[tuple[float, str, str]] = []
 
     def on_event(self, event: dict[str, Any]) -> None:
@@ -107,11 +107,11 @@ class FaultInjector:
         del self._happened[recorded:]  # no part of the experiment
         return not self._swaps
 
-    def events(self, replies_ms: Sequence[int]) -> list[Event]:
+    def events(self, replies_ms: Sequence[int]) -> list[RunEvent]:
         """Return what has happened; `replies_ms` are the times at which clients got replies."""
         times = [self._ended, *(at for at, _, _ in self._happened)]
         return [
-            Event(round(at - self._began, 3), kind, target, pause_after_ms(at, times, replies_ms))
+            RunEvent(round(at - self._began, 3), kind, target, pause_after_ms(at, times, replies_ms))
             for at, kind, target in sorted(self._happened)
         ]
 

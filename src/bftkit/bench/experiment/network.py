@@ -30,7 +30,7 @@ class Link(msgspec.Struct, frozen=True):
         return size * 8 / (self.mbit * 1e6) if self.mbit else 0.0
 
 
-class Network(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Where members and clients stand, and what connects them; the fields are the keys of a TOML file.
 
     ConfigurationError if the fields do not fit together.
@@ -90,7 +90,7 @@ class Network(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return [self._between(row, column) for row in places for column in places]
 
 
-FIVE_REGIONS = Network(
+FIVE_REGIONS = Topology(
     name="five-regions",
     regions=("virginia", "oregon", "frankfurt", "tokyo", "sao-paulo"),
     delay_ms=(
@@ -105,12 +105,12 @@ FIVE_REGIONS = Network(
 """A model with round figures: about half the round trips that are usual between data centres in these places."""
 
 
-def even_network(regions: int = 1, link_ms: float = 0.0, link_mbit: float = 0.0) -> Network:
+def even_network(regions: int = 1, link_ms: float = 0.0, link_mbit: float = 0.0) -> Topology:
     """Return regions at equal distances, without delay inside them. With one region, every link has the delay."""
     places = range(regions)
     rows = tuple(tuple(0.0 if row == column else link_ms for column in places) for row in places)
     name = f"{link_ms:g} ms on every link" if regions == 1 else f"{regions} regions {link_ms:g} ms apart"
-    return Network(
+    return Topology(
         name=name + (f" at {link_mbit:g} Mbit/s" if link_mbit else ""),
         regions=tuple(f"r{place}" for place in places),
         delay_ms=link_ms if regions == 1 else rows,
@@ -118,12 +118,12 @@ def even_network(regions: int = 1, link_ms: float = 0.0, link_mbit: float = 0.0)
     )
 
 
-def load_network(source: str) -> Network:
+def load_network(source: str) -> Topology:
     """Return the built-in network of this name, or that of a TOML file; ConfigurationError if it is neither."""
     if source == FIVE_REGIONS.name:
         return FIVE_REGIONS
     try:
-        network = msgspec.toml.decode(Path(source).read_bytes(), type=Network)
+        network = msgspec.toml.decode(Path(source).read_bytes(), type=Topology)
     except OSError as error:
         raise ConfigurationError(f"{source}: {error.strerror}; give a TOML file, or {FIVE_REGIONS.name}") from None
     except (msgspec.DecodeError, UnicodeDecodeError, ConfigurationError) as error:
@@ -133,7 +133,7 @@ def load_network(source: str) -> Network:
     return msgspec.structs.replace(network, name=f"{network.name or Path(source).stem} ({checksum:08x})")
 
 
-def fitting_options(spec: EngineSpec, network: Network | None) -> dict[str, Any]:
+def fitting_options(spec: EngineSpec, network: Topology | None) -> dict[str, Any]:
     """Return an engine's leader timeout by its option's name: the default, or `TIMEOUT_DELAYS` of the slowest link."""
     least = ceil(TIMEOUT_DELAYS * network.longest_delay_ms) if network else 0
     defaults = spec.options_type()

@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 
 from bftkit.bench.engine_swaps import Swapper
-from bftkit.bench.experiment.faults import Fault, check_faults
-from bftkit.bench.experiment.injector import FaultInjector, look_times
-from bftkit.bench.experiment.network import Network, even_network, fitting_options
+from bftkit.bench.experiment.faults import TimedFault, check_faults
+from bftkit.bench.experiment.injector import ProcessFaults, look_times
+from bftkit.bench.experiment.network import Topology, even_network, fitting_options
 from bftkit.bench.experiment.relay import Relay
 from bftkit.bench.load.cluster import LocalCluster
 from bftkit.bench.load.generator import LoadConfig
@@ -48,13 +48,13 @@ def is_crowded(replicas: int) -> bool:
     return replicas > MEMBERS_PER_CORE * allowed_cores()
 
 
-def engine_options(spec: EngineSpec, network: Network | None, replicas: int) -> dict[str, Any]:
+def engine_options(spec: EngineSpec, network: Topology | None, replicas: int) -> dict[str, Any]:
     """Return the timeouts that fit the network, or longer ones on a crowded machine."""
     least = CROWDED_TIMEOUT_MS if is_crowded(replicas) else 0
     return {name: max(least, timeout) for name, timeout in fitting_options(spec, network).items()}
 
 
-def check_real_run(replicas: int, network: Network | None, faults: Sequence[Fault], seconds: float) -> None:
+def check_real_run(replicas: int, network: Topology | None, faults: Sequence[TimedFault], seconds: float) -> None:
     """Raise ConfigurationError for an experiment that processes on one machine cannot carry out."""
     check_faults(faults, replicas, network, seconds)
     if any(fault.kind == "byzantine" for fault in faults):
@@ -66,7 +66,7 @@ def check_real_run(replicas: int, network: Network | None, faults: Sequence[Faul
         )
 
 
-def experiment_notes(runs: Sequence[Run], network: Network | None) -> list[str]:
+def experiment_notes(runs: Sequence[Run], network: Topology | None) -> list[str]:
     """Return what a reader of runs with a network or faults must know."""
     notes = []
     if network is not None and len(network.regions) > 1:
@@ -96,8 +96,8 @@ def experiment_notes(runs: Sequence[Run], network: Network | None) -> list[str]:
 def run_experiment(
     cluster: LocalCluster,
     config: LoadConfig,
-    network: Network | None,
-    faults: Sequence[Fault],
+    network: Topology | None,
+    faults: Sequence[TimedFault],
     on_event: Callable[[dict[str, Any]], None],
 ) -> tuple[dict[str, dict[str, Any]], dict[str, Any]]:
     """Start and measure a new cluster with a process for each member; NotReady if one fails, or the run does not end.
@@ -127,7 +127,7 @@ def run_experiment(
         swapper = cache(lambda: stack.enter_context(Swapper(cluster.directory)))
         engines = [fault.target for fault in faults if fault.kind == "engine"]
         options = {name: engine_options(load_engine(name), network, len(nodes)) for name in engines}
-        injector, is_ending = FaultInjector(faults, network, nodes, relay, swapper=swapper, options=options), False
+        injector, is_ending = ProcessFaults(faults, network, nodes, relay, swapper=swapper, options=options), False
         deadline = time.monotonic() + config.alone_s + config.seconds + START_AND_END_S
         while "done" not in load.events:
             if time.monotonic() > deadline:

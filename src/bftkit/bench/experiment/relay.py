@@ -18,7 +18,7 @@ from itertools import count
 from pathlib import Path
 
 from bftkit.admin.testnet import HOST, choose_ports
-from bftkit.bench.experiment.network import Link, Network
+from bftkit.bench.experiment.network import Link, Topology
 from bftkit.config.addresses import own_addresses
 from bftkit.config.loader import NODE_FILE, load_node_config
 from bftkit.network.listener import host_and_port
@@ -54,7 +54,7 @@ class _Flow:
 class Relay:
     """The links of one cluster. Open ports with `listen`, serve them within `running`, and `close` at the end."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Topology) -> None:
         self.partitions: tuple[frozenset[int], ...] = ()
         """Sets of members that are cut off from the others. Their bytes wait, as TCP would send them again."""
         self.slow_ms: dict[End, float] = {}

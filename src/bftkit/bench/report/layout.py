@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from bftkit.bench.experiment.network import Network
+from bftkit.bench.experiment.network import Topology
 from bftkit.bench.report.comparison import Comparison, Pair, Verdict
 from bftkit.bench.report.figures import (
     ALL_MESSAGES,
@@ -26,10 +26,10 @@ from bftkit.bench.report.figures import (
 )
 from bftkit.bench.report.settings import combination_words, labels_of, settings_of
 from bftkit.bench.report.statistics import meaning_of
-from bftkit.bench.results import DemoResult, Event, Result, Run, Runs, Sample, Saturation, SwapFigures, Swaps
+from bftkit.bench.results import DemoResult, Result, Run, RunEvent, Runs, Sample, Saturation, SwapFigures, Swaps
 
 
-class Table(NamedTuple):
+class ReportTable(NamedTuple):
     """The names of the columns, and the cells of each row."""
 
     columns: Sequence[str]
@@ -38,7 +38,7 @@ class Table(NamedTuple):
     """How many columns name a row."""
 
 
-Block = Table | str
+Block = ReportTable | str
 """A table or a paragraph."""
 
 SPEED = {"tx/s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
@@ -69,7 +69,7 @@ def layout_of(result: Result) -> list[Block]:
     if isinstance(result, Swaps):
         return _swaps_layout(result)
     events = [(_event_words(each), number(each.t_s), PAUSE.text(each.commit_gap_ms)) for each in result.events]
-    return [*demo_lines(result), *([Table(("event", "at s", "pause ms"), events)] if events else [])]
+    return [*demo_lines(result), *([ReportTable(("event", "at s", "pause ms"), events)] if events else [])]
 
 
 # --- `bench run`, `simulate` and `saturation` -----------------------------------------------------------------------
@@ -109,11 +109,11 @@ def notes_of(result: Runs) -> Iterator[str]:
         yield _saturation_line(result)
 
 
-def _event_words(event: Event) -> str:
+def _event_words(event: RunEvent) -> str:
     return f"{event.kind} {event.target}".strip()
 
 
-def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> Table:
+def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
     """Return a table with these columns behind those that name each run."""
     keys = {
         "engine": [run.engine for run in runs],
@@ -125,10 +125,10 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> Table:
         keys["in flight"] = [f"{run.outstanding:,}" for run in runs]
     if has_rates:
         keys["rate"] = [number(run.rate, 0) for run in runs]
-    return Table([*keys, *columns], list(zip(*keys.values(), *columns.values(), strict=True)), len(keys))
+    return ReportTable([*keys, *columns], list(zip(*keys.values(), *columns.values(), strict=True)), len(keys))
 
 
-def runs_table(runs: Sequence[Run]) -> Table:
+def runs_table(runs: Sequence[Run]) -> ReportTable:
     """Return one row per run. The processor time for a command replaces the messages where it says more."""
     shown = {name: (each, min(1, each.digits)) for name, each in (SPEED | {"cmds/ block": COMMANDS}).items()}
     if any(run.link_delays for run in runs):
@@ -143,21 +143,23 @@ def runs_table(runs: Sequence[Run]) -> Table:
     return _by_run(runs, columns)
 
 
-def figures_table(runs: Sequence[Run]) -> Table:
+def figures_table(runs: Sequence[Run]) -> ReportTable:
     """Return a column per run, and a row per figure that any of them has."""
     known = [each for each in FIGURES if any(each.of(run) is not None for run in runs)]
     rows = [(f"{each.name}, {each.unit}", *(each.text(each.of(run)) for run in runs)) for each in known]
     for name in dict.fromkeys(name for run in runs for name in run.engine_options):
         rows.append((name, *(str(run.engine_options.get(name, "-")) for run in runs)))
-    return Table(("", *labels_of(runs)), rows)
+    return ReportTable(("", *labels_of(runs)), rows)
 
 
-def network_table(network: Network) -> Table:
+def network_table(network: Topology) -> ReportTable:
     """Return the one-way delay, and any limit of the bandwidth, from each region to each."""
     one_each, places = replace(network, members=()), range(len(network.regions))
     links = [[one_each.link(sender, receiver) for receiver in places] for sender in places]
     cells = [[f"{each.delay_ms:g} ms" + f", {each.mbit:,g} Mbit/s" * bool(each.mbit) for each in row] for row in links]
-    return Table(("from", *network.regions), [(name, *row) for name, row in zip(network.regions, cells, strict=True)])
+    return ReportTable(
+        ("from", *network.regions), [(name, *row) for name, row in zip(network.regions, cells, strict=True)]
+    )
 
 
 def own_load_notes(run: Run) -> list[str]:
@@ -222,7 +224,7 @@ def _saturation_line(result: Saturation) -> str:
 # --- `bench compare` ------------------------------------------------------------------------------------------------
 
 
-def pair_table(pair: Pair) -> Table:
+def pair_table(pair: Pair) -> ReportTable:
     """Return one row per figure of a combination that both documents contain, with the medians of its repeats."""
     rows = []
     for figure in FIGURES:
@@ -231,7 +233,7 @@ def pair_table(pair: Pair) -> Table:
             medians = (figure.text(side.median) for side in (found.before, found.after))
             change = "-" if found.change is None else f"{found.change:+.1%}"
             rows.append((f"{figure.name}, {figure.unit}", *medians, change, VERDICT_WORDS[found.verdict]))
-    return Table(("", "before", "after", "change", ""), rows)
+    return ReportTable(("", "before", "after", "change", ""), rows)
 
 
 def comparison_layout(comparison: Comparison) -> list[Block]:
@@ -272,7 +274,7 @@ def phases_ms(swap: SwapFigures) -> tuple[int, int, int] | None:
     return handover, max(0, pause - handover), max(0, gap - pause)
 
 
-def phases_table(swaps: Sequence[SwapFigures]) -> Table:
+def phases_table(swaps: Sequence[SwapFigures]) -> ReportTable:
     """Return the median phases by new engine, then the slowest swaps; no rows if no phases are known."""
     known = [(swap, phases) for swap in swaps if (phases := phases_ms(swap)) is not None]
     rows = []
@@ -283,7 +285,7 @@ def phases_table(swaps: Sequence[SwapFigures]) -> Table:
     known.sort(key=lambda each: -each[0].commit_gap_ms)
     for swap, phases in known[:SLOWEST_SWAPS]:
         rows.append((f"{swap.before} -> {swap.to}", "slow", *map(str, phases), str(swap.commit_gap_ms)))
-    return Table(("", "swaps", *SWAP_PHASES, "pause, ms"), rows)
+    return ReportTable(("", "swaps", *SWAP_PHASES, "pause, ms"), rows)
 
 
 def _swaps_layout(result: Swaps) -> list[Block]:
@@ -347,7 +349,7 @@ def _run_rows(run: Run) -> Iterator[dict[str, Any]]:
             yield {**settings_of(run), "repeat": at + 1, **row, "safe": run.is_safe, **whole}
 
 
-def _sample_rows(timeline: Sequence[Sample], events: Sequence[Event]) -> list[dict[str, Any]]:
+def _sample_rows(timeline: Sequence[Sample], events: Sequence[RunEvent]) -> list[dict[str, Any]]:
     rows = [
         asdict(sample) | {"events": "; ".join(_event_words(each) for each in events if began <= each.t_s < sample.t_s)}
         for began, sample in zip([0.0, *(each.t_s for each in timeline)], timeline, strict=False)

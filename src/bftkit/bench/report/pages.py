@@ -11,7 +11,7 @@ from bftkit.bench.report.comparison import Comparison
 from bftkit.bench.report.figures import FIGURES, P50, P99, THROUGHPUT
 from bftkit.bench.report.layout import (
     Block,
-    Table,
+    ReportTable,
     comparison_layout,
     figures_table,
     layout_of,
@@ -52,7 +52,7 @@ def _blocks(blocks: Iterable[Block | Plot]) -> str:
             drawing = re.sub(r' xmlns(:\w+)?="[^"]*"|(?<=<g) id="[^"]*"', "", drawing)
             caption = _tag("figcaption", f"Figure {number}. {block.caption}")
             parts.append(f'<figure><div class="scroll"><svg{drawing}</div>{caption}</figure>')
-        elif isinstance(block, Table):
+        elif isinstance(block, ReportTable):
             head = "".join(_tag("th", name.replace("/ ", "/")) for name in block.columns)
             rows = "".join(f"<tr>{''.join(_tag('td', cell) for cell in row)}</tr>" for row in block.rows)
             parts.append(f'<div class="scroll"><table><thead><tr>{head}</tr></thead>{rows}</table></div>')

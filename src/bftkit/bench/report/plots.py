@@ -18,7 +18,7 @@ from bftkit.bench.experiment.network import TIMEOUT_OPTIONS
 from bftkit.bench.report.figures import BYTES, COMMANDS, CPU, MESSAGES, P50, P99, PAUSE, THROUGHPUT, Figure
 from bftkit.bench.report.settings import LOADS, labels_of
 from bftkit.bench.report.statistics import interval_of, meaning_of
-from bftkit.bench.results import Event, Interval, Observed, Result, Run, Runs, Sample, Swaps
+from bftkit.bench.results import Interval, Observed, Result, Run, RunEvent, Runs, Sample, Swaps
 
 WIDTH_INCHES = 7.0
 MOST_COLUMNS = 4
@@ -314,9 +314,9 @@ def _series(axes: Axes, key: str, line: list[Sample], repeats: list[list[Sample]
         axes.fill_between(times, steps(repeats, min), steps(repeats, max), color=look["color"], alpha=0.2, linewidth=0)
 
 
-def _mark(panel: Sequence[Axes], events: Sequence[Event]) -> None:
+def _mark(panel: Sequence[Axes], events: Sequence[RunEvent]) -> None:
     """Draw a line for each event. Events within a second, as those of several runs are, share one label."""
-    groups: list[list[Event]] = []
+    groups: list[list[RunEvent]] = []
     for event in sorted(events, key=lambda event: event.t_s):
         if not groups or event.t_s - groups[-1][0].t_s >= 1:
             groups.append([])

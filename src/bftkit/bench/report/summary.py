@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 
 from bftkit.bench.load.verdict import joint_verdict
 from bftkit.bench.report.statistics import spread_of
-from bftkit.bench.results import Checked, GroupVerdict, Latency, Run, Sample
+from bftkit.bench.results import CheckedResult, GroupVerdict, Latency, Run, Sample
 
 MILLISECONDS = 1000
 
@@ -19,7 +19,7 @@ def observed(events: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Return the fields of `Observed` that stand in the load generator's events, which are given by name."""
     done = events["done"]
     return {
-        **{name: done["verdict"][name] for name in Checked.__struct_fields__},
+        **{name: done["verdict"][name] for name in CheckedResult.__struct_fields__},
         "committed": done["acknowledged"],
         "throughput_tx_s": events["measured"]["throughput_tx_s"],
         "timeline": msgspec.convert(done.get("timeline", []), list[Sample]),

@@ -3,9 +3,9 @@
 from collections import Counter
 from collections.abc import Callable
 
-from bftkit.bench.experiment.faults import Fault
-from bftkit.bench.experiment.network import Network, fitting_options
-from bftkit.bench.results import Event
+from bftkit.bench.experiment.faults import TimedFault
+from bftkit.bench.experiment.network import Topology, fitting_options
+from bftkit.bench.results import RunEvent
 from bftkit.bench.simulated.world import PricedNode, PricedWorld
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
@@ -21,12 +21,12 @@ _ENDS = {"kill": "restart", "stop": "resume"}
 class SimulatedFaults:
     """Strikes at the faults' times, which count from now, and records what has happened."""
 
-    def __init__(self, world: PricedWorld, network: Network | None, faults: tuple[Fault, ...]) -> None:
+    def __init__(self, world: PricedWorld, network: Topology | None, faults: tuple[TimedFault, ...]) -> None:
         self._world, self._network, self._began_us = world, network, world.events.now_us
-        self.events: list[Event] = []
+        self.events: list[RunEvent] = []
         self.epoch: int = 0
         """The epoch that the requested engine changes lead to."""
-        self._open: dict[Fault, list[PricedNode]] = {}
+        self._open: dict[TimedFault, list[PricedNode]] = {}
         for fault in dict.fromkeys(faults):
             world.events.after(round(fault.at_s * 1e6), self._swap if fault.kind == "engine" else self._strike, fault)
             if fault.until_s is not None:
@@ -38,9 +38,9 @@ class SimulatedFaults:
             self._undo(fault)
 
     def _note(self, kind: str, target: str) -> None:
-        self.events.append(Event((self._world.events.now_us - self._began_us) / 1e6, kind, target))
+        self.events.append(RunEvent((self._world.events.now_us - self._began_us) / 1e6, kind, target))
 
-    def _strike(self, fault: Fault) -> None:
+    def _strike(self, fault: TimedFault) -> None:
         world = self._world
         down = [node.index for node in world.machines if not node.alive or node.is_frozen]
         named = Counter(node.member.leadership.leader for node in world.machines if node.index not in down)
@@ -65,11 +65,11 @@ class SimulatedFaults:
         if fault.kind == "restart":
             self._undo(fault)
 
-    def _end(self, fault: Fault) -> None:
+    def _end(self, fault: TimedFault) -> None:
         self._note(_ENDS.get(fault.kind, "heal"), _names(self._open[fault]))
         self._undo(fault)
 
-    def _undo(self, fault: Fault) -> None:
+    def _undo(self, fault: TimedFault) -> None:
         for node in (targets := self._open.pop(fault)):
             if fault.kind == "slow":
                 node.slow_us -= round(fault.delay_ms * 1000)
@@ -88,7 +88,7 @@ class SimulatedFaults:
                 change(node.index, other.index)
                 change(other.index, node.index)
 
-    def _swap(self, fault: Fault) -> None:
+    def _swap(self, fault: TimedFault) -> None:
         world, spec = self._world, load_engine(fault.target)
         replica = max((node.replica for node in world.machines), key=lambda each: each.settings.epoch)
         if replica.settings.epoch < self.epoch:  # one change at a time

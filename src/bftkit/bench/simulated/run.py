@@ -9,7 +9,7 @@ from bftkit.bench.experiment.faults import check_faults
 from bftkit.bench.experiment.injector import pause_after_ms
 from bftkit.bench.experiment.network import fitting_options
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.results import Checked, Latency, Run, Traffic
+from bftkit.bench.results import CheckedResult, Latency, Run, Traffic
 from bftkit.bench.run import WARM_UP_S, RunPlan
 from bftkit.bench.simulated.faults import SimulatedFaults
 from bftkit.bench.simulated.load import SimulatedLoad
@@ -112,7 +112,7 @@ class SimulatedRun:
         sums = map(sum, zip(*work, strict=True))
         return [world.checkers.commits, world.checkers.commands, *sums, *world.messages, *world.bytes]
 
-    def _verdict(self, faults: SimulatedFaults) -> Checked:
+    def _verdict(self, faults: SimulatedFaults) -> CheckedResult:
         """Wait for the last replies and for equal heights; compare the correct members with what clients were told."""
         load, nodes = self._load, [node for node in self.world.machines if node.honest]
 
@@ -130,7 +130,9 @@ class SimulatedRun:
                 lost += max(0, -surplus)
                 duplicated += max(0, surplus - (lane in load.in_flight))
         equal = len({(node.executor.height, node.executor.roots()) for node in nodes}) == 1
-        return Checked(lost=lost, duplicated=duplicated, equal_state=equal, unknown=len(load.in_flight) * load.envelope)
+        return CheckedResult(
+            lost=lost, duplicated=duplicated, equal_state=equal, unknown=len(load.in_flight) * load.envelope
+        )
 
 
 def _costs(growth: list[float]) -> dict[str, Any]:

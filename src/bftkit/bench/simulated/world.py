@@ -8,7 +8,7 @@ from collections.abc import Callable
 from math import ceil
 from typing import Any, cast
 
-from bftkit.bench.experiment.network import Link, Network, fitting_options
+from bftkit.bench.experiment.network import Link, Topology, fitting_options
 from bftkit.bench.experiment.traffic import purpose_of
 from bftkit.bench.load.tally import Tally
 from bftkit.bench.simulated.prices import SYNC_OPERATIONS, Prices
@@ -126,7 +126,7 @@ class PricedNode(SimulatedNode):
 class Wires:
     """The links between all machines. Each carries its messages one after the other."""
 
-    def __init__(self, network: Network | None, nodes: list[PricedNode]) -> None:
+    def __init__(self, network: Topology | None, nodes: list[PricedNode]) -> None:
         ends = (None, *range(len(nodes)))
         self._links = {(one, other): network.link(one, other) if network else Link() for one in ends for other in ends}
         self._free_at_us = dict.fromkeys(self._links, 0.0)
@@ -184,7 +184,7 @@ class PricedWorld(World):
     tuning = ReplicaTuning()
 
     def __init__(
-        self, seed: int, spec: EngineSpec, replicas: int, network: Network | None, prices: Prices, sync_ms: float
+        self, seed: int, spec: EngineSpec, replicas: int, network: Topology | None, prices: Prices, sync_ms: float
     ) -> None:
         profile = Profile(
             name="measured", sync_us=(round(sync_ms * 1000), 0), apply_us=(0, 0), clients=0, encoded=True,

@@ -10,13 +10,13 @@ from bftkit.cli.bench.options import MOST_REPLICAS
 from bftkit.cli.options import Number
 
 if TYPE_CHECKING:
-    from bftkit.bench.experiment.network import Network
+    from bftkit.bench.experiment.network import Topology
 
 EXPERIMENT_OPTIONS = ("--network", "--regions", "--link-ms", "--link-mbit", "--fault")
 
 
 def experiment_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Add the options to a command, which gets `network: Network | None` and `faults: tuple[Fault, ...]`."""
+    """Add the options to a command, which gets `network: Topology | None` and `faults: tuple[Fault, ...]`."""
 
     @click.option("--network", metavar="FILE", help="A TOML file of regions and links, or the built-in `five-regions`.")
     @click.option(
@@ -48,7 +48,7 @@ def experiment_options(command: Callable[..., int]) -> Callable[..., int]:
     return described
 
 
-def _network(source: str | None, regions: int | None, link_ms: float | None, mbit: float | None) -> "Network | None":
+def _network(source: str | None, regions: int | None, link_ms: float | None, mbit: float | None) -> "Topology | None":
     from bftkit.bench.experiment.network import even_network, load_network
 
     if (regions, link_ms, mbit) == (None, None, None):

@@ -17,7 +17,7 @@ from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
 
 if TYPE_CHECKING:
-    from bftkit.bench.experiment.faults import Fault
+    from bftkit.bench.experiment.faults import TimedFault
     from bftkit.bench.results import LeftOut
 
 AS_IN_RUN = (
@@ -99,7 +99,7 @@ def simulate(
 
 
 def _groups(
-    engines: list[str], replicas: list[int], faults: "tuple[Fault, ...]"
+    engines: list[str], replicas: list[int], faults: "tuple[TimedFault, ...]"
 ) -> "tuple[list[tuple[str, int]], list[LeftOut]]":
     """Return as `possible_groups`, without the engines that cannot survive the faults."""
     from bftkit.bench.results import LeftOut
