@@ -34,6 +34,7 @@ SPARSE = "--link-ms 50 --rate 50 --envelope 10"
 REAL = {
     "distant": f"run {ALL} --replicas 4,7 {SPARSE} --seconds 8",
     "modelled": f"simulate {ALL} --replicas 4,7 {SPARSE} --seconds 8",
+    "steady": f"run {ALL} --link-ms 50 --callers 1 --seconds 8",
     "loaded": f"run {ALL} --seconds 3 --repeat 3",
     "alone": f"run {ALL} --callers 1 --seconds 2",
     "envelopes": f"run {ALL} --envelope 1 --outstanding 640 --seconds 2",
@@ -119,6 +120,7 @@ def tables(found: Saved) -> dict[str, str]:
             rows("loaded", "the fastest run", lambda run: run.throughput_spread_tx_s[1]),
             rows("loaded", "median latency under that load, ms", _median_ms),
             rows("alone", "median latency of a single caller, ms", _median_ms),
+            rows("steady", "the same with 50 ms on every link", _median_ms),
             rows("distant", "median latency with 50 ms on every link and five calls a second, {} members", _median_ms),
         ),
         "delays": _table(

@@ -16,7 +16,7 @@ EXPERIMENT_OPTIONS = ("--network", "--regions", "--link-ms", "--link-mbit", "--f
 
 
 def experiment_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Add the options to a command, which gets `network: Topology | None` and `faults: tuple[Fault, ...]`."""
+    """Add the options to a command, which gets `network: Topology | None` and `faults: tuple[TimedFault, ...]`."""
 
     @click.option("--network", metavar="FILE", help="A TOML file of regions and links, or the built-in `five-regions`.")
     @click.option(
