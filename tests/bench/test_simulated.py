@@ -13,7 +13,7 @@ from bftkit.bench.experiment.network import even_network
 from bftkit.bench.load.tally import Tally
 from bftkit.bench.simulated.prices import Prices, Work, fit_prices
 from bftkit.bench.simulated.run import Machine, SimulatedPlan, SimulatedRun, simulate_run
-from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
+from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, USAGE, run
 from bftkit.testing.byzantine.behaviours import BEHAVIOURS
 
 MACHINE = Machine(Prices(20.0, 50.0, 60.0, 0.5, 3.0))
@@ -157,3 +157,16 @@ def test_a_result_holds_the_command_that_repeats_it_exactly(capsys, command):
 def test_what_cannot_be_simulated_is_explained(capsys, options, code, words):
     assert run([*PRICED, *options.split()]) == code
     assert words in capsys.readouterr().err
+
+
+def test_a_swap_is_marked_when_it_happens_and_the_verdict_waits_for_all():
+    found = with_faults("engine:hotstuff@0.99", "engine:raft@0.99", seconds=1.0)
+    assert [event.target for event in found.events] == ["hotstuff", "raft"]
+    assert 1 < found.events[0].t_s < found.events[1].t_s
+
+
+def test_a_swap_that_changes_nothing_fails_as_in_a_real_run(capsys):
+    assert run([*PRICED, "--fault", "engine:pbft@0.5", "--json"]) == CHECK_FAILED
+    found = json.loads(capsys.readouterr().out)
+    assert [event["kind"] for event in found["runs"][0]["events"]] == ["failed swap"]
+    assert any("before the first fault" in note for note in found["notes"])

@@ -102,6 +102,7 @@ def test_an_observer_follows_one_group_of_several_and_starts_again_as_a_machine(
         cluster.start("o1")
         added = bftkit(net, "call", "add", 5, "--group", 1, "--observer", address, "--timeout", PATIENCE_S)
         read = bftkit(net, "call", "value", "--group", 1, "--observer", address)
+        assert bftkit(net, "query", "value", "--group", 1, "--observer", address)["stale_ok"]
         assert read["result"] == 5
         assert read["height"] >= added["height"]
         assert [bftkit(net, "call", "value", "--group", group)["result"] for group in (0, 1)] == [0, 5]

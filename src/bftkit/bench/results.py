@@ -12,6 +12,8 @@ from bftkit.bench.experiment.network import Topology
 from bftkit.errors import ConfigurationError
 
 Mode = Literal["clients", "in-process", "cluster", "simulated"]
+FAILED_SWAP = "failed swap"
+"""The kind of the event for an engine change that did not take place."""
 
 
 class Latency(msgspec.Struct, frozen=True):
@@ -209,6 +211,11 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
     def is_safe(self) -> bool:
         """Whether all runs are."""
         return all(run.is_safe for run in self.runs)
+
+    @property
+    def has_failed_swap(self) -> bool:
+        """Whether a planned engine change did not take place."""
+        return any(event.kind == FAILED_SWAP for run in self.runs for event in run.events)
 
 
 class Saturation(Runs, frozen=True, kw_only=True, tag="saturation"):

@@ -10,11 +10,10 @@ from urllib.parse import urlsplit
 import msgspec
 
 from bftkit.bench import run
-from bftkit.bench.experiment.injector import FAILED_SWAP
 from bftkit.bench.load.environment import environment
 from bftkit.bench.report.comparison import environment_differences
 from bftkit.bench.report.summary import median_run
-from bftkit.bench.results import Run
+from bftkit.bench.results import FAILED_SWAP, Run
 from bftkit.bench.run import RunPlan
 from bftkit.bench.running_cluster import RunningCluster
 from bftkit.errors import ConfigurationError

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """Send REQUEST, a query in the words of the application, such as: get colour.
 
-    The result includes every command that was acknowledged to any client before. In a sharded cluster, a query without
-    a key goes to all groups.
+    Without --stale-ok and --observer, the result includes every command that was acknowledged to any client before. In
+    a sharded cluster, a query without a key goes to all groups.
     """
     application = cluster.application()
     encoded = to_query(application, request)
@@ -31,7 +31,7 @@ def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, ti
     def shown(found: "QueryResult") -> tuple[dict[str, Any], str]:
         text = to_text(application, found.answer, encoded)
         document = {"height": found.height, "result": text, "result_hex": found.answer.hex()}
-        return document | {"certificate": None, "stale_ok": stale_ok}, text
+        return document | {"certificate": None, "stale_ok": stale_ok or bool(cluster.observer)}, text
 
     print_answers(cluster.for_call(application, encoded), encoded, shown, timeout, stale_ok=stale_ok, as_json=as_json)
 

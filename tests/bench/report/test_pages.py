@@ -3,6 +3,7 @@
 import re
 
 import msgspec
+import pytest
 from msgspec.structs import replace
 
 from bftkit.bench.experiment.network import Topology
@@ -62,3 +63,19 @@ def test_the_page_of_the_demonstration_has_its_timeline():
     events = [RunEvent(1.0, "kill", "n0"), RunEvent(4.0, "return", "n0"), RunEvent(8.0, "swap", "raft")]
     demo = replace(DEMO, timeline=[Sample(second, 5.0, 1.0, 2.0) for second in range(1, 11)], events=events)
     assert {"time (s)", "kill n0", "return n0", "swap raft"} <= set(Reader(result_page(demo, plots_of(demo))).drawn)
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        ({"rate": 200}, "only every 500 ms"),
+        ({"rate": 20_000}, "limit of 6,400 commands in flight"),
+        ({"timeline": [Sample(1.0, 0.0, None, None)]}, "replies had not resumed"),
+        ({"events": [RunEvent(0.0, "failed swap")]}, "an engine change has failed"),
+    ],
+)
+def test_figures_that_would_mislead_get_a_warning(fields, words):
+    sound = {"rate": 2000, "network": "far", "latency_ms": {"p50": 500}, "faults": ["kill:n0@0"]}
+    sound |= {"events": [RunEvent(0.0, "kill")], "timeline": [Sample(1.0, 2000.0, 500.0, 600.0)]}
+    assert words not in Reader(result_page(result(made_up(**sound)), [])).text
+    assert words in Reader(result_page(result(made_up(**sound | fields)), [])).text

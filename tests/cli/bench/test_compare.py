@@ -81,3 +81,11 @@ def test_a_document_without_kind_and_mode_is_read(compare):
 def test_an_invalid_document_is_named(compare, capsys):
     assert compare(BASE, {"swaps": 5}) == USAGE
     assert "after.json is no output of `bftkit bench run --json`" in capsys.readouterr().err
+
+
+def test_simulated_results_need_equal_prices_but_no_equal_machine(compare, capsys):
+    runs, priced = entry([1000] * 3, mode="simulated"), {"prices": {"sign": 20}, "sync_ms": 0.1}
+    assert compare(document(runs, **priced), document(runs) | {"environment": priced}) == FINE
+    for name, value in (("prices", {"sign": 30}), ("sync_ms", 5)):
+        assert compare(document(runs, **priced), document(runs, **priced | {name: value})) == USAGE
+        assert f"differ in {name}" in capsys.readouterr().err

@@ -77,6 +77,7 @@ def test_status_shows_groups_and_machines_also_through_a_machine_that_lacks_a_gr
         for where in (net, cluster_of(net).members[0].peer_address):
             status = document(f"cluster status --cluster {where}")
             assert status["summary"] == "2 groups: 2 healthy."
+            assert [(each["id"], each["group"]) for each in status["replicas"]] == [("n0", 0), ("n1", 1)]
             assert status["machines"] == [{"id": f"n{n}", "groups": [n], "answers": [n], "leads": [n]} for n in (0, 1)]
         assert "healthy  raft" in text("cluster status")
         assert [each["id"] for each in document("cluster status --group 1")["replicas"]] == ["n1"]

@@ -15,6 +15,8 @@ Kind = Literal["kill", "stop", "restart", "partition", "slow", "byzantine", "eng
 """`kill` ends a member at once. `stop` freezes it with its connections open, as SIGSTOP does. `restart` brings back a
 killed or stopped member, and kills and starts a running one. `partition` cuts the targets off from the other members,
 not from clients. `slow` delays all that a member sends. `byzantine` is for simulated runs. `engine` is a swap."""
+OUTAGES = ("kill", "stop")
+"""A member is down until the last such fault of it ends, or until a restart."""
 ROLES = ("leader", "follower")
 SLOW_MS = 200.0
 """The delay of a slow member, unless the fault names one."""

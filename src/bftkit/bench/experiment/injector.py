@@ -7,20 +7,29 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from itertools import pairwise
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 from bftkit.bench.engine_swaps import Swap, Swapper
-from bftkit.bench.experiment.faults import ROLES, TimedFault
+from bftkit.bench.experiment.faults import OUTAGES, ROLES, TimedFault
 from bftkit.bench.experiment.network import Topology
 from bftkit.bench.experiment.relay import Relay
 from bftkit.bench.load.cluster import STOP_TIMEOUT_S, NodeProcess
-from bftkit.bench.results import RunEvent
+from bftkit.bench.results import FAILED_SWAP, RunEvent
 from bftkit.errors import ClientError, NotReady
 
 LOOK_AHEAD_S = 0.2
 """The members' status is requested so long before a fault, and one round trip more."""
 SAME_MOMENT_S = 0.25
-FAILED_SWAP = "failed swap"
+
+
+class Happening(NamedTuple):
+    """An event, on the clock of the replies."""
+
+    at_s: float
+    kind: str
+    target: str
+    took_s: float = 0.0
+    """Since the request of a swap. Its pause may be over before the operator learns of the new engine."""
 
 
 def look_times(faults: Sequence[TimedFault], network: Topology | None) -> tuple[float, ...]:
@@ -40,6 +49,16 @@ def pause_after_ms(at_s: float, events_s: Sequence[float], replies_ms: Sequence[
     pauses = ((min(later, end) - max(earlier, begin), later - earlier) for earlier, later in pairwise(replies_ms))
     overlap, length = max(pauses, default=(0, 0))
     return length if overlap > 0 else None
+
+
+def with_pauses(happened: Sequence[Happening], began: float, ended: float, replies_ms: Sequence[int]) -> list[RunEvent]:
+    """Return the events of a measurement. If replies never resume, the pause lasts until its end."""
+    times = [ended, *(each.at_s - each.took_s for each in happened)]
+    replies_ms = [*replies_ms, max([round(ended * 1000), *replies_ms[-1:]])]
+    return [
+        RunEvent(round(at_s - began, 3), kind, target, pause_after_ms(at_s - took_s, times, replies_ms))
+        for at_s, kind, target, took_s in sorted(happened, key=lambda each: each.at_s)
+    ]
 
 
 class ProcessFaults:
@@ -68,7 +87,7 @@ class ProcessFaults:
         """The members of each fault that is in force, by its number."""
         self._down: set[int] = set()
         self._swaps: list[tuple[TimedFault, Future[Swap]]] = []
-        self._happened: list[tuple[float, str, str]] = []
+        self._happened: list[Happening] = []
 
     def on_event(self, event: dict[str, Any]) -> None:
         """Note the start and the end of the measurement, and the leader of the newest view."""
@@ -96,9 +115,10 @@ class ProcessFaults:
         for fault, request in [each for each in self._swaps if each[1].done()]:
             self._swaps.remove((fault, request))
             try:
-                self._happened.append((request.result().live_at, "swap", fault.target))
+                swap = request.result()
+                self._happened.append(Happening(swap.live_at, "swap", fault.target, swap.live_at - swap.asked_at))
             except ClientError as error:
-                self._happened.append((time.monotonic(), FAILED_SWAP, f"{fault.target}: {error}"))
+                self._happened.append(Happening(time.monotonic(), FAILED_SWAP, f"{fault.target}: {error}"))
         if self._ended == inf or self._steps:
             return False
         recorded = len(self._happened)
@@ -109,11 +129,7 @@ class ProcessFaults:
 
     def events(self, replies_ms: Sequence[int]) -> list[RunEvent]:
         """Return what has happened; `replies_ms` are the times at which clients got replies."""
-        times = [self._ended, *(at for at, _, _ in self._happened)]
-        return [
-            RunEvent(round(at - self._began, 3), kind, target, pause_after_ms(at, times, replies_ms))
-            for at, kind, target in sorted(self._happened)
-        ]
+        return with_pauses(self._happened, self._began, self._ended, replies_ms)
 
     def _is_due(self, at_s: float) -> bool:
         awaits_look = bool(self._awaited_looks) and self._awaited_looks[0] <= at_s
@@ -126,24 +142,31 @@ class ProcessFaults:
             may_miss = any(each.kind != "engine" for each in self._faults)
             self._swaps.append((fault, self._swapper().start(fault.target, allow_missing=may_miss, options=options)))
             return
-        members = fault.members(len(self._nodes), self._network, self._leader, self._down)
+        # While no member leads, the first one that runs stands for the leader.
+        leader = max(range(len(self._nodes)), key=lambda each: (each not in self._down, each == self._leader))
+        members = fault.members(len(self._nodes), self._network, leader, self._down)
         if fault.kind == "restart":
             self._take_down([member for member in members if member not in self._down], signal.SIGKILL)
             self._bring_back(members)
+            for held in self._outages():
+                held[:] = [member for member in held if member not in members]
             return
         self._active[number] = members
         self._note(fault.kind, members)
-        if fault.kind in ("kill", "stop"):
+        if fault.kind in OUTAGES:
             self._take_down(members, signal.SIGKILL if fault.kind == "kill" else signal.SIGSTOP)
         self._shape_links()
 
     def _undo(self, number: int) -> None:
         members = self._active.pop(number)
-        if self._faults[number].kind in ("kill", "stop"):
-            self._bring_back([member for member in members if member in self._down])
+        if self._faults[number].kind in OUTAGES:
+            self._bring_back([member for member in members if all(member not in held for held in self._outages())])
         else:
             self._note("heal", members)
             self._shape_links()
+
+    def _outages(self) -> list[list[int]]:
+        return [members for number, members in self._active.items() if self._faults[number].kind in OUTAGES]
 
     def _take_down(self, members: Sequence[int], number: int) -> None:
         self._down.update(members)
@@ -173,4 +196,5 @@ class ProcessFaults:
 
     def _note(self, kind: str, members: Sequence[int]) -> None:
         if members:
-            self._happened.append((time.monotonic(), kind, "+".join(self._nodes[each].name for each in members)))
+            names = "+".join(self._nodes[each].name for each in members)
+            self._happened.append(Happening(time.monotonic(), kind, names))

@@ -137,16 +137,20 @@ class Window:
         }
 
 
+def commands_in_call(submit: str, envelope_commands: int, payload_bytes: int, outstanding: int) -> int:
+    """Return how many commands a lane submits at once."""
+    fitting = max(1, SessionPolicy().run_bytes // payload_bytes)
+    return 1 if submit == "single" else min(envelope_commands, fitting, outstanding)
+
+
 class LoadGenerator:
     """One run of a load against a cluster."""
 
     def __init__(self, config: LoadConfig) -> None:
         self.config = config
-        single = config.submit == "single"
-        fitting = max(1, SessionPolicy().run_bytes // config.payload_bytes)
         groups = self._groups = len(config.groups)
         share = max(1, config.outstanding // groups)
-        self.envelope: int = 1 if single else min(config.envelope_commands, fitting, share)
+        self.envelope: int = commands_in_call(config.submit, config.envelope_commands, config.payload_bytes, share)
         self._senders = max(1, config.outstanding // self.envelope)
         """Envelopes in flight. If there are fewer than groups, each sender serves several lanes in turn."""
         file = config.commands_file

@@ -65,6 +65,8 @@ def read_document(path: Path) -> Runs:
 def environment_differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
     """List the differences between two environments that affect figures, with both values."""
     first, second = ({**place_of(each), "isolation": each.get("isolation")} for each in (before, after))
+    if "prices" in before and "prices" in after:  # simulated figures depend on nothing else of a machine
+        first, second = ({name: each.get(name) for name in ("prices", "sync_ms")} for each in (before, after))
     return [f"{name} ({first[name]} and {second[name]})" for name in first if first[name] != second[name]]
 
 

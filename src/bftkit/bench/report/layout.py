@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import asdict, replace
 
 from bftkit.bench.experiment.network import Topology
+from bftkit.bench.load.generator import commands_in_call
 from bftkit.bench.report.comparison import Comparison, Pair, Verdict
 from bftkit.bench.report.figures import (
     ALL_MESSAGES,
@@ -45,6 +46,8 @@ SPEED = {"tx/s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
 SWAP_PHASES = ("hand over", "first decision", "replies")
 """Parts of the pause around an engine swap: until the new epoch starts, until it executes a batch, until clients get
 replies."""
+FEWEST_CALLS = 10
+"""With fewer calls a second, the time between two of them blurs pauses and timelines."""
 SLOWEST_SWAPS = 3
 """How many of the slowest swaps get a row of their own."""
 VERDICT_WORDS: dict[Verdict, str] = {
@@ -191,12 +194,29 @@ def _notes(runs: Sequence[Run]) -> list[str]:
             notes += [f"{name}: group {each.group} is NOT SAFE" for each in verdicts if not each.is_safe]
         if run.unknown:
             notes.append(f"{name}: {run.unknown:,} commands of unknown outcome")
+        if run.network and run.rate and run.rate * (run.latency_ms.p50 or 0) / 1000 > run.outstanding:
+            notes.append(
+                f"{name}: the load reached its limit of {run.outstanding:,} commands in flight, so this "
+                f"may not be the capacity; try more --{'callers' if run.callers else 'outstanding'}"
+            )
+        if run.events and run.timeline and not any(each.throughput_tx_s for each in run.timeline[-2:]):
+            notes.append(f"{name}: replies had not resumed when the run ended and all faults were undone")
         if run.is_too_short:
             notes.append(
                 f"{name}: replies took longer than the measurement, so its throughput means little; "
                 "use more --seconds or fewer --outstanding"
             )
+    calls = [run.rate / _call_size(run) for run in runs if run.rate and run.faults]
+    if calls and min(calls) < FEWEST_CALLS:
+        notes.append(
+            f"a call was due only every {1000 / min(calls):,.0f} ms, so pauses and timelines are no more exact than "
+            "that; use a smaller --envelope or a higher --rate"
+        )
     return notes
+
+
+def _call_size(run: Run) -> int:
+    return commands_in_call(run.submit, run.envelope_commands, run.payload_bytes, run.outstanding)
 
 
 def _place(result: Runs) -> list[str]:

@@ -108,6 +108,8 @@ def _verdict(result: Result) -> str:
         wrong = "; ".join(combination_words(run) for run in runs if not run.is_safe)
         text = "Commands were lost or executed twice, or replicas have different states, so these figures mean nothing"
         return _tag("p", f"{text}: {wrong}" if wrong else f"{text}.", "bad")
+    if isinstance(result, Runs) and result.has_failed_swap:
+        return _tag("p", "No violation was found, but an engine change has failed: see the events below.", "bad")
     if any(None in (run.lost, run.equal_state) for run in runs):
         return _tag("p", "No violation was found, but not everything could be checked: see the notes below.")
     if isinstance(result, DemoResult) and result.missing:

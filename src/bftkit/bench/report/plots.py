@@ -113,7 +113,7 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
     yield Plot(
         "latency-throughput", f"Latency against throughput. {loads}{whole} {repeats}", _curves(runs, (P50, P99), LOADS)
     )
-    offered = " The offered rate limits throughput: this is not the capacity." if all(run.rate for run in runs) else ""
+    offered = " Where throughput is the offered rate, it is not the capacity." if all(run.rate for run in runs) else ""
     purposes = "that all members send to each other for one decision: to order it, to spread its batches, and the rest."
     has_sizes = len({run.replicas for run in runs}) > 1
     looks = _looks([run.engine for run in runs])

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from bftkit.bench.load.arrivals import DueTimes
+from bftkit.bench.load.generator import commands_in_call
 from bftkit.bench.load.timeline import Timeline
 from bftkit.bench.load.workload import Lane, make_lanes
 from bftkit.bench.run import RunPlan
@@ -128,8 +129,7 @@ class SimulatedLoad:
 
     def __init__(self, world: PricedWorld, plan: RunPlan) -> None:
         self._events = world.events
-        fitting = max(1, SessionPolicy().run_bytes // plan.payload_bytes)
-        self.envelope: int = 1 if plan.submit == "single" else min(plan.envelope_commands, fitting, plan.outstanding)
+        self.envelope: int = commands_in_call(plan.submit, plan.envelope_commands, plan.payload_bytes, plan.outstanding)
         self.lanes: list[Lane] = make_lanes(plan.outstanding // self.envelope, plan.payload_bytes, self.envelope)
         for lane in self.lanes:
             lane.commands = [tagged(0, command)[: plan.payload_bytes] for command in lane.commands]

@@ -6,7 +6,7 @@ from typing import Any, cast
 import msgspec
 
 from bftkit.bench.experiment.faults import check_faults
-from bftkit.bench.experiment.injector import pause_after_ms
+from bftkit.bench.experiment.injector import with_pauses
 from bftkit.bench.experiment.network import fitting_options
 from bftkit.bench.load.tally import Tally
 from bftkit.bench.results import CheckedResult, Latency, Run, Traffic
@@ -85,8 +85,6 @@ class SimulatedRun:
         shares = (0.5, 0.99, 0.999, 1.0) if load.latency_us.count else ()
         latency = Latency(*(load.latency_us.quantile(share) / 1000 for share in shares))
         link_ms = plan.network.longest_delay_ms if plan.network and len(plan.network.regions) == 1 else None
-        times_s = [began_us / 1e6 + each.t_s for each in faults.events]
-        gaps = (pause_after_ms(at_s, times_s, load.replies_ms) for at_s in times_s)
         figures = {
             "mode": "simulated",
             "processes": None,
@@ -98,7 +96,7 @@ class SimulatedRun:
             "latency_ms": latency,
             "link_delays": latency.p50 / link_ms if latency.p50 and link_ms else None,
             "timeline": timeline.until(plan.seconds),
-            "events": [msgspec.structs.replace(each, commit_gap_ms=next(gaps)) for each in faults.events],
+            "events": with_pauses(faults.happened, began_us / 1e6, began_us / 1e6 + plan.seconds, load.replies_ms),
         }
         return Run(**self._settings | figures | costs | msgspec.structs.asdict(verdict))
 
@@ -118,11 +116,12 @@ class SimulatedRun:
 
         def is_settled() -> bool:
             ends = {(node.executor.height, node.replica.settings.epoch) for node in nodes}
-            return not load.in_flight and ends == {(nodes[0].replica.commits.height, faults.epoch)}
+            is_idle = not load.in_flight and not faults.open_swaps
+            return is_idle and ends == {(nodes[0].replica.commits.height, faults.epoch)}
 
         self._wait(PATIENCE_S, is_settled)
         furthest = max(nodes, key=lambda node: node.executor.height)
-        if furthest.replica.settings.epoch < faults.epoch:
+        if faults.open_swaps:
             raise NotReady(f"the change of the engine has not ended within {PATIENCE_S:g} virtual seconds")
         counts, lost, duplicated = cast(Tally, furthest.machine.machine).counts, 0, 0
         for lane in load.lanes:

@@ -11,7 +11,7 @@ import msgspec
 import rich_click as click
 from click import get_current_context
 
-from bftkit.cli.main import FINE, UNSAFE
+from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
 from bftkit.cli.options import add_options, emit, for_plots, html_option, in_a_folder, json_option, table, wrapped
 
 if TYPE_CHECKING:
@@ -52,6 +52,7 @@ class Output:
     def write(self, result: "Result", text: str | None = None) -> int:
         """Print a result, or `text` in place of its tables; then write the files, and return the exit code."""
         from bftkit.bench.report.layout import csv_of, layout_of
+        from bftkit.bench.results import Runs
 
         emit(msgspec.to_builtins(result), text or as_text(layout_of(result)), as_json=self.as_json)
         if self.csv is not None:
@@ -68,7 +69,9 @@ class Output:
                 for plot in plots:
                     (self.plots / f"{plot.name}.svg").write_bytes(plot.render("svg"))
                     (self.plots / f"{plot.name}.pdf").write_bytes(plot.render("pdf"))
-        return FINE if result.is_safe else UNSAFE
+        if not result.is_safe:
+            return UNSAFE
+        return CHECK_FAILED if isinstance(result, Runs) and result.has_failed_swap else FINE
 
 
 def output_options(function: Callable[..., int]) -> Callable[..., int]:

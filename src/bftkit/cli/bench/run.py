@@ -21,7 +21,6 @@ from bftkit.cli.bench.options import (
 from bftkit.cli.bench.output import Output, output_options
 from bftkit.cli.bench.own_load import LoadChoice, own_load_options, refuse_options
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
-from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Integer, Number, print_progress, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
@@ -199,13 +198,7 @@ def run(
     result = Runs(
         mode=runs[0].mode, runs=runs, left_out=left_out, network=settings["network"], notes=notes, environment=machine
     )
-    return output.show(result) or _code_of_swaps(runs)
-
-
-def _code_of_swaps(runs: "Sequence[Run]") -> int:
-    from bftkit.bench.experiment.injector import FAILED_SWAP
-
-    return CHECK_FAILED if any(event.kind == FAILED_SWAP for each in runs for event in each.events) else FINE
+    return output.show(result)
 
 
 def load_shapes(loads: list[int], callers: list[int], rates: list[float | None]) -> list[dict[str, Any]]:

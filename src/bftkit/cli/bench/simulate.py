@@ -59,6 +59,7 @@ def simulate(
     Loads, networks and faults are those of `bench run`; members may also turn Byzantine. Equal --prices and --seed give
     equal figures. One core does the work of all members: for large groups use a low --rate, few --seconds, and --dask.
     """
+    from bftkit.bench.experiment.real_run import experiment_notes
     from bftkit.bench.load.environment import environment
     from bftkit.bench.report.summary import median_run
     from bftkit.bench.results import Runs
@@ -90,7 +91,7 @@ def simulate(
             runs=[median_run(done[first : first + repeat]) for first in range(0, len(done), repeat)],
             left_out=left_out,
             network=settings["network"],
-            notes=[f"{MODEL}: {machine.prices}"],
+            notes=[f"{MODEL}: {machine.prices}", *experiment_notes(done, settings["network"])],
             # With given prices, nothing depends on this machine.
             environment=({} if prices else environment(Path.cwd())) | msgspec.to_builtins(machine) | {"seed": seed},
             command=repeating_command() + ("" if prices else f" --prices {machine.prices}"),

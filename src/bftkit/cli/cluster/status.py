@@ -137,10 +137,11 @@ def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, 
     """Print the outcome of either verb for all groups, and return its exit code."""
     rows, answers = anyio.run(_ask_groups, cluster, _explain if explains else _status, timeout)
     can_decide, machines = all(row.can_decide for row in rows), machine_rows(rows)
-    notes, groups = [], []
+    notes, groups, every = [], [], []
     for row, (statuses, explanations) in zip(rows, answers, strict=True):
         replicas = _explained((statuses, explanations)) if explains else whole_replicas(statuses)
         groups.append({**msgspec.to_builtins(row), "replicas": replicas})
+        every += [replica | {"group": row.group} for replica in replicas]
         is_notable = row.health != "healthy" or any(replica["change"] for replica in replicas)
         texts = [row.summary] if is_notable or explains else []
         if not explains and (silent := [name for name in row.members if name not in row.answering]) and is_notable:
@@ -156,7 +157,7 @@ def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, 
         lines += ["", table(("machine", "groups", "answers in", "leads"), counts)]
         lines += wrapped(map(printable, _version_lines([each for statuses, _ in answers for each in statuses])))
     document = {"summary": overall(rows), "can_decide": can_decide, "groups": groups, "machines": machines}
-    emit(msgspec.to_builtins(document), "\n".join(lines), as_json=as_json)
+    emit(msgspec.to_builtins(document | {"replicas": every}), "\n".join(lines), as_json=as_json)
     return FINE if can_decide else UNREACHABLE
 
 
