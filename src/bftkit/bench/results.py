@@ -79,6 +79,8 @@ class Spread(msgspec.Struct, frozen=True):
     """By key; None if a repeat lacks the figure."""
     timelines: list[list[Sample]] = []
     """That of each repeat, if there are several."""
+    events: list[list[RunEvent]] = []
+    """Those of each repeat, if there are several: the leader may differ."""
 
 
 class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -176,6 +178,11 @@ class Run(Observed, frozen=True, kw_only=True):
     spread: Spread | None = None
 
     @property
+    def all_events(self) -> list[list[RunEvent]]:
+        """The events of each repeat; `events` are those of the median one."""
+        return (self.spread.events if self.spread else []) or [self.events]
+
+    @property
     def is_too_short(self) -> bool:
         """Whether replies took longer than the measurement: its throughput then depends on when it started."""
         return self.latency_ms.p50 is None or self.latency_ms.p50 > self.measured_s * 1000
@@ -214,8 +221,8 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
 
     @property
     def has_failed_swap(self) -> bool:
-        """Whether a planned engine change did not take place."""
-        return any(event.kind == FAILED_SWAP for run in self.runs for event in run.events)
+        """Whether a planned engine change did not take place, in any repeat."""
+        return any(each.kind == FAILED_SWAP for run in self.runs for events in run.all_events for each in events)
 
 
 class Saturation(Runs, frozen=True, kw_only=True, tag="saturation"):

@@ -6,11 +6,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from bftkit.bench.experiment.network import Topology
+from bftkit.bench.experiment.network import FIVE_REGIONS, Topology
 from bftkit.bench.report.comparison import compare
 from bftkit.bench.report.figures import THROUGHPUT
+from bftkit.bench.report.layout import csv_of
 from bftkit.bench.report.pages import comparison_page, result_page
 from bftkit.bench.report.plots import plots_of
+from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import RunEvent, Sample, read_result
 from tests.bench.report.measured import ENVIRONMENT, VERDICT, entry, made_up, result
 from tests.bench.report.reader import Reader
@@ -50,6 +52,15 @@ def test_a_saved_result_holds_its_links_and_warnings_precede_the_figures(tmp_pat
     text = Reader(result_page(read_result(tmp_path / "a"), [])).text
     assert "east1 ms40 mswest45 ms2 ms" in text
     assert text.rindex("too busy") < text.index("bftkit bench run")
+
+
+def test_each_repeat_keeps_its_own_events():
+    events = [RunEvent(0.5, "kill", "n01+n03"), RunEvent(0.5, "failed swap", "raft")]
+    run = median_run([made_up(events=[each], timeline=[Sample(1.0, 5.0, 1.0, 2.0)]) for each in events])
+    found = replace(result(run), network=FIVE_REGIONS)
+    assert "repeat 1: kill n01+n03 in oregon+tokyo at 0.5 s; repeat 2: failed swap raft at" in result_page(found, [])
+    assert re.findall("kill|swap", csv_of(found)) == ["kill", "swap"]
+    assert found.has_failed_swap
 
 
 def test_a_comparison_shows_both_sides():

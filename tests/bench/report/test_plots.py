@@ -3,8 +3,11 @@
 from math import nan
 
 import pytest
+from msgspec.structs import replace
 
+from bftkit.bench.experiment.network import FIVE_REGIONS
 from bftkit.bench.report.plots import plots_of
+from bftkit.bench.results import RunEvent
 from tests.bench.report.measured import entry, killed, result
 
 
@@ -65,6 +68,22 @@ def test_with_one_size_a_bar_ends_at_the_median_and_each_repeat_is_a_dot():
     assert [bar.get_width() for bar in axes.patches] == [200, 400]
     assert [list(line.get_xdata()) for line in axes.lines if line.get_marker() == "."] == [[200, 100, 300]]
     assert [text.get_text() for text in axes.get_yticklabels()] == ["pbft, 6,400 outstanding", "raft, 1 outstanding"]
+
+
+def test_captions_say_whom_a_fault_hit_and_which_sizes_had_a_timeout():
+    runs = [
+        replace(killed(engine, n), engine_options={"view_timeout_ms": ms})
+        for engine in ("pbft", "hotstuff")
+        for n, ms in ((4, 1300), (7, 1300), (16, 3000))
+    ]
+    runs[2] = replace(runs[2], events=[RunEvent(1.0, "kill", "n14")])
+    captions = {plot.name: plot.caption for plot in plots_of(replace(result(*runs), network=FIVE_REGIONS))}
+    assert "16 members: kill n14 in sao-paulo (pbft); kill n0 in virginia (hotstuff)." in captions["timeline"]
+    assert "1,300 ms with 4 or 7 members (pbft, hotstuff); 3,000 ms with 16 members" in captions["pauses"]
+
+
+def test_a_caption_says_which_median_an_even_number_of_repeats_has():
+    assert "the lower of the two" in drawn(entry([1, 2]))["throughput"].caption
 
 
 def test_simulated_plots_say_so_and_hold_no_real_run():

@@ -1,6 +1,7 @@
 """A result as paragraphs and tables, which the command line and the page both show, and as CSV."""
 
 import csv
+import re
 from collections.abc import Iterator, Sequence
 from io import StringIO
 from statistics import median
@@ -71,7 +72,7 @@ def layout_of(result: Result) -> list[Block]:
         return list(_runs_layout(result))
     if isinstance(result, Swaps):
         return _swaps_layout(result)
-    events = [(_event_words(each), number(each.t_s), PAUSE.text(each.commit_gap_ms)) for each in result.events]
+    events = [(event_words(each), number(each.t_s), PAUSE.text(each.commit_gap_ms)) for each in result.events]
     return [*demo_lines(result), *([ReportTable(("event", "at s", "pause ms"), events)] if events else [])]
 
 
@@ -96,7 +97,7 @@ def _runs_layout(result: Runs) -> Iterator[Block]:
         yield _by_run(runs, {name: [each.text(each.of(run)) for run in runs] for name, each in names.items()})
     if any(run.events for run in runs):
         yield "faults and changes, and the longest time without a reply around them:"
-        events = [", ".join(f"{_event_words(each)} at {each.t_s:.1f} s" for each in run.events) for run in runs]
+        events = [_history(run, result.network) for run in runs]
         yield _by_run(runs, {"events": events, "pause ms": [PAUSE.text(run.commit_gap_ms) for run in runs]})
     yield from notes_of(result)
 
@@ -112,8 +113,21 @@ def notes_of(result: Runs) -> Iterator[str]:
         yield _saturation_line(result)
 
 
-def _event_words(event: RunEvent) -> str:
-    return f"{event.kind} {event.target}".strip()
+def event_words(event: RunEvent, network: Topology | None = None) -> str:
+    """Return what happened to whom, with the members' regions if the network has several."""
+    words = f"{event.kind} {event.target}".strip()
+    if network is None or len(network.regions) == 1 or not re.fullmatch(r"n\d+(\+n\d+)*", event.target):
+        return words
+    regions = dict.fromkeys(network.region_of(int(name[1:])) for name in event.target.split("+"))
+    return f"{words} in {'+'.join(regions)}"
+
+
+def _history(run: Run, network: Topology | None) -> str:
+    """Return the events with their times; those of each repeat if they differ."""
+    found = [
+        ", ".join(f"{event_words(each, network)} at {each.t_s:.1f} s" for each in events) for events in run.all_events
+    ]
+    return found[0] if len(set(found)) == 1 else "; ".join(f"repeat {at}: {each}" for at, each in enumerate(found, 1))
 
 
 def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
@@ -358,20 +372,20 @@ def csv_of(result: Result) -> str:
 
 
 def _run_rows(run: Run) -> Iterator[dict[str, Any]]:
+    events = dict(enumerate(run.spread.events if run.spread else []))
     for at, timeline in enumerate((run.spread.timelines if run.spread else []) or [run.timeline]):
         whole = {
             f"run.{each.key}": found.values[at] if found and len(found.values) == run.repeats else None
             for each in FIGURES
             for found in [each.interval(run)]
         }
-        # A result holds the events of its median repeat only.
-        for row in _sample_rows(timeline, run.events if timeline == run.timeline else []):
+        for row in _sample_rows(timeline, events.get(at, run.events if timeline == run.timeline else [])):
             yield {**settings_of(run), "repeat": at + 1, **row, "safe": run.is_safe, **whole}
 
 
 def _sample_rows(timeline: Sequence[Sample], events: Sequence[RunEvent]) -> list[dict[str, Any]]:
     rows = [
-        asdict(sample) | {"events": "; ".join(_event_words(each) for each in events if began <= each.t_s < sample.t_s)}
+        asdict(sample) | {"events": "; ".join(event_words(each) for each in events if began <= each.t_s < sample.t_s)}
         for began, sample in zip([0.0, *(each.t_s for each in timeline)], timeline, strict=False)
     ]
     return rows or [dict.fromkeys((*Sample.__struct_fields__, "events"))]

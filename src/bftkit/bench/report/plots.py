@@ -14,8 +14,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
-from bftkit.bench.experiment.network import TIMEOUT_OPTIONS
+from bftkit.bench.experiment.network import TIMEOUT_OPTIONS, Topology
 from bftkit.bench.report.figures import BYTES, COMMANDS, CPU, MESSAGES, P50, P99, PAUSE, THROUGHPUT, Figure
+from bftkit.bench.report.layout import event_words
 from bftkit.bench.report.settings import LOADS, labels_of
 from bftkit.bench.report.statistics import interval_of, meaning_of
 from bftkit.bench.results import Interval, Observed, Result, Run, RunEvent, Runs, Sample, Swaps
@@ -78,7 +79,7 @@ class Bar(NamedTuple):
 def plots_of(result: Result) -> list[Plot]:
     """Return every plot for which a result has data."""
     if isinstance(result, Runs):
-        plots = list(_plots_of_runs(result.runs))
+        plots = list(_plots_of_runs(result.runs, result.network))
         if result.mode != "simulated":
             return plots
         for plot in plots:
@@ -97,16 +98,17 @@ def plots_of(result: Result) -> list[Plot]:
     return plots
 
 
-def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
+def _plots_of_runs(runs: Sequence[Run], network: Topology | None) -> Iterator[Plot]:
     spread = runs[0].spread
     repeats = "Each value is a single run, so the spread is unknown."
     if spread is not None and spread.repeats > 1:
-        repeats = f"Values are medians. An error bar is the interval {meaning_of(spread)}."
+        lower = "" if spread.repeats % 2 else " (the lower of the two middle repeats)"
+        repeats = f"Values are medians{lower}. An error bar is the interval {meaning_of(spread)}."
     whole = " The faults are included." if runs[0].faults else ""
     if runs[0].mode in ("clients", "in-process"):
         whole += " All members and the load generator share one machine."
     calm = " Counted before the first fault." if runs[0].faults else ""
-    yield from _timelines([run for run in runs if run.timeline])
+    yield from _timelines([run for run in runs if run.timeline], network)
     loads = "Each point is one load."
     if len({(run.rate, run.outstanding) for run in runs}) == 1:
         loads = "One load was measured; several values of --rate or --outstanding give a curve."
@@ -138,13 +140,30 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
 
 
 def _timeouts(runs: Sequence[Run]) -> str:
-    found = dict.fromkeys(
-        f"{run.engine} {run.engine_options[name]:,} ms"
-        for run in runs
-        for name in TIMEOUT_OPTIONS
-        if name in run.engine_options
-    )
-    return f" It depends on the timeouts for a leader: {', '.join(found)}." if found else ""
+    """Name each timeout once, with the engines and the numbers of members that had it."""
+    sizes: dict[tuple[float, str], set[int]] = {}
+    for run in runs:
+        for name in run.engine_options.keys() & TIMEOUT_OPTIONS:
+            sizes.setdefault((run.engine_options[name], run.engine), set()).add(run.replicas)
+    engines: dict[str, list[str]] = {}
+    for (ms, engine), counts in sizes.items():
+        engines.setdefault(f"{ms:,} ms with {' or '.join(map(str, sorted(counts)))} members", []).append(engine)
+    found = "; ".join(f"{words} ({', '.join(names)})" for words, names in engines.items())
+    return f" It depends on the timeouts for a leader: {found}." if found else ""
+
+
+def _happened(panels: Mapping[str, Sequence[Observed]], network: Topology | None) -> str:
+    """Say for each panel whom the faults hit: `leader` is not the same member in every run."""
+    text = ""
+    for title, runs in panels.items():
+        engines: dict[str, list[str]] = {}
+        for run in runs:
+            if isinstance(run, Run):
+                words = ", ".join(event_words(each, network) for each in run.events)
+                engines.setdefault(words or "no event", []).append(run.engine)
+        found = "; ".join(f"{words} ({', '.join(names)})" for words, names in engines.items())
+        text += f" With {title}: {found}." if title else f" Carried out: {found}."
+    return text
 
 
 # --- Panels and axes ------------------------------------------------------------------------------------------------
@@ -260,21 +279,21 @@ def _growth(axes: Axes, sizes: Sequence[int]) -> None:
         axes.annotate(name, (sizes[-1], sizes[-1] ** power), (5, -2), textcoords="offset points", color="0.4", size=7)
 
 
-def _timelines(runs: Sequence[Run]) -> Iterator[Plot]:
+def _timelines(runs: Sequence[Run], network: Topology | None) -> Iterator[Plot]:
     """Yield timelines that each fit on a page: one for each load if several sizes have several loads."""
     if not runs:
         return
     found = _panels(runs, ())
     loads = _panels(runs, ["replicas"])
     if len(found) <= MOST_COLUMNS or len(loads) in (1, len(found)):
-        yield _timeline(found)
+        yield _timeline(found, network)
         return
     for number, load in enumerate(loads.values(), 1):
-        plot = _timeline({title: shown for title, shown in found.items() if shown[0] in load})
+        plot = _timeline({title: shown for title, shown in found.items() if shown[0] in load}, network)
         yield plot._replace(name=f"{plot.name}-{number}")
 
 
-def _timeline(found: Mapping[str, Sequence[Observed]]) -> Plot:
+def _timeline(found: Mapping[str, Sequence[Observed]], network: Topology | None = None) -> Plot:
     canvas, panels = _grid([*found], [*OVER_TIME], "time (s)", stacked=len(found) <= MOST_COLUMNS)
     every = [run for runs in found.values() for run in runs]
     looks = _looks([run.engine for run in every if isinstance(run, Run)])
@@ -283,7 +302,7 @@ def _timeline(found: Mapping[str, Sequence[Observed]]) -> Plot:
     if any(run.events for run in every):
         caption += " Dotted vertical lines mark faults and changes."
         if isinstance(first := every[0], Run):
-            caption += f" Planned: {', '.join(first.faults)}."
+            caption += f" Planned: {', '.join(first.faults)}.{_happened(found, network)}"
             caption += " Commands that fall due in a pause add to the throughput after it." if first.rate else ""
     if any(isinstance(run, Run) and run.repeats > 1 for run in every):
         caption += " A line is the repeat with the median throughput; its band covers all repeats."

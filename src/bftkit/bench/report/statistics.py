@@ -55,6 +55,7 @@ def spread_of(repeats: Sequence[Run]) -> Spread:
         confidence=confidence_of(len(repeats), rank_of(len(repeats))),
         figures={figure.key: interval_of([figure.of(run) for run in repeats]) for figure in FIGURES},
         timelines=[run.timeline for run in repeats] if len(repeats) > 1 else [],
+        events=[run.events for run in repeats] if len(repeats) > 1 else [],
     )
 
 

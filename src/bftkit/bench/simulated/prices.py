@@ -56,7 +56,7 @@ def parse_prices(text: str) -> Prices:
     try:
         return Prices(**{name: float(price) for name, price in (each.split("=") for each in text.split(","))})
     except (TypeError, ValueError):
-        raise ConfigurationError(f"{text!r} are no prices; write {Prices(20, 50, 60, 0.5, 3)}") from None
+        raise ConfigurationError(f"{text!r} are no prices; give all five, as in {Prices(20, 50, 60, 0.5, 3)}") from None
 
 
 class Work(NamedTuple):

@@ -32,7 +32,7 @@ MODEL = "each simulated member has one processor of its own, and clients take no
 @click.option(
     "--prices",
     metavar="NAME=US,...",
-    help="Processor time for each kind of work, as an earlier run has printed it. By default it is measured first.",
+    help="Microseconds for each of sign, verify, operation, command and kib. By default a real run measures them.",
 )
 @click.option("--sync-ms", default=0.1, show_default=True, type=Number(0), help="How long a disk sync takes.")
 @click.option("--seed", default=0, show_default=True, type=Integer(0), help="Of the first run; repeats count on.")
