@@ -34,7 +34,7 @@ SPARSE = "--link-ms 50 --rate 50 --envelope 10"
 REAL = {
     "distant": f"run {ALL} --replicas 4,7 {SPARSE} --seconds 8",
     "modelled": f"simulate {ALL} --replicas 4,7 {SPARSE} --seconds 8",
-    "steady": f"run {ALL} --link-ms 50 --callers 1 --seconds 8",
+    "steady": f"run {ALL} --link-ms 50 --callers 1 --seconds 30",
     "loaded": f"run {ALL} --seconds 3 --repeat 3",
     "alone": f"run {ALL} --callers 1 --seconds 2",
     "envelopes": f"run {ALL} --envelope 1 --outstanding 640 --seconds 2",
