@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import asdict, replace
 
+from benchmarks.groups import measured
 from bftkit.bench.results import Run, Runs
 from bftkit.bench.simulated.prices import Prices, measure_prices, parse_prices
 
@@ -79,11 +80,11 @@ def errors(found: Saved) -> dict[tuple[str, int], list[float]]:
 
 
 def _median_ms(run: Run) -> float:
-    return run.latency_ms.p50
+    return measured(run.latency_ms.p50)
 
 
 def _cpu_us(run: Run) -> float:
-    return run.cpu_s_per_1000_tx * 1000
+    return measured(run.cpu_s_per_1000_tx) * 1000
 
 
 def _throughput(run: Run) -> float:
@@ -91,12 +92,12 @@ def _throughput(run: Run) -> float:
 
 
 def _other_per_link_s(run: Run) -> float:
-    decisions_per_s = run.throughput_tx_s / run.commands_per_block
-    return run.messages_per_decision.other * decisions_per_s / (run.replicas * (run.replicas - 1))
+    decisions_per_s = run.throughput_tx_s / measured(run.commands_per_block)
+    return measured(run.messages_per_decision).other * decisions_per_s / (run.replicas * (run.replicas - 1))
 
 
 def _table(title: str, *parts: Iterable[Sequence[str]]) -> str:
-    rows = [(title, *ENGINES.values()), ("---", *["--:"] * len(ENGINES))]
+    rows: list[Sequence[str]] = [(title, *ENGINES.values()), ("---", *["--:"] * len(ENGINES))]
     rows += [row for part in parts for row in part] or [("not measured", *[""] * len(ENGINES))]
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
@@ -116,8 +117,8 @@ def tables(found: Saved) -> dict[str, str]:
         "real": _table(
             f"real, begun at a load average of up to {busy:.0f}",
             rows("loaded", "commands a second, with 6,400 in flight: median of three runs", _throughput),
-            rows("loaded", "the slowest run", lambda run: run.throughput_spread_tx_s[0]),
-            rows("loaded", "the fastest run", lambda run: run.throughput_spread_tx_s[1]),
+            rows("loaded", "the slowest run", lambda run: measured(run.throughput_spread_tx_s)[0]),
+            rows("loaded", "the fastest run", lambda run: measured(run.throughput_spread_tx_s)[1]),
             rows("loaded", "median latency under that load, ms", _median_ms),
             rows("alone", "median latency of a single caller, ms", _median_ms),
             rows("steady", "the same with 50 ms on every link", _median_ms),
@@ -127,12 +128,12 @@ def tables(found: Saved) -> dict[str, str]:
             "simulated, 50 ms on every link",
             rows("delays", "message delays, as derived", lambda run: DELAYS[run.engine]),
             rows("delays", "median latency of a single caller, ms", _median_ms),
-            rows("delays", "the same in message delays", lambda run: run.link_delays),
+            rows("delays", "the same in message delays", lambda run: measured(run.link_delays)),
         ),
         "regions": _table(
             "simulated, seven members",
             rows("regions", "median latency, ms", _median_ms),
-            rows("regions", "longest time without a reply, ms", lambda run: run.events[0].commit_gap_ms),
+            rows("regions", "longest time without a reply, ms", lambda run: measured(run.events[0].commit_gap_ms)),
         ),
         "batching": _table(
             "real, processor time of four nodes for one command, µs",
@@ -144,9 +145,19 @@ def tables(found: Saved) -> dict[str, str]:
         "capacity": _table("simulated, commands a second", rows("capacity", "{} members", _throughput)),
         "growth": _table(
             "simulated, messages",
-            rows("growth", "ordering, for each decision: {} members", lambda run: run.messages_per_decision.ordering),
-            rows("growth", "batches, for each decision: {} members", lambda run: run.messages_per_decision.spreading),
-            rows("growth", "other, for each decision: {} members", lambda run: run.messages_per_decision.other),
+            rows(
+                "growth",
+                "ordering, for each decision: {} members",
+                lambda run: measured(run.messages_per_decision).ordering,
+            ),
+            rows(
+                "growth",
+                "batches, for each decision: {} members",
+                lambda run: measured(run.messages_per_decision).spreading,
+            ),
+            rows(
+                "growth", "other, for each decision: {} members", lambda run: measured(run.messages_per_decision).other
+            ),
             rows("growth", "other, for each link and second: {} members", _other_per_link_s),
         ),
         "errors": _table(

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 from statistics import median
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -22,6 +23,8 @@ from bftkit.bench import run as bench
 from bftkit.bench.load.tally import Tally
 from bftkit.bench.results import Run
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
+
+T = TypeVar("T")
 
 BULK = RunPlan(engine="pbft", replicas=4, payload_bytes=128, submit="batch", outstanding=6_400, rate=None, seconds=2.0)
 """The default load of `bftkit bench run`, but shorter."""
@@ -58,6 +61,13 @@ class BusyWorkers(ClusterSetup):
     def write(self, net: Path, cluster: NewCluster, plan: RunPlan) -> None:
         write_testnet(net, replace(cluster, application="benchmarks.groups:BusyTally"))
         self._settings.write_settings(net)
+
+
+def measured(figure: T | None) -> T:
+    """Return a figure of a run; end the program if it was not measured."""
+    if figure is None:
+        raise SystemExit("a run lacks a figure")
+    return figure
 
 
 def checked(run: Run) -> Run:

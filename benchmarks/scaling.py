@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict, replace
 
-from benchmarks.groups import BULK, checked
+from benchmarks.groups import BULK, checked, measured
 from bftkit.bench.load.cluster import PROC, NodeProcess, cpu_seconds
 from bftkit.bench.load.environment import environment
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
@@ -112,11 +112,11 @@ def measure(plan: RunPlan) -> Cost:
         members=plan.replicas,
         cpu_us=mean(meter.for_a_command("cpu_us")),
         busiest_cpu_us=max(meter.for_a_command("cpu_us")),
-        client_cpu_us=1e6 * run.generator_cpu_share / run.throughput_tx_s,
+        client_cpu_us=1e6 * measured(run.generator_cpu_share) / run.throughput_tx_s,
         sent_bytes=mean(meter.for_a_command("bytes_acked")),
         received_bytes=mean(meter.for_a_command("bytes_received")),
         written_bytes=mean(meter.for_a_command("write_bytes")),
-        syncs=run.fsyncs_per_block / run.commands_per_block / plan.replicas,
+        syncs=measured(run.fsyncs_per_block) / measured(run.commands_per_block) / plan.replicas,
         connections=mean(each["connections"] for each in meter.readings[0]) - (plan.callers or 1),
     )
 

@@ -76,6 +76,8 @@ def test_one_envelope_may_be_in_flight_at_the_end():
 
 def test_the_answer_lies_between_the_last_rate_that_did_and_the_first_that_did_not(cluster):
     found = find_saturation(PLAN, Limit(100.0), 8, lambda words: None)
+    assert found.rate_tx_s is not None
+    assert found.exceeded_at_tx_s is not None
     assert found.rate_tx_s <= 400.0 < found.exceeded_at_tx_s
     assert found.exceeded_at_tx_s - found.rate_tx_s <= 1000.0 / 2**8 + 1e-9
     assert len(found.runs) == 9
@@ -84,6 +86,8 @@ def test_the_answer_lies_between_the_last_rate_that_did_and_the_first_that_did_n
 def test_one_slow_run_of_three_does_not_decide(cluster):
     cluster["unlucky"] = [True, False, False] * 9
     found = find_saturation(PLAN, Limit(100.0), 8, lambda words: None, repeat=3)
+    assert found.rate_tx_s is not None
+    assert found.exceeded_at_tx_s is not None
     assert found.rate_tx_s <= 400.0 < found.exceeded_at_tx_s
     assert [run.repeats for run in found.runs] == [3] * 9
 

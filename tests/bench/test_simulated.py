@@ -62,12 +62,15 @@ def test_the_processor_limits_throughput():
 @pytest.mark.parametrize("price", Prices.__struct_fields__)
 def test_each_price_is_charged(price):
     once, twice = (simulate_run(LIGHT, Machine(replace(FREE, **{price: us}))).cpu_s_per_1000_tx for us in (10, 20))
+    assert once
+    assert twice
     assert twice / once == pytest.approx(2, rel=0.15)
 
 
 def test_bandwidth_limits_throughput():
     found = simulate_run(replace(FULL, network=even_network(1, 1, 2)), Machine(FREE))
     assert 0.6 < found.throughput_tx_s / (3 * 2e6 / 8 / 128) < 1  # the client has a link to each member
+    assert found.commands_per_block
     assert found.bytes_per_decision.spreading == pytest.approx(2 * 128 * found.commands_per_block, rel=0.15)
 
 

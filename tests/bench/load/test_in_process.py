@@ -25,6 +25,7 @@ def test_a_rate_far_beyond_reach_makes_no_measurement_longer():
     figures = run_in_process(msgspec.structs.replace(PLAN, submit="single", rate=10_000_000.0), lambda event: None)
     # One by one, what is overdue after more than two seconds would take some ten more to count.
     assert figures.measured_s < 5
+    assert figures.latency_ms.p50 is not None
     assert figures.latency_ms.p50 > 500
 
 
