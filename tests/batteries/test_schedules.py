@@ -24,6 +24,10 @@ def test_a_member_that_floods_with_wrong_signatures_may_make_the_batch_for_a_tim
     assert run_seed("pbft", 10_540)[0] is None
 
 
+def test_a_lock_is_taken_although_the_lying_origin_orders_nothing():
+    assert run_seed("pbft", 10_812)[0] is None
+
+
 def test_a_seed_repeats_its_schedule():
     assert run_seed("raft", 5) == run_seed("raft", 5)
 

@@ -13,7 +13,7 @@ from bftkit.client.session import CommandRun, Transmit
 from bftkit.execution.blocks import UNIX_EPOCH
 from bftkit.execution.requests import Refusal, Reply
 from bftkit.testing.checks.tagged_machine import tagged
-from bftkit.testing.sim.client import SimulatedClient
+from bftkit.testing.sim.client import POLICY, SimulatedClient
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource, Workload
 from bftkit.testing.sim.world import World
@@ -87,6 +87,8 @@ class Caller(SimulatedClient, Subscriber, TypedCalls):
 
     def _answered(self, run: CommandRun, reply: Reply | Refusal) -> None:
         super()._answered(run, reply)
+        if self._now_ms - run.sent_at >= POLICY.retry_after_ms:
+            self.origin = None  # as a real client, it leaves a member whose commands have to be retransmitted
         answers = [self._waiting.pop(command, None) for command in run.commands]
         for answer, result in zip(answers, reply.results if isinstance(reply, Reply) else (), strict=False):
             if answer is not None and not answer.done():
