@@ -76,8 +76,9 @@ def test_no_field_can_be_changed(name):
     lines = lines_of(3)
     told = msgspec.json.decode(lines[1])
     digest = told.pop("digest")
-    assert told[name] != OTHER[name]
-    changed = msgspec.json.encode({**told, name: OTHER[name]})
+    other = (OTHER | {"group": 1})[name]  # only the lines of a sharded cluster have a group
+    assert told.get(name) != other
+    changed = msgspec.json.encode({**told, name: other})
     lines[1] = b'%s,"digest":"%s"}\n' % (changed[:-1], digest.encode())
     assert str(follow(lines)).startswith("2: ")
     # With a correct digest for the changed line, the next line names the old one.

@@ -56,7 +56,7 @@ async def test_a_certificate_that_expires_soon_causes_a_warning_daily(tmp_path, 
                 scope.cancel()
 
         await watch.warn(tell)
-    assert said == [watch.files.expires_at] * 2
+    assert said[:2] == [watch.files.expires_at] * 2  # a further day may end before the cancellation arrives
 
 
 FOREIGN = issue(create_authority("demo"), "node", "n0")

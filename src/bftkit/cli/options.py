@@ -148,7 +148,7 @@ def json_option(function: F) -> F:
 def group_option(function: F) -> F:
     """Add `--group` to a verb that reads folders; `--cluster` brings its own."""
     text = "Only this group of a sharded cluster."
-    return click.option("--group", type=click.IntRange(0), metavar="N", help=text)(function)
+    return click.option("--group", type=Integer(0), metavar="N", help=text)(function)
 
 
 def html_option(function: F) -> F:

@@ -13,7 +13,7 @@ import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
 
-from bftkit.cli.options import DEFAULT_CLUSTER, F
+from bftkit.cli.options import DEFAULT_CLUSTER, F, Integer
 from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, OutcomeUnknown
 
 if TYPE_CHECKING:
@@ -176,7 +176,7 @@ def _options(**settings: Any) -> Callable[[F], F]:
     )
     group = click.option(
         "--group",
-        type=click.IntRange(0),
+        type=Integer(0),
         metavar="N",
         is_eager=True,
         expose_value=False,
