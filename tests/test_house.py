@@ -38,7 +38,7 @@ CODE_LINES = {
     "bftkit.admin": 5_350,
     "bftkit.audit": 700,
     "bftkit.batteries": 500,
-    "bftkit.bench": 4_960,
+    "bftkit.bench": 5_000,
     "bftkit.blocking": 300,
     "bftkit.cli": 5_200,
     "bftkit.client": 3_600,

@@ -104,9 +104,19 @@ def test_many_small_reservations_leave_room_for_a_long_row(monkeypatch):
         return is_free
 
     monkeypatch.setattr(testnet, "_reserve", reserve)
+    monkeypatch.setattr(testnet, "_reserved_ends", [])
     for _ in range(512):  # half of all blocks
         choose_ports(0, 8)
     assert len(choose_ports(0, 1_000)) == 1_000
+
+
+def test_new_processes_do_not_gather_behind_the_ports_of_another(monkeypatch):
+    monkeypatch.setattr(testnet, "_reserve", lambda ports: ports.start >= 30_000)
+    starts = set()
+    for _ in range(30):
+        monkeypatch.setattr(testnet, "_reserved_ends", [])
+        starts.add(choose_ports(0, 8).start)
+    assert len(starts) > 10
 
 
 def test_more_ports_than_exist_are_refused():

@@ -68,8 +68,8 @@ _NEVER_OUTGOING = range(16_384, 32_768)
 """Ports below those that Linux, macOS and Windows choose from for outgoing connections."""
 _BLOCK = 16
 """Ports that are reserved together; `_NEVER_OUTGOING` starts at a multiple of it."""
-_FIRST_BLOCK = random.SystemRandom().randrange(len(_NEVER_OUTGOING) // _BLOCK)
-"""Where this process starts to look for ports, so that two processes rarely try the same ones."""
+_reserved_ends: list[int] = []
+"""The port after each row that this process has reserved."""
 _RESERVED = re.compile(r"clients?|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
 """Names in the folder of a cluster that no member's folder can have."""
 HOST = "127.0.0.1"
@@ -294,8 +294,10 @@ def choose_ports(base_port: int, count: int) -> range:
     length = -(-count // _BLOCK) * _BLOCK
     starts = range(_NEVER_OUTGOING.start, _NEVER_OUTGOING.stop - length + 1, _BLOCK)
     # Reservations are never released. Scattered ones would soon leave no long row, so they follow each other.
-    for start in (*starts[_FIRST_BLOCK:], *starts[:_FIRST_BLOCK]):
-        if _reserve(range(start, start + length)):
+    # But not those of another process: it would take the same ports next, if this one ends before its nodes start.
+    for start in (*_reserved_ends[-1:], *random.SystemRandom().sample(starts, len(starts))):
+        if start in starts and _reserve(range(start, start + length)):
+            _reserved_ends.append(start + length)
             return range(start, start + count)
     raise ConfigurationError(f"no {count} ports in a row are free from {starts.start} to {_NEVER_OUTGOING[-1]}")
 
