@@ -23,8 +23,7 @@ class Bank(Replicated, name="transfers"):
     last_number: int = 0
 
     @genesis
-    def open_accounts(self, balances: dict[str, int]) -> None:
-        """Keep the accounts of this group: every group gets all of them."""
+    def open_accounts(self, balances: dict[str, int]) -> None:  # every group gets all of them
         self.balances.update({name: amount for name, amount in balances.items() if shard().owns(name)})
 
     @command(shard_by="sender")
@@ -49,8 +48,7 @@ class Bank(Replicated, name="transfers"):
         transfer = proved(Bank.outbox, proof)
         if transfer.receiver != receiver:
             raise Rejected("the transfer has another receiver")
-        key = receiver, transfer.sender, transfer.number
-        if key in self.received:
+        if (key := (receiver, transfer.sender, transfer.number)) in self.received:
             return False
         self.received[key] = transfer
         self.balances[receiver] = self.balance(receiver) + transfer.amount

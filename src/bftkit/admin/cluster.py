@@ -100,7 +100,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """`factory` makes the state machines; those in `first` exist already."""
         self.adapt: CustomizeComponents | None = None
         """Replaces a node's components each time that it is started; see `in_memory`."""
-        self.genesis = genesis
+        self.genesis: Genesis = genesis
         self.network: MemoryNetwork = MemoryNetwork()
         self._nodes: list[Node] = []
         self._options = options

@@ -124,19 +124,19 @@ class ConnectedClient:
     )
 
     def __init__(self, connection: Connection, *, is_observer: bool) -> None:
-        self.is_observer = is_observer
+        self.is_observer: bool = is_observer
         """Whether it passes on what other keys have signed. It gets no reply: an observer executes the commands."""
         self.connection: Connection | None = None if is_observer else connection
         """None once it has ended: it must not stay in memory, with all its buffers, until its tokens expire."""
-        self.public_key = b"" if is_observer else connection.public_key
-        self.holder = connection.holder
+        self.public_key: bytes = b"" if is_observer else connection.public_key
+        self.holder: bytes = connection.holder
         self.tag: bytes | None = None
-        self.one_suffices = False
+        self.one_suffices: bool = False
         self.requests: deque[bytes | memoryview] = deque()
-        self.reply_bytes = 0
+        self.reply_bytes: int = 0
         """Length of its replies in this turn."""
-        self.is_paused = False
-        self.is_held = False
+        self.is_paused: bool = False
+        self.is_held: bool = False
         """Whether some of its requests are in `Checks`. The later ones wait, so that none overtakes them."""
         self.ticket: Ticket | None = None
         """For the waiting requests, once lanes were given them."""

@@ -242,15 +242,17 @@ class MemberDriver(MachineDriver[MemberMachine]):
         """From the creation of each own batch to its decision."""
         self._made: OrderedDict[bytes, int] = OrderedDict()
         """Creation times of own batches."""
-        self.performers |= {
-            effects.TransmitFrame: self._transmit,
-            effects.TransmitBody: self._transmit_body,
-            effects.PausePeer: self._pause_peer,
-            effects.TraceReceived: lambda effect: None,
-            effects.ReadChunk: self._read_chunk,
-            outputs.Append: self._append,
-            outputs.Execute: self._execute,
-        }
+        self.performers.update(
+            {
+                effects.TransmitFrame: self._transmit,
+                effects.TransmitBody: self._transmit_body,
+                effects.PausePeer: self._pause_peer,
+                effects.TraceReceived: lambda effect: None,
+                effects.ReadChunk: self._read_chunk,
+                outputs.Append: self._append,
+                outputs.Execute: self._execute,
+            }
+        )
 
     def on_frames(self, peer: str, frames: list[Frame]) -> None:
         """Take the frames of one read from a peer."""

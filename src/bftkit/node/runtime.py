@@ -419,7 +419,7 @@ class NodeRuntime(NodeTasks):
             observers = GossipFrames(self.member.observers, self._on_observer, self.driver.wake)
             await tasks.start(self._guarded, parts.port.run, self.clients, self.on_refused, observers)
         parts.hit("node.after_listen")
-        self.is_running = True
+        self.is_running: bool = True
         if not self._stopped.is_set():
             # Members and clients are served during the replay: see decision 0043.
             await loop.replay()
@@ -560,7 +560,7 @@ class NodeRuntime(NodeTasks):
         elif isinstance(report, reports.HaltedReport):
             self._fail(ApplicationError(report.detail))
         elif isinstance(report, reports.DivergedReport | reports.ForgotReport):
-            self.failure = self.freezer.begin(report)
+            self.failure: BaseException | None = self.freezer.begin(report)
             if isinstance(report, reports.ForgotReport):
                 self.audit.forgot(report.mark, report.detail)
             self._events.publish(Frozen(report.detail))

@@ -10,7 +10,7 @@ class ComparedCheckpoints:
     """The stable checkpoint of an observer, and the later ones that are not compared yet."""
 
     def __init__(self, stable: CheckpointCertificate) -> None:
-        self.stable = stable
+        self.stable: CheckpointCertificate = stable
         """The newest certificate that the state has matched."""
         self.newest: int = stable.position
         """Position of the newest certificate received."""

@@ -33,7 +33,10 @@ class GroupTurns:
         open_timeout: float = 10.0,
         progress: Callable[[str], None] = lambda line: None,
     ) -> None:
-        self.where, self.address, self.group, self.progress = Path(where), address, group, progress
+        self.where: Path = Path(where)
+        self.address = address
+        self.group = group
+        self.progress = progress
         self._open_timeout = open_timeout
         genesis = cluster_of(self.where)
         if not genesis.groups:

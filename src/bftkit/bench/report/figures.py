@@ -130,5 +130,7 @@ MESSAGES, BYTES = (
     for what, digits in (("messages", 1), ("bytes", 0))
 )
 P50, P99, P999, _ = LATENCIES
-CPU, COMMANDS, ALL_MESSAGES, _, _ = COSTS
+CPU: Figure = COSTS[0]
+COMMANDS: Figure = COSTS[1]
+ALL_MESSAGES: Figure = COSTS[2]
 FIGURES = (THROUGHPUT, *LATENCIES, PAUSE, DELAYS, *COSTS, *MESSAGES, *BYTES, *LIMITS)

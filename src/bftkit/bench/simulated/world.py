@@ -178,10 +178,10 @@ class PricedWorld(World):
     """A world without clients and planned faults, whose members run `Tally`."""
 
     most_members = 100
-    node_type = PricedNode
-    network_type = _WiredNetwork
-    links_type = _WiredClientLinks
-    tuning = ReplicaTuning()
+    node_type: type[SimulatedNode] = PricedNode
+    network_type: type[SimulatedNetwork] = _WiredNetwork
+    links_type: type[ClientLinks] = _WiredClientLinks
+    tuning: ReplicaTuning | None = ReplicaTuning()
 
     def __init__(
         self, seed: int, spec: EngineSpec, replicas: int, network: Topology | None, prices: Prices, sync_ms: float

@@ -8,7 +8,7 @@ from bftkit.clock import Clock, SystemClock
 from bftkit.config.addresses import address_hints
 from bftkit.config.groups import group_address, group_genesis
 from bftkit.config.loader import first_genesis, load_genesis
-from bftkit.config.observer_file import load_observer_file
+from bftkit.config.observer_file import ObserverFile, load_observer_file
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.errors import ConfigurationError
 from bftkit.network.authenticator import Authenticator
@@ -17,6 +17,7 @@ from bftkit.network.credentials import CredentialFiles, read_credentials, read_s
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.safety.data_folder import open_data_folder
 from bftkit.plugins import load_engines
+from bftkit.storage.interface import Storage
 from bftkit.wire.handshake import LocalIdentity
 
 
@@ -25,7 +26,7 @@ class ObserverParts:
 
     def __init__(self, path: Path) -> None:
         """Read a folder, or its `observer.toml`; raises ConfigurationError with the problems of its files."""
-        self.file = load_observer_file(path)
+        self.file: ObserverFile = load_observer_file(path)
         self.clock: Clock = SystemClock()
         own, engines = self.file.observer, load_engines()
         whole = load_genesis(own.genesis, engines)
@@ -37,10 +38,12 @@ class ObserverParts:
         self.seeds: tuple[str, ...] = tuple(ports.get(seed) or seed for seed in own.seeds)
         self.members: tuple[str, ...] = tuple(address for _, address in address_hints(genesis).values() if address)
         key = read_signing_key(Path(own.signing_key))
-        self.identity = LocalIdentity(genesis.cluster.id, "observer", own.name, key, b"", self.first.cluster_digest())
+        self.identity: LocalIdentity = LocalIdentity(
+            genesis.cluster.id, "observer", own.name, key, b"", self.first.cluster_digest()
+        )
         credentials = None if own.insecure else self._credentials()
-        self.storage = open_data_folder(Path(own.data))
-        self.port = ClientListener(
+        self.storage: Storage = open_data_folder(Path(own.data))
+        self.port: ClientListener = ClientListener(
             lambda: self.identity,
             own.listen or own.address,
             {},
@@ -49,11 +52,13 @@ class ObserverParts:
         )
         # A source may be a member of an epoch that this observer does not know yet. All that it sends is verified.
         roles = frozenset({"peer", "observer"})
-        self.dialling = Authenticator(
+        self.dialling: Authenticator = Authenticator(
             lambda: self.identity, {}, credentials=credentials, accepted_roles=roles, checks_members=False
         )
         users = self.port.use_credentials, self.dialling.use_credentials
-        self.certificate = None if credentials is None else CertificateWatch(credentials, users, self.clock)
+        self.certificate: CertificateWatch | None = (
+            None if credentials is None else CertificateWatch(credentials, users, self.clock)
+        )
 
     def _credentials(self) -> CredentialFiles:
         files, own = read_credentials(Path(self.file.observer.certificates)), self.identity

@@ -59,7 +59,8 @@ class ObserverRuntime(NodeTasks):
     def __init__(self, application: StateMachine, parts: ObserverParts, *, may_block: bool = False) -> None:
         """`may_block` is that of `NodeComponents`."""
         super().__init__(parts.identity.name, parts.clock)
-        self._application, self.parts, self._may_block = application, parts, may_block
+        self.parts = parts
+        self._application, self._may_block = application, may_block
 
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
         parts, verifier = self.parts, SignatureVerifier()
@@ -93,16 +94,15 @@ class ObserverRuntime(NodeTasks):
         parts, clock = self.parts, self.parts.clock
         chain = recover_observer(parts.first, executor, disk, verifier.verify, load_engine)
         world = environment_of(parts, verifier)
-        self.machine = machine = ObserverMachine(chain, executor, world, clock.now_ms(), disk.log.durable_index)
+        machine = ObserverMachine(chain, executor, world, clock.now_ms(), disk.log.durable_index)
         machine.observers.places = parts.file.observer.max_observers
-        loop = self.apply_loop = ApplyLoop(
-            executor, disk.bodies, disk.state, clock, self._on_applied, may_block=self._may_block
-        )
-        driver = self.driver = MachineDriver(
-            machine, clock, disk, loop, self._on_report, self._fail, may_block=self._may_block
-        )
-        self.service = ObserverService(machine, loop, disk.bodies, history, driver.wake)
-        self.clients = ClientFrames(machine.requests, driver.wake, self.service, self._start_task, None)
+        loop = ApplyLoop(executor, disk.bodies, disk.state, clock, self._on_applied, may_block=self._may_block)
+        driver = MachineDriver(machine, clock, disk, loop, self._on_report, self._fail, may_block=self._may_block)
+        self.machine: ObserverMachine = machine
+        self.apply_loop: ApplyLoop = loop
+        self.driver: MachineDriver[ObserverMachine] = driver
+        self.service: ObserverService = ObserverService(machine, loop, disk.bodies, history, driver.wake)
+        self.clients: ClientFrames = ClientFrames(machine.requests, driver.wake, self.service, self._start_task, None)
         self._links = SourceLinks(parts, machine.sources, driver.wake, self._report_refusal)
         driver.performers |= self.clients.performers() | gossip_performers(disk.bodies, self._report_fault)
         driver.performers[effects.RunChecks] = partial(self._start_task, driver.run_checks)
@@ -125,7 +125,7 @@ class ObserverRuntime(NodeTasks):
         await loop.replay()
         observers = GossipFrames(served, served.connect, self.driver.wake)
         await tasks.start(self._guarded, parts.port.run, self.clients, self._report_refusal, observers)
-        self.is_running = True
+        self.is_running: bool = True
         for run in (loop.run, self._links.keep_saved, self._report_changes):
             self._start_task(run)
         self._events.publish(Started(self.machine.chain.settings.spec.name, loop.executor.height))

@@ -80,11 +80,11 @@ class ObserverService:
         wake: Callable[[], None],
     ) -> None:
         self._machine, self._loop, self._executor = machine, loop, loop.executor
-        self.reads = LocalReads(loop, self._on_read, lambda queried: None)
-        self.blocks = BlockServer(history, loop.executor)
-        self.watches = Watches(loop)
+        self.reads: LocalReads = LocalReads(loop, self._on_read, lambda queried: None)
+        self.blocks: BlockServer = BlockServer(history, loop.executor)
+        self.watches: Watches = Watches(loop)
         fields = () if (typed := typed_machine_in(loop.executor.application)) is None else typed.interface.fields
-        self.prover = Prover(machine.chain, bodies, loop, _Barriers(machine, wake).barrier, fields)
+        self.prover: Prover = Prover(machine.chain, bodies, loop, _Barriers(machine, wake).barrier, fields)
         self._reading = Counter[bytes]()
         """The weight of the waiting reads, by the name of their client."""
         self._is_new = not machine.chain.commits.position
