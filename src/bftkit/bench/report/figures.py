@@ -129,7 +129,9 @@ MESSAGES, BYTES = (
     )
     for what, digits in (("messages", 1), ("bytes", 0))
 )
-P50, P99, P999, _ = LATENCIES
+P50: Figure = LATENCIES[0]
+P99: Figure = LATENCIES[1]
+P999: Figure = LATENCIES[2]
 CPU: Figure = COSTS[0]
 COMMANDS: Figure = COSTS[1]
 ALL_MESSAGES: Figure = COSTS[2]
