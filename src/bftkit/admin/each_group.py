@@ -11,7 +11,7 @@ from bftkit.client.config import cluster_of
 from bftkit.config.groups import group_folders
 from bftkit.config.loader import NODE_FILE, NodeConfig, group_config
 from bftkit.errors import BftkitError, NotReady
-from bftkit.node.groups.arrival import is_placed
+from bftkit.node.from_files import is_placed
 from bftkit.node.safety.first_start import FirstStart
 
 GROUPS_AT_ONCE = 64

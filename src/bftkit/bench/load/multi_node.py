@@ -4,7 +4,6 @@
 interpreter. Each has its own folder, log and connections, even to the nodes in the same process.
 """
 
-import gc
 import logging
 import signal
 import sys
@@ -26,9 +25,9 @@ from bftkit.node.from_files import node_parts
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
 from bftkit.node.process import (
-    GC_THRESHOLD,
     SWITCH_INTERVAL_S,
     die_with_parent,
+    freeze_heap,
     log_refusal,
     run_node,
 )
@@ -89,9 +88,7 @@ async def _serve(configs: Sequence[NodeConfig], adapt: CustomizeComponents) -> N
             async with anyio.create_task_group() as starting:
                 for node in nodes:
                     starting.start_soon(tasks.start, _run, node)
-            gc.collect()
-            gc.freeze()
-            gc.set_threshold(GC_THRESHOLD, 50, 50)
+            freeze_heap()
             names = [node.name for node in nodes]
             _LOGGER.info("%s listen for clients", ", ".join(names), extra={"event": "listening", "nodes": names})
             async for _ in signals:

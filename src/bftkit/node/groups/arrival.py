@@ -55,8 +55,6 @@ from bftkit.storage.plain_file import write_json
 from bftkit.wire.auth import verify
 from bftkit.wire.framing import Frame, FrameType
 
-__all__ = ["LEFT_FOLDER", "GroupPlace", "is_placed"]
-
 LEFT_FOLDER = "left"
 """In a machine's data folder: the data of groups that have moved away. Operators may delete it."""
 ABSENT = "the group is not on this machine"

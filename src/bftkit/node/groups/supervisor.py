@@ -20,7 +20,7 @@ from bftkit.embedding.home import Home
 from bftkit.embedding.lifetime import Openable
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.node.cores import cores
-from bftkit.node.groups.arrival import is_placed
+from bftkit.node.from_files import is_placed
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
 from bftkit.node.lane_process import LENGTH_BYTES
 from bftkit.node.monitoring.http import MonitoringServer

@@ -22,8 +22,8 @@ from bftkit.client.admin_messages import OfferEpochs
 from bftkit.clock import SystemClock
 from bftkit.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.errors import NotReady
-from bftkit.node.from_files import parts_of
-from bftkit.node.groups.arrival import GroupPlace, is_placed
+from bftkit.node.from_files import is_placed, parts_of
+from bftkit.node.groups.arrival import GroupPlace
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
 from bftkit.node.groups.supervisor import RestartPause
 from bftkit.node.lane_process import with_length
