@@ -53,10 +53,11 @@ async def test_a_certificate_that_expires_soon_causes_a_warning_daily(tmp_path, 
         def tell(at: datetime) -> None:
             said.append(at)
             if len(said) == 2:
+                monkeypatch.setattr(certificate_watch, "DAY_S", 3_600)  # a short day could end before the cancellation
                 scope.cancel()
 
         await watch.warn(tell)
-    assert said[:2] == [watch.files.expires_at] * 2  # a further day may end before the cancellation arrives
+    assert said == [watch.files.expires_at] * 2
 
 
 FOREIGN = issue(create_authority("demo"), "node", "n0")
