@@ -59,7 +59,7 @@ CODE_LINES = {
     "bftkit.testing": 12_700,
     "bftkit.typed": 2_150,
     "bftkit.web": 2_450,
-    "bftkit.wire": 850,
+    "bftkit.wire": 950,
     "bftkit_hotstuff": 2_200,
     "bftkit_pbft": 2_100,
     "bftkit_raft": 1_550,

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from bftkit.core.engine import ConsensusEngine, EngineSpec
     from bftkit.core.membership import Member
     from bftkit.core.shard_router import ShardRouter
+    from bftkit.core.statement import PrivateKey
     from bftkit.errors import (
         Activity,
         ActivityCode,
@@ -135,6 +136,7 @@ __all__ = [
     "PeerDown",
     "PeerHandler",
     "PeerUp",
+    "PrivateKey",
     "QueryResult",
     "Receipt",
     "Rejected",

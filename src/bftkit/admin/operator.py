@@ -57,6 +57,7 @@ from bftkit.client.reconfigure import (
 )
 from bftkit.clock import SystemClock
 from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.network.addresses.book import AddressBook
 from bftkit.node.reconfig.dry_run import DryRun, engine_problem
@@ -66,7 +67,7 @@ from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change, change_problem
 from bftkit.reconfig.commands import CancelChange, ProposeChange, unready_problem
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.wire.auth import verify
 
 POLL_S = 0.02
 """Pause between two requests for the state of a change."""
@@ -100,7 +101,7 @@ class Operator:
         self,
         replicas: ClientAdmin,
         genesis: Genesis,
-        keys: Sequence[SigningKey] = (),
+        keys: Sequence[PrivateKey] = (),
         book: AddressBook | None = None,
     ) -> None:
         """Start from the genesis of the first epoch."""
@@ -244,7 +245,7 @@ class Operator:
         change = await self.plan(next_config, conditions)
         return RequestFile(self.genesis, change).signed(self._signing_keys())
 
-    def _signing_keys(self) -> Sequence[SigningKey]:
+    def _signing_keys(self) -> Sequence[PrivateKey]:
         return keys_of_operators(self.genesis, self._keys)
 
     async def swap(self, request: SwapRequest, *, timeout: float = 30.0) -> EpochRecord:

@@ -17,12 +17,12 @@ from bftkit.config.file_format import read_json_file
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
-from bftkit.core.statement import Statement, statement_bytes
+from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.network.credentials import read_signing_key
 from bftkit.reconfig.change import Change, ChangeRequest, cancel_statement, change_problem
 from bftkit.reconfig.commands import CancelChange, ProposeChange
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.wire.auth import verify
 from bftkit.wire.sanitize import printable
 
 REQUEST_FORMAT: Final = "bftkit change request 1"
@@ -45,7 +45,7 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The number of signatures that are still needed."""
         return max(0, self.genesis.config.operators.threshold - len(self.signatures))
 
-    def signed(self, keys: Sequence[SigningKey]) -> "RequestFile":
+    def signed(self, keys: Sequence[PrivateKey]) -> "RequestFile":
         """Return the request with more signatures; raises Rejected if a key belongs to no operator of the group."""
         added = operator_signatures(self.genesis, self.statement(), keys)
         signatures = self.signatures | {public_key.hex(): signature for public_key, signature in added.items()}
@@ -103,12 +103,12 @@ def read_request(path: Path) -> RequestFile:
     return request
 
 
-def read_operator_keys(where: Path) -> list[SigningKey]:
+def read_operator_keys(where: Path) -> list[PrivateKey]:
     """Return the private keys in the operator's folder of a cluster."""
     return [read_signing_key(path) for path in sorted((where / OPERATOR_FOLDER).glob("*.key"))]
 
 
-def keys_of_operators(genesis: Genesis, found: Sequence[SigningKey]) -> Sequence[SigningKey]:
+def keys_of_operators(genesis: Genesis, found: Sequence[PrivateKey]) -> Sequence[PrivateKey]:
     """Return the keys of a folder that belong to operators of an epoch; all of them, to be refused, if none does.
 
     The folder may also hold keys of earlier operators, or of those of the next epoch.

@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 
 from bftkit.client.reconfigure import EpochRecord, SwapRequest
+from bftkit.core.statement import PrivateKey
 from bftkit.node.node import Node
 from bftkit.reconfig.inclusion_proof import InclusionProof
-from bftkit.wire.auth import SigningKey
 
 
 async def swap_engine(
-    node: Node, request: SwapRequest | str, *, keys: Sequence[SigningKey] = (), timeout: float | None = None
+    node: Node, request: SwapRequest | str, *, keys: Sequence[PrivateKey] = (), timeout: float | None = None
 ) -> EpochRecord:
     """Change the engine of the whole group, or its options; return once this node runs it.
 

@@ -16,9 +16,9 @@ from bftkit.client.session import RequestInFlight, RequestSender, Transmit
 from bftkit.clock import SystemClock
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import NotReady, Rejected
 from bftkit.execution.requests import Busy, ReadReply, ReadRequest, Reason, read_statement
-from bftkit.wire.auth import SigningKey
 
 RETRY_MS = 500
 """Delay before a read without a reply is sent to all replicas; doubled each time."""
@@ -57,7 +57,7 @@ class OrderedReads(RequestSender[OrderedRead]):
 
     def __init__(
         self,
-        key: SigningKey,
+        key: PrivateKey,
         domain: bytes,
         quorum: Quorum,
         *,

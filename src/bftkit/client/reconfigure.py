@@ -13,12 +13,11 @@ import msgspec
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
-from bftkit.core.statement import Statement, statement_bytes
+from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import Rejected
 from bftkit.reconfig.change import Change, ChangeRequest, cancel_statement, config_after, present_engine
 from bftkit.reconfig.commands import CancelChange, ProposeChange
 from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.wire.auth import SigningKey
 
 EXPIRES_AFTER = 100_000
 """Default number of heights after which a request lapses, unless the end of the epoch was ordered by then."""
@@ -147,7 +146,7 @@ def date_of(time_ms: int) -> datetime:
 # -- the operators' signatures -------------------------------------------------------------------
 
 
-def operator_signatures(genesis: Genesis, statement: Statement, keys: Sequence[SigningKey]) -> dict[bytes, bytes]:
+def operator_signatures(genesis: Genesis, statement: Statement, keys: Sequence[PrivateKey]) -> dict[bytes, bytes]:
     """Return signatures by public key; raises Rejected if one of the keys belongs to no operator of the group."""
     content = statement_bytes(genesis.domain(), statement)
     for key in keys:
@@ -163,17 +162,17 @@ def certificate_of(genesis: Genesis, statement: Statement, signatures: Mapping[b
     return QuorumCertificate.of(statement, numbered, len(operators))
 
 
-def signed_by(genesis: Genesis, statement: Statement, keys: Sequence[SigningKey]) -> QuorumCertificate:
+def signed_by(genesis: Genesis, statement: Statement, keys: Sequence[PrivateKey]) -> QuorumCertificate:
     """Sign with operators' keys; raises as `operator_signatures` does."""
     return certificate_of(genesis, statement, operator_signatures(genesis, statement, keys))
 
 
-def prepare(genesis: Genesis, change: Change, keys: Sequence[SigningKey]) -> ProposeChange:
+def prepare(genesis: Genesis, change: Change, keys: Sequence[PrivateKey]) -> ProposeChange:
     """Return the signed command that begins a change."""
     return ProposeChange(genesis.config.epoch, ChangeRequest(change, signed_by(genesis, change.statement(), keys)))
 
 
-def cancel(genesis: Genesis, change: bytes, keys: Sequence[SigningKey]) -> CancelChange:
+def cancel(genesis: Genesis, change: bytes, keys: Sequence[PrivateKey]) -> CancelChange:
     """Return the signed command that takes back the change with this digest."""
     return CancelChange(genesis.config.epoch, change, signed_by(genesis, cancel_statement(change), keys))
 

@@ -30,6 +30,7 @@ from bftkit.client.retry_policy import (
 )
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
+from bftkit.core.statement import PrivateKey
 from bftkit.execution.requests import (
     Busy,
     CloseSession,
@@ -47,7 +48,6 @@ from bftkit.execution.requests import (
     envelope_statement,
     open_session_statement,
 )
-from bftkit.wire.auth import SigningKey
 from bftkit.wire.trace_note import TraceContext
 
 RESUMED_AT_ONCE = 32
@@ -263,7 +263,7 @@ class ClientSession(RequestSender[CommandRun]):
 
     def __init__(
         self,
-        key: SigningKey,
+        key: PrivateKey,
         domain: bytes,
         nonce: bytes,
         quorum: Quorum,

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.epoch import Limits
-from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_LENGTHS, ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.statement import Statement
 
 REF_BYTES = 111
@@ -194,10 +194,10 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     if canonical(parsed) != header:
         raise ValueError("batch header is not in canonical form")
     is_negative = min(parsed.origin, parsed.count, parsed.epoch, parsed.number) < 0
-    if is_negative or len(parsed.signature) not in (0, SIGNATURE_BYTES):
+    if is_negative or len(parsed.signature) not in (0, *SIGNATURE_LENGTHS):
         raise ValueError("batch header is out of range")
     for reading in parsed.readings:
-        if not 0 < reading.time_ms <= MAX_TIME_MS or len(reading.signature) != SIGNATURE_BYTES:
+        if not 0 < reading.time_ms <= MAX_TIME_MS or len(reading.signature) not in SIGNATURE_LENGTHS:
             raise ValueError("batch header has a malformed clock reading")
     return _body(parsed, header, blob)
 

@@ -11,6 +11,12 @@ DIGEST_BYTES = 32
 SIGNATURE_BYTES = 64
 """Length of an Ed25519 signature."""
 
+RUN_SIGNATURE_BYTES = 168
+"""Length of a run key's signature, with its certificate; see `bftkit.wire.run_key`."""
+
+SIGNATURE_LENGTHS = (SIGNATURE_BYTES, RUN_SIGNATURE_BYTES)
+"""The possible lengths where a run key may sign for a member."""
+
 PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
 

@@ -5,7 +5,7 @@ votes of all members for one proposal are equal bytes, and a certificate is one 
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -21,6 +21,17 @@ every replica, because execution depends on it."""
 
 SignedBytes = tuple[bytes, bytes, bytes]
 """Public key, statement and signature: a claimed signature, valid or not."""
+
+
+class PrivateKey(Protocol):
+    """A key that signs, and need not reveal its secret: a `SigningKey`, or a key in an HSM."""
+
+    @property
+    def public_key(self) -> bytes:
+        """The 32 bytes of the Ed25519 key that verifies its signatures."""
+
+    def sign(self, statement: bytes, /) -> bytes:
+        """Return the signature of some bytes."""
 
 
 class Statement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

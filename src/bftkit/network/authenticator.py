@@ -16,6 +16,7 @@ import msgspec
 from anyio.abc import SocketAttribute, SocketStream
 
 from bftkit.clock import Clock, SystemClock
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import HandshakeRefused, WireError
 from bftkit.network.claim import NO_ROOM, server_name
 from bftkit.network.connection import FramedConnection, NetworkTuning, close_stream, loss_reason
@@ -31,7 +32,6 @@ from bftkit.network.credentials import (
 )
 from bftkit.network.socket_stream import DirectStream
 from bftkit.network.tls_stream import CONNECTION_ERRORS, RECEIVE_BYTES, ByteStream, TlsStream, linger
-from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import (
     ADMIN_FRAMES,
     CLIENT_FRAMES,
@@ -102,6 +102,7 @@ class Authenticator:
         """The same, each under its reason; the latest comes last."""
         self._accepted_roles = accepted_roles
         self._checks_members = checks_members
+        self._newest_runs: dict[bytes, int] = {}
         self._refused_keys: dict[str, bytes] = {}
         """The own public key that each member has refused last; under "" for members whose name was not known yet."""
         self._paused_until: dict[str, float] = {}
@@ -212,6 +213,7 @@ class Authenticator:
             accepted_roles=self._accepted_roles,
             expected_name=expected_name,
             checks_members=self._checks_members,
+            newest_runs=self._newest_runs,
         )
         # Until the other side is authenticated, this side decodes only the frames of the handshake.
         decoder = FrameDecoder(HANDSHAKE_FRAMES)
@@ -248,7 +250,7 @@ class Authenticator:
     def _pause(self, peer: str) -> None:
         self._paused_until[peer] = anyio.current_time() + self.tuning.reconnect_pause_ms / 1_000
 
-    def _key_for(self, peer: str, local: LocalIdentity) -> SigningKey:
+    def _key_for(self, peer: str, local: LocalIdentity) -> PrivateKey:
         """Return the current key, or the one that follows the key that a member has refused last.
 
         All newer keys get their turn, as the newest may belong to a reconfiguration that was cancelled.

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from bftkit.core.epoch import EpochConfig
-from bftkit.wire.auth import SigningKey
+from bftkit.core.statement import PrivateKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
@@ -26,7 +26,7 @@ class HelloFactory:
     """
 
     def __init__(
-        self, first: LocalIdentity, lasting: Mapping[str, bytes], later_keys: Callable[[], Sequence[SigningKey]]
+        self, first: LocalIdentity, lasting: Mapping[str, bytes], later_keys: Callable[[], Sequence[PrivateKey]]
     ) -> None:
         self._identity = first
         self._lasting = dict(lasting)
@@ -49,7 +49,7 @@ class HelloFactory:
         """Return the identity for the next handshake."""
         return msgspec.structs.replace(self._identity, newer_keys=tuple(self._newer_keys()))
 
-    def _newer_keys(self) -> Sequence[SigningKey]:
+    def _newer_keys(self) -> Sequence[PrivateKey]:
         """Return the keys that are newer than the current one, the newest first."""
         later = self.rotated_keys()
         public_keys = [key.public_key for key in later]
@@ -57,7 +57,7 @@ class HelloFactory:
         first = public_keys.index(own) + 1 if own in public_keys else 0
         return later[first:][::-1]
 
-    def enter(self, config: EpochConfig, key: SigningKey) -> None:
+    def enter(self, config: EpochConfig, key: PrivateKey) -> None:
         """Use the settings and the key of this epoch from the next handshake on; open connections stay."""
         # This keeps the settings of the genesis file in the first epoch.
         if config.epoch == self._identity.epoch:

@@ -9,6 +9,7 @@ from bftkit.client.admin_messages import OfferEpochs
 from bftkit.clock import Clock, SystemClock
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.network.addresses.exchange import AddressExchange
@@ -23,7 +24,6 @@ from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.storage.interface import Storage
 from bftkit.storage.memory import MemoryStorage
-from bftkit.wire.auth import SigningKey
 
 
 class AuditParts(msgspec.Struct, kw_only=True):
@@ -51,9 +51,9 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Transitions from the group's first epoch to that of `settings`."""
     chain: tuple[EpochTransition, ...] = ()
     """All transitions in the chain file that an operator has given to the node, from the first epoch on."""
-    key: SigningKey
+    key: PrivateKey
     """Signs the votes."""
-    later_keys: Callable[[], Sequence[SigningKey]] = tuple
+    later_keys: Callable[[], Sequence[PrivateKey]] = tuple
     """Returns the keys for epochs after a key rotation, the newest last."""
     addresses: AddressExchange | None = None
     """Announces where this node is, and learns where the others are; None without a network."""
@@ -92,9 +92,9 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     clock: Clock = msgspec.field(default_factory=SystemClock)
     find_engine: Callable[[str], EngineSpec] = load_engine
     """Returns the engine of a later epoch by name; raises EngineError if it is not installed."""
-    operators: tuple[SigningKey, ...] = ()
+    operators: tuple[PrivateKey, ...] = ()
     """Operators' keys, with which this node may change the group; most nodes have none."""
-    on_epoch: Callable[[EpochConfig, SigningKey], None] = lambda config, key: None
+    on_epoch: Callable[[EpochConfig, PrivateKey], None] = lambda config, key: None
     """Called with each later epoch and the node's key in it, so that handshakes present them."""
     on_offer: Callable[[OfferEpochs], None] = lambda offer: None
     """Called with an operator's chain, which may show that the group has moved away; raises Rejected or NotReady."""
@@ -109,7 +109,7 @@ class NodeComponents(msgspec.Struct, kw_only=True):
         """Return the genesis of the group's first epoch."""
         return self.first or self.settings.genesis
 
-    def key_in(self, settings: ReplicaSettings) -> SigningKey:
+    def key_in(self, settings: ReplicaSettings) -> PrivateKey:
         """Return the key that an epoch lists for this node; raises ConfigurationError if the node does not have it."""
         registered = settings.membership.public_key(settings.own)
         own_keys = (self.key,) if self.key.public_key == registered else self.later_keys()

@@ -30,6 +30,7 @@ from bftkit.config.loader import (
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.ids import canonical
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, EngineError, StorageError
 from bftkit.network.addresses.book import AddressBook, Hints
 from bftkit.network.addresses.exchange import AddressExchange
@@ -61,7 +62,6 @@ from bftkit.replica.settings import ReplicaSettings, ReplicaTuning, declare_name
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.files import FileStorage
 from bftkit.storage.plain_file import reading_files
-from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from bftkit.wire.shared_settings import SKIP_SETTING, differing_keys, shown_settings
 
@@ -149,13 +149,13 @@ def own_chain(config: NodeConfig) -> ChainFile:
     return read_proved_chain(Path(config.node.chain), Path(config.node.genesis), config.genesis.cluster.group)
 
 
-def own_keys(config: NodeConfig) -> tuple[SigningKey, ...]:
+def own_keys(config: NodeConfig) -> tuple[PrivateKey, ...]:
     """Return the keys of a node, the oldest first."""
     first = Path(config.keys.consensus)
     return read_signing_key(first), *read_rotated_keys(first.parent)
 
 
-def key_listed_in(epoch: EpochConfig, config: NodeConfig) -> SigningKey | None:
+def key_listed_in(epoch: EpochConfig, config: NodeConfig) -> PrivateKey | None:
     """Return the key that an epoch lists for a node; None if it lists none that the node has."""
     listed = keys_of(epoch.members + epoch.learners).get(config.node.name)
     return next((key for key in own_keys(config) if key.public_key == listed), None) if listed else None
@@ -165,7 +165,7 @@ def _first_start(config: NodeConfig) -> FirstStart:
     return FirstStart(Path(config.node.data))
 
 
-def _require_own_key(config: NodeConfig, settings: ReplicaSettings, key: SigningKey) -> None:
+def _require_own_key(config: NodeConfig, settings: ReplicaSettings, key: PrivateKey) -> None:
     named = settings.membership.public_key(settings.own)
     if key.public_key != named:
         raise ConfigurationError(
@@ -178,7 +178,7 @@ def connected_parts(
     config: NodeConfig,
     settings: ReplicaSettings,
     first: Genesis,
-    key: SigningKey,
+    key: PrivateKey,
     credentials: CredentialFiles | None,
     clock: Clock,
     hints: Hints | None = None,
@@ -280,7 +280,7 @@ def _settings_in(genesis: Genesis, config: NodeConfig) -> ReplicaSettings:
         raise ConfigurationError(f"{config.path}: {error}") from error
 
 
-def links_until_joined(chain: ChainFile, config: NodeConfig, key: SigningKey) -> tuple[EpochTransition, ...]:
+def links_until_joined(chain: ChainFile, config: NodeConfig, key: PrivateKey) -> tuple[EpochTransition, ...]:
     """Return the transitions up to the epoch that a node has joined; none for a member of the first one.
 
     It has joined the first epoch that lists its name with its key, so a longer chain gives the same result. A machine
@@ -373,7 +373,7 @@ def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, 
     return entries
 
 
-def hello_of(config: NodeConfig, genesis: Genesis, key: SigningKey) -> HelloFactory:
+def hello_of(config: NodeConfig, genesis: Genesis, key: PrivateKey) -> HelloFactory:
     """Return what a node presents in handshakes, beginning with the first epoch's `genesis`."""
     settings = {name: value.encode() for name, value in consensus_settings(config.genesis)}
     # Signatures name the version of the engine, so members with different ones would reject all of each other's votes.

@@ -12,6 +12,7 @@ from bftkit.config.loader import NodeConfig, first_genesis
 from bftkit.config.node_schema import NodeSection, log_limit_rule
 from bftkit.core.epoch import Limits, Operators
 from bftkit.core.membership import Member
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, EngineError
 from bftkit.network.credentials import CredentialFiles
 from bftkit.node.components import AuditParts, NodeComponents
@@ -21,7 +22,6 @@ from bftkit.plugins import load_engine
 from bftkit.reconfig.change import operators_problem
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.storage.files import FileStorage
-from bftkit.wire.auth import SigningKey
 
 
 class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,7 +29,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     """Name of this member."""
-    key: SigningKey
+    key: PrivateKey
     """Signs its votes; `members` has the public key."""
     data: Path
     """Folder for the log and snapshots."""

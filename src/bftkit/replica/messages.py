@@ -9,7 +9,7 @@ from bftkit.core.batch import MAX_TIME_MS, BatchBody, BatchRef, SignedReading, r
 from bftkit.core.certificate import certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
-from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
+from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, SIGNATURE_LENGTHS, ReplicaIndex, canonical
 from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Membership
 from bftkit.core.merkle import MerkleRoot
@@ -384,7 +384,7 @@ def _reading_problem(membership: Membership, message: ClockReading) -> str | Non
     readings: tuple[ClockReading | SignedReading, ...] = (message, *message.others)
     if len(readings) > len(membership):
         return "too many clock readings"
-    is_valid = all(0 < each.time_ms <= MAX_TIME_MS and len(each.signature) == SIGNATURE_BYTES for each in readings)
+    is_valid = all(0 < each.time_ms <= MAX_TIME_MS and len(each.signature) in SIGNATURE_LENGTHS for each in readings)
     return None if is_valid else "a malformed clock reading"
 
 

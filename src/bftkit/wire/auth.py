@@ -14,8 +14,10 @@ from typing import Final, NoReturn
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ed25519_zebra import ed_verify  # type: ignore[import-untyped]
 
+from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.core.statement import SignedBytes
 from bftkit.errors import ConfigurationError
+from bftkit.wire.run_key import is_signed_by_run_key
 
 SEED_BYTES: Final = 32
 """The length of a private seed."""
@@ -53,9 +55,12 @@ class SigningKey:
 
 
 def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
-    """Return whether the signature is valid; never raises, for any bytes (50 microseconds)."""
+    """Return whether the signature is valid; never raises, for any bytes (50 microseconds).
+
+    For the few messages of bftkit that a member's run key may sign, that key's signature is valid too.
+    """
     is_valid: bool = ed_verify(signature, statement, public_key)
-    return is_valid
+    return is_valid or is_signed_by_run_key(verify, public_key, statement, signature)
 
 
 class SignatureVerifier:
@@ -90,6 +95,9 @@ class SignatureVerifier:
         if self._is_cached(claim):
             self.hits += 1
             return True
+        if signature[SIGNATURE_BYTES:]:
+            # The two parts are counted and cached singly, so a run's certificate is verified once.
+            return is_signed_by_run_key(self.verify, public_key, statement, signature)
         self.misses += 1
         began_ns = perf_counter_ns()
         if not verify(public_key, statement, signature):

@@ -15,9 +15,9 @@ from bftkit.wire.framing import Buffer
 
 LANE_KEY_BYTES: Final = 32
 """Greatest length of a lane key."""
-# Two bytes of the 4 KiB hold the length of the header.
-BODY_HEADER_BYTES: Final = 4 * 1024 - 2
-"""Greatest length of the header in a BODY or REQUEST frame; the frame's limit leaves room for 1 MiB of blob."""
+# Two bytes of the 10 KiB hold the length of the header.
+BODY_HEADER_BYTES: Final = 10 * 1024 - 2
+"""Greatest length of the header in a BODY or REQUEST frame; a BODY has room for 1 MiB of blob beside it."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 

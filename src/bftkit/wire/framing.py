@@ -91,7 +91,7 @@ CAPS: Final[dict[FrameType, int]] = {
     FrameType.CONTROL: 64 * _KIB,
     FrameType.VOTE: 64 * _KIB,
     FrameType.PROPOSAL: 1 * _MIB,
-    FrameType.BODY: 1 * _MIB + 4 * _KIB,
+    FrameType.BODY: 1 * _MIB + 10 * _KIB,
     FrameType.BULK: 2 * _MIB,
     FrameType.TRACE: 1 * _KIB,
     FrameType.GOSSIP: 1 * _MIB,

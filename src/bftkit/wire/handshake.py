@@ -25,12 +25,14 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from bftkit.core.epoch import Revocation
-from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
+from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, RUN_SIGNATURE_BYTES, SIGNATURE_BYTES
 from bftkit.core.public_key import public_key_problem
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, WireError
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.wire.auth import verify
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import Frame, FrameType, frame_header
+from bftkit.wire.run_key import certificate_in
 from bftkit.wire.sanitize import printable
 from bftkit.wire.shared_settings import PROGRAM_SETTING, SHOWN_VALUE_BYTES, SKIP_SETTING, differences, differing_keys
 
@@ -125,8 +127,8 @@ class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
 class ProofMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     """The signature over both hellos."""
 
-    signature: Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
-    """Ed25519, by the key in the sender's hello."""
+    signature: Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES, max_length=RUN_SIGNATURE_BYTES)]
+    """By the key in the sender's hello, or by a run key that it has certified."""
 
 
 class RefuseMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -147,7 +149,7 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     """The role that it wants to have for the other side."""
     name: str
     """Its name."""
-    key: SigningKey
+    key: PrivateKey
     """The key that signs its proof."""
     nonce: bytes
     """`NONCE_BYTES` random bytes, new for each handshake."""
@@ -163,7 +165,7 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     """SHA-256 of its own certificate's signed part; empty on an insecure channel."""
     protocols: tuple[int, int] = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION)
     """The oldest and the newest protocol version that it speaks."""
-    newer_keys: tuple[SigningKey, ...] = ()
+    newer_keys: tuple[PrivateKey, ...] = ()
     """Keys by which members in a later epoch may know it, the newest first; a handshake uses only `key`."""
     revoked: tuple[Revocation, ...] = ()
     """The certificates of clients and observers that it refuses."""
@@ -216,6 +218,7 @@ class Handshake:
         accepted_roles: frozenset[str] = frozenset({"peer"}),
         expected_name: str | None = None,
         checks_members: bool = True,
+        newest_runs: dict[bytes, int] | None = None,
     ) -> None:
         """Prepare; `members` maps the names that may connect as peers to their public keys.
 
@@ -223,6 +226,7 @@ class Handshake:
         the identity in the other side's certificate, None on an insecure channel. `accepted_roles` are the roles that
         the other side may have here. `expected_name` is the member that an initiator has dialled. Without
         `checks_members`, a replica of this cluster may have any name and key: for a client that verifies all it gets.
+        `newest_runs` has the highest run number that each member's key has shown; the handshakes of a port share it.
         """
         self._local = local
         self._initiator = initiator
@@ -231,6 +235,7 @@ class Handshake:
         self._accepted_roles = accepted_roles
         self._expected_name = expected_name
         self._checks_members = checks_members
+        self._newest_runs = {} if newest_runs is None else newest_runs
         self._own_hello = _encode_hello(local)
         self._remote: HelloMessage | None = None
         # The digests of both hellos. Their nonces are new each time, so a recorded proof is of no use in another
@@ -308,6 +313,7 @@ class Handshake:
         proof = _PROOF.decode(payload)
         if not verify(remote.public_key, self._statement(initiator=not self._initiator), proof.signature):
             raise HandshakeRefused(f"the proof of {remote.name!r} is not signed by its key")
+        self._check_run(remote, proof.signature)
         self._result = PeerIdentity(
             remote.role,
             remote.name,
@@ -319,6 +325,19 @@ class Handshake:
         )
         # The initiator proves its identity only after it has verified the responder's.
         return [self._proof()] if self._initiator else []
+
+    def _check_run(self, remote: HelloMessage, signature: bytes) -> None:
+        """Refuse a member's run key once a later one has connected: it may have been stolen."""
+        certificate = certificate_in(remote.public_key, signature)
+        if certificate is None or self._members.get(remote.name) != remote.public_key:
+            return
+        newest = self._newest_runs.get(remote.public_key, 0)
+        if certificate.number < newest:
+            raise HandshakeRefused(
+                f"{remote.name!r} has the key of run {certificate.number}, but run {newest} has connected since: "
+                "stop any other node of this member, and restart this one"
+            )
+        self._newest_runs[remote.public_key] = certificate.number
 
     def _proof(self) -> bytes:
         signature = self._local.key.sign(self._statement(initiator=self._initiator))

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
     from bftkit.admin.request_file import RequestFile
     from bftkit.core.epoch import Genesis
-    from bftkit.wire.auth import SigningKey
+    from bftkit.core.statement import PrivateKey
 
 FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 TAKEN_BACK: Printed = {"cancelled": True}, "taken back: the cluster stays as it is"
@@ -54,7 +54,7 @@ def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: 
     return write_draft(file, merged([read_request(file), signed]), as_json=as_json)
 
 
-def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Genesis") -> "Sequence[SigningKey]":
+def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Genesis") -> "Sequence[PrivateKey]":
     """Return the operators' keys in these files, or else in the cluster's folder.
 
     Raises ConfigurationError if there is none.

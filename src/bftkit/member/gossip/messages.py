@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import LARGEST_NUMBER, digest_of
+from bftkit.core.ids import LARGEST_NUMBER, RUN_SIGNATURE_BYTES, digest_of
 from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.epoch_chain import EpochTransition
@@ -58,7 +58,7 @@ class CommitRun(GossipMessage, frozen=True):
     signed_in: _Number = 0
     """The epoch in which the member has signed: this one or a later one."""
     signer: _Number = 0
-    signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+    signature: Annotated[bytes, msgspec.Meta(max_length=RUN_SIGNATURE_BYTES)] = b""
 
     def statement(self, domain: bytes) -> bytes:
         """Return the bytes that the member signs; `domain` is that of the epoch `signed_in`."""

@@ -13,6 +13,7 @@ import anyio.to_thread
 import msgspec
 
 from bftkit.config.schema import reachable_address_rule
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import StorageError
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.record import LAST_COUNTER, AddressRecord, addresses_frame
@@ -20,7 +21,6 @@ from bftkit.network.connection import FramedConnection
 from bftkit.observability.log_lines import log_event
 from bftkit.storage.atomic_write import replace_file
 from bftkit.storage.interface import Storage
-from bftkit.wire.auth import SigningKey
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -45,7 +45,7 @@ class AddressExchange:
     """Keeps the `AddressBook` of one node up to date, and those of its members and clients."""
 
     def __init__(
-        self, book: AddressBook, name: str, key: SigningKey, addresses: tuple[str, str], storage: Storage
+        self, book: AddressBook, name: str, key: PrivateKey, addresses: tuple[str, str], storage: Storage
     ) -> None:
         """Prepare; `addresses` are where members and clients reach this node, and `storage` is its data folder."""
         self.book = book
@@ -65,7 +65,7 @@ class AddressExchange:
         self._has_news: anyio.Event | None = None
         self._has_unsaved: anyio.Event | None = None
 
-    def use_key(self, key: SigningKey) -> None:
+    def use_key(self, key: PrivateKey) -> None:
         """Sign with the key that this node has in a new epoch."""
         self._key = key
         self._wake()

@@ -7,7 +7,8 @@ import msgspec
 
 from bftkit.config.schema import reachable_address_rule
 from bftkit.core.ids import canonical
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.core.statement import PrivateKey
+from bftkit.wire.auth import verify
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import CAPS, FrameType, frame_header
 
@@ -32,7 +33,7 @@ class AddressRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """The same for clients."""
     signature: bytes = b""
 
-    def signed(self, cluster: bytes, key: SigningKey) -> Self:
+    def signed(self, cluster: bytes, key: PrivateKey) -> Self:
         """Return the record with its signature; `cluster` is the digest that handshakes compare."""
         return msgspec.structs.replace(self, signature=key.sign(self._statement(cluster)))
 

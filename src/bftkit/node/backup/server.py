@@ -17,7 +17,7 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import digest_of
 from bftkit.core.merkle import MerkleRoot
-from bftkit.core.statement import Statement, statement_bytes
+from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import Rejected, StorageError
 from bftkit.node.components import NodeComponents
 from bftkit.node.driver import MemberDriver
@@ -26,7 +26,7 @@ from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.state.keeper import StateKeeper
 from bftkit.replica.inputs import SnapshotFetched, SnapshotWanted
 from bftkit.storage.snapshots.store import ServedChunk
-from bftkit.wire.auth import SigningKey, verify
+from bftkit.wire.auth import verify
 from bftkit.wire.codec import Codec
 
 BACKUP_KIND = "backup"
@@ -39,7 +39,7 @@ def _permission_bytes(first: Genesis, asker: bytes) -> bytes:
     return statement_bytes(first.domain(), Statement(BACKUP_KIND, 0, 0, digest_of(BACKUP_KIND, asker)))
 
 
-def signed_snapshot_request(first: Genesis, asker: bytes, key: SigningKey) -> GetSnapshot:
+def signed_snapshot_request(first: Genesis, asker: bytes, key: PrivateKey) -> GetSnapshot:
     """Return a request for the present snapshots; `asker` is the public key of the client that sends it."""
     return GetSnapshot(key.public_key, key.sign(_permission_bytes(first, asker)))
 

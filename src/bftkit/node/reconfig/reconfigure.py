@@ -23,6 +23,7 @@ from bftkit.client.reconfigure import (
     with_engine,
 )
 from bftkit.core.engine import EngineSpec
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import EngineError, NotReady, Rejected
 from bftkit.member.pauses import Pauses
 from bftkit.node.components import NodeComponents
@@ -37,7 +38,6 @@ from bftkit.replica.inputs import ChainProvided, EngineLoaded, OrderControlComma
 from bftkit.replica.outputs import EnterEpoch
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
-from bftkit.wire.auth import SigningKey
 
 POLL_S = 0.05
 """How often `Changes.swap` checks on its change while no epoch begins."""
@@ -158,7 +158,7 @@ class Changes:
             raise Rejected(problem)
 
     async def swap(
-        self, request: SwapRequest, keys: Sequence[SigningKey] = (), timeout: float | None = None
+        self, request: SwapRequest, keys: Sequence[PrivateKey] = (), timeout: float | None = None
     ) -> EpochRecord:
         """Request another engine, and wait until this node runs it; return the new epoch.
 
@@ -188,7 +188,7 @@ class Changes:
         self.order(command)
         return await self._outcome(change, keys, timeout)
 
-    async def _outcome(self, change: Change, keys: Sequence[SigningKey], timeout: float | None) -> EpochRecord:
+    async def _outcome(self, change: Change, keys: Sequence[PrivateKey], timeout: float | None) -> EpochRecord:
         """Wait until an ordered change is live here, or sure not to become so.
 
         An operator outside (`Operator.carry_out`) has to infer this from the replies of a quorum; a member reads it
@@ -222,7 +222,7 @@ class Changes:
                 await anyio.sleep(PAUSE_POLL_S)
         return self.history()[epoch]
 
-    def _take_back(self, phase: ChangePhase | None, keys: Sequence[SigningKey]) -> str:
+    def _take_back(self, phase: ChangePhase | None, keys: Sequence[PrivateKey]) -> str:
         """Have the pending change cancelled, and return why; raises ChangePending where ours has not begun."""
         replica = self.replica
         pending = replica.changes.open

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.epoch import EpochConfig
-from bftkit.core.ids import SIGNATURE_BYTES, canonical
+from bftkit.core.ids import SIGNATURE_LENGTHS, canonical
 
 RUN_BYTES = 16
 """Length of the random identity of a run."""
@@ -68,7 +68,7 @@ def mark_problem(mark: ProgressMark) -> str | None:
         return None
     if mark.number < 1 or not 1 <= mark.since <= mark.index:
         return "a progress mark is out of range"
-    if len(mark.run) != RUN_BYTES or len(mark.log) != RUN_BYTES or len(mark.signature) != SIGNATURE_BYTES:
+    if len(mark.run) != RUN_BYTES or len(mark.log) != RUN_BYTES or len(mark.signature) not in SIGNATURE_LENGTHS:
         return "an identity or a signature in a progress mark has the wrong length"
     return None
 

@@ -44,7 +44,6 @@ from bftkit.testing.sim.reader import SimulatedReader
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource
-from bftkit.wire.auth import SigningKey
 
 MOST_OPEN = 3
 """Requests that a client has in flight at once."""
@@ -171,7 +170,7 @@ class SimulatedClient:
         self._context.checkers.asks_for_session(self._nonce)
         contact = self._below("contact", self._members)
         self._session = session = ClientSession(
-            cast(SigningKey, self._key),
+            self._key,
             self._domain,
             self._nonce,
             self._quorum,

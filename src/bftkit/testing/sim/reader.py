@@ -1,7 +1,5 @@
 """Reads of a simulated client: at one member, at a quorum, as the own program of a member, or through the log."""
 
-from typing import cast
-
 import msgspec
 
 from bftkit.client.admin_messages import (
@@ -31,7 +29,6 @@ from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource
-from bftkit.wire.auth import SigningKey
 
 RETRY_MS = 400
 """Pause before an unanswered read is sent again or ordered: unlike a connection, a simulated link loses messages."""
@@ -82,7 +79,7 @@ class SimulatedReader:
         self._first = self._settings = settings
         self._members = len(settings.membership)
         domain, quorum = client_domain(settings.genesis), settings.membership.quorum
-        self._ordered = OrderedReads(cast(SigningKey, key), domain, quorum, contact=number % self._members)
+        self._ordered = OrderedReads(key, domain, quorum, contact=number % self._members)
         for member in range(self._members):
             self._ordered.on_connected(member, 0)
         self._random = context.choices.random("queries", number)

@@ -8,6 +8,7 @@ from hashlib import blake2b, sha256
 from typing import Protocol
 
 from bftkit.wire.auth import SigningKey, verify
+from bftkit.wire.run_key import is_signed_by_run_key
 
 
 class Signatures(Protocol):
@@ -47,7 +48,8 @@ class SignatureRegistry:
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
         """Return whether this key signed this statement."""
-        return self._signed.get((public_key, statement)) == signature
+        is_own = self._signed.get((public_key, statement)) == signature
+        return is_own or is_signed_by_run_key(self.verify, public_key, statement, signature)
 
     def __len__(self) -> int:
         return len(self._signed)
@@ -80,7 +82,7 @@ class RealSignatures:
 
 
 class SimulatedKey:
-    """A simulated key with the interface of `SigningKey`."""
+    """A simulated `PrivateKey`."""
 
     def __init__(self, signatures: Signatures, public_key: bytes) -> None:
         self.public_key = public_key
