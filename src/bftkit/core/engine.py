@@ -149,6 +149,9 @@ class SigningRule(msgspec.Struct, frozen=True):
     """Refuse a statement of this kind if its view is below the replica's minimum view: it has abandoned that view."""
     raises_floor: int | None = None
     """Signing this kind in view v raises the minimum view to v + this number; None leaves the minimum as it is."""
+    decides: bool = False
+    """Whether `EngineStatus.has_voted` holds after each statement of this kind. A signer outside the node then refuses
+    to sign that the epoch is empty."""
 
 
 def widest_window(context: EngineContext) -> int:

@@ -18,7 +18,8 @@ from bftkit.core.votes import Evidence
 class Send(msgspec.Struct, frozen=True, gc=False):
     """Send a message to one member.
 
-    A message to the sender itself comes back as `Received`, after the barrier before it.
+    A message to the sender itself comes back as `Received`, after the barrier before it. With a signer outside the
+    node, signed messages keep their order, but unsigned ones may overtake them.
     """
 
     to: ReplicaIndex

@@ -43,6 +43,8 @@ class Environment(msgspec.Struct, frozen=True, kw_only=True):
     """Returns what the wall clock shows, in Unix milliseconds."""
     codec_in: Callable[[ReplicaSettings], MessageCodec] = PeerCodec
     """Returns the codec of an epoch; the simulator's passes most messages by reference."""
+    has_signer: bool = False
+    """Whether votes are signed outside the node: by the effect `SignRequest`, not by `signer_in`."""
 
 
 class Counters(msgspec.Struct):

@@ -2,7 +2,8 @@
 
 The driver performs the effects of a turn in order, and then writes to each peer once. Some effects are outputs of the
 replica, which have waited for the log as long as they must: `Append`, `DeleteBodies`, `Execute`, `SaveSnapshot`,
-`StoreChunk`, `InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports.
+`StoreChunk`, `InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports. A member with a signer also has the effect
+`SignRequest`, whose result is a `SignAnswer`.
 """
 
 from collections.abc import Hashable
@@ -19,6 +20,7 @@ from bftkit.member.codec import Encoded
 from bftkit.replica import outputs
 from bftkit.replica.inputs import ChunksLost
 from bftkit.replica.messages import SnapshotChunk
+from bftkit.signer.messages import SignAnswer
 
 
 class Connection(Hashable, Protocol):
@@ -228,9 +230,18 @@ class Sampled(msgspec.Struct, frozen=True, gc=False):
     disk_hangs: bool = False
 
 
+class SignerConnection(msgspec.Struct, frozen=True, gc=False):
+    """The driver has connected to the signer, or cannot reach it."""
+
+    problem: str = ""
+    """Why there is no connection; empty for a new one."""
+
+
 class HandedOver(msgspec.Struct, frozen=True, gc=False):
     """The member may stop: it has handed over, or has tried for long enough."""
 
 
-Result = Synced | ChunkRead | ChunkStored | Verified | Queried | Checked | Applied | Sampled
+Result = (
+    Synced | ChunkRead | ChunkStored | Verified | Queried | Checked | Applied | Sampled | SignAnswer | SignerConnection
+)
 """Everything that `Member.done` takes, besides inputs of the replica."""

@@ -17,6 +17,7 @@ from bftkit.member.egress import Egress
 from bftkit.member.handover import Handover
 from bftkit.member.leadership import Leadership
 from bftkit.member.requests import Requests
+from bftkit.member.signing import SigningQueue
 from bftkit.replica.replica import Replica
 from bftkit.replica.reports import Report
 
@@ -73,6 +74,7 @@ class Health:
         leadership: Leadership,
         requests: Requests,
         disk: Disk,
+        signing: SigningQueue | None,
     ) -> None:
         self._context = context
         self._replica = replica
@@ -81,6 +83,7 @@ class Health:
         self._leadership = leadership
         self._requests = requests
         self._disk = disk
+        self._signing = signing
         self._replays_from = replica.commits.executed
         self.replays_to: int = replica.commits.position
         """The last position that the member executes again after its start."""
@@ -105,8 +108,11 @@ class Health:
         # A member that is stalled sends no status, and so cannot expect any.
         self._check_peers(expects_answers=not stall and not self._replica.halted)
         status = self._replica.engine.status()
+        if self._signing is not None:
+            self._signing.probe()
+        unsigned = self._signer_problem()
         self._leadership.check(
-            self.silent_peers, status.leader, can_write=not (sample.disk_hangs or self._disk.is_full)
+            self.silent_peers, status.leader, can_vote=not (sample.disk_hangs or self._disk.is_full or unsigned)
         )
         heard = self._leadership.heard()
         has_quorum = self._check_quorum(heard)
@@ -114,7 +120,8 @@ class Health:
         if (target := self._group_position()) is not None:
             self._catching_up.check(target, self._replica.commits.complete_through, self._replica.commits.executed)
         is_behind = self._catching_up.is_behind or not self._catching_up.is_known
-        problem = stall or (HEARS_TOO_FEW if not has_quorum else CATCHING_UP if is_behind else self._replica.doubt())
+        in_group = HEARS_TOO_FEW if not has_quorum else CATCHING_UP if is_behind else self._replica.doubt()
+        problem = stall or unsigned or in_group
         if problem != self.problem and not (stall and self._stall):  # the text of a stall counts its seconds
             effects.append(Announce(problem))
         self.problem, self._stall = problem, stall
@@ -123,6 +130,10 @@ class Health:
         is_needed = self._catching_up.is_known and len(heard) < settings.membership.quorum.quorum
         self._egress.delay_votes(is_wanted=is_behind and settings.spec.view_for_each_position and not is_needed)
         self._handover.check(disk_hangs=sample.disk_hangs)
+
+    def _signer_problem(self) -> str:
+        """Return why the signer keeps the engine from voting. An engine that signs nothing, as Raft, goes on."""
+        return self._signing.problem if self._signing is not None and self._replica.settings.spec.signing else ""
 
     def _check_peers(self, *, expects_answers: bool) -> None:
         """Find the members that answer no ping, or send no status although theirs differs and `Peers` asks for it."""
@@ -203,6 +214,7 @@ class Health:
         for code, text in (
             (ActivityCode.STOPPED, self._requests.closed or replica.halted),
             (ActivityCode.STALLED, self._stall and f"it is stalled: {self._stall}"),
+            (ActivityCode.STALLED, self._signer_problem()),
             (ActivityCode.DISK_FULL, f"it waits for {DISK_IS_FULL}" if self._disk.is_full else ""),
             (ActivityCode.STATES_DIFFER, replica.checkpoints.divergence),
         ):

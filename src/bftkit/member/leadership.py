@@ -86,7 +86,7 @@ class Leadership:
         self._own = _UNKNOWN
         self._stances: dict[str, _Stance] = {}
         self._silent: tuple[str, ...] = ()
-        self._can_write = True
+        self._can_vote = True
         self._findings: object = None
         """What the last `update` has relied on, besides links and pings."""
         self._pinged_at, self._pings_at = context.now, context.now + PING_MS
@@ -100,10 +100,10 @@ class Leadership:
         connected = (peer for peer in settings.other_members if self._replica.peers.connected[peer])
         return [name for name in map(settings.membership.name, connected) if name not in self._silent]
 
-    def check(self, silent: tuple[str, ...], of_engine: ReplicaIndex | None, *, can_write: bool) -> None:
+    def check(self, silent: tuple[str, ...], of_engine: ReplicaIndex | None, *, can_vote: bool) -> None:
         """Take the findings of a check of health and the engine's leader; ping the voters if that is due."""
         context, settings = self._context, self._replica.settings
-        self._silent, self._can_write = silent, can_write
+        self._silent, self._can_vote = silent, can_vote
         of_engine = None if settings.spec.view_for_each_position else of_engine
         self.is_due |= (silent, of_engine, self._takes_part()) != self._findings
         if context.now >= self._pings_at and not self._replica.halted:
@@ -203,7 +203,7 @@ class Leadership:
         is_over = replica.guard.epoch_closed or not replica.epoch_end.takes_commits
         is_between = is_over or replica.settings.epoch != self._context.settings.epoch
         is_out = replica.halted or self._requests.closed or replica.incarnations.awaits_marks
-        return self._can_write and not (is_between or is_out)
+        return self._can_vote and not (is_between or is_out)
 
     def end(self) -> LeaderReport | None:
         """Name no leader any more, because the member gets no further turn; return the report if that is a change."""

@@ -39,11 +39,13 @@ from bftkit.member.leadership import Leadership
 from bftkit.member.pauses import Pauses
 from bftkit.member.reads import Read, Readers
 from bftkit.member.requests import Requests
+from bftkit.member.signing import SigningQueue
 from bftkit.replica import outputs, reports
 from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.inputs import LinkDown, LinkUp, ReplicaInput, SnapshotInstalled
 from bftkit.replica.messages import Ping
 from bftkit.replica.replica import Replica
+from bftkit.signer.messages import SignAnswer
 
 _ABOUT_THE_LEAD = (reports.ViewReport, reports.ChangeReport, reports.DivergedReport, reports.ForgotReport)
 """Reports after which the leader is determined at once, and not at the next check of health."""
@@ -94,6 +96,9 @@ class MemberMachine:
             context, replica, executor, world.verifier, self.accounts, self.lanes, self._take
         )
         self.egress: Egress = Egress(context, world, replica.bodies, self.accounts)
+        self.signing: SigningQueue | None = (
+            SigningQueue(context, replica, self.egress, world.verifier) if world.has_signer else None
+        )
         self.reads: Readers = Readers(context, replica, world.first_read_token)
         self._checks = Checks(context, self.reads)
         self.requests: Requests = Requests(
@@ -102,13 +107,17 @@ class MemberMachine:
         self.handover: Handover = Handover(context, replica, self.disk)
         self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests, world.read_clock)
         self.health: Health = Health(
-            context, replica, self.egress, self.handover, self.leadership, self.requests, self.disk
+            context, replica, self.egress, self.handover, self.leadership, self.requests, self.disk, self.signing
         )
         self.pauses: Pauses = Pauses(context, replica, self.leadership)
         served = MemberLog(context, replica, self.egress)
         self.observers: GossipServer = GossipServer(context, served, MEMBER_PLACES, self.requests.on_passed)
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
+        if (signing := self.signing) is not None:
+            for kind in (Send, Broadcast):
+                self._performers[kind] = partial(signing.put, self._performers[kind])
+            self._results |= {SignAnswer: signing.on_answer, effects.SignerConnection: signing.on_connection}
 
     def _output_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
         """Return what becomes of each output of the replica; any other one is an effect as it is."""
@@ -229,6 +238,8 @@ class MemberMachine:
             self.leadership.update()
         if self.pauses.is_measuring or self.replica.epoch_end.position is not None:
             self.pauses.end_turn()
+        if self.signing is not None:
+            self.signing.end_turn()
         self.disk.end_turn()
         if self.observers.visitors:
             self.observers.end_turn(is_busy=self.ingress.is_ready or self.requests.is_ready)
@@ -348,6 +359,8 @@ class MemberMachine:
                 context.timers.cancel(timer)
         context.effects.append(output)
         self.egress.enter_epoch()
+        if self.signing is not None:
+            self.signing.enter_epoch()
         self.ingress.enter_epoch(before)
         self.reads.enter_epoch()
         self.pauses.enter_epoch()

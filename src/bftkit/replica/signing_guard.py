@@ -94,6 +94,10 @@ class SigningGuard:
         """Return whether another content was signed for the slot of a statement."""
         return self._slots.get(statement.slot, statement.content) != statement.content
 
+    def has_signed(self, statement: Statement) -> bool:
+        """Return whether the slot of a statement is stored, with this content."""
+        return self._slots.get(statement.slot) == statement.content
+
     def is_new(self, statement: Statement) -> bool:
         """Return whether a statement must be recorded in the log before it is signed."""
         return statement.slot not in self._slots and statement.kind not in UNGUARDED_KINDS
@@ -113,6 +117,14 @@ class SigningGuard:
             or slot[0] == HANDOFF_KIND
         }
 
+    def forget_abandoned_views(self) -> None:
+        """Delete the slots that the minimum view protects, except those of the view just below it."""
+        self._slots = {
+            slot: content
+            for slot, content in self._slots.items()
+            if slot[2] == 0 or slot[1] + 1 >= self.min_view or not self._rules.get(slot[0], _UNKNOWN_KIND).guarded
+        }
+
     def snapshot(self) -> tuple[SignedSlot, ...]:
         """Return all signed slots, for a step record that replaces the earlier ones."""
         return tuple(SignedSlot(*slot, content) for slot, content in self._slots.items())
@@ -121,15 +133,15 @@ class SigningGuard:
         """Return statements in the form of the log."""
         return tuple([SignedSlot(s.kind, s.view, s.position, s.content) for s in statements])
 
-    def restore(self, record: StepRecord) -> None:
-        """Restore what the previous run of this replica recorded with one step."""
+    def restore(self, record: StepRecord, *, with_checkpoints: bool = False) -> None:
+        """Restore what the previous run recorded with one step. Only a signer restores checkpoint votes too."""
         # Such a record contains all slots that still matter.
         if record.replaces_earlier:
             self._slots.clear()
         self.min_view = max(self.min_view, record.min_view)
         self.low_watermark = max(self.low_watermark, record.low_watermark)
         for signed in record.signed:
-            if signed.kind != CHECKPOINT_KIND:
+            if with_checkpoints or signed.kind != CHECKPOINT_KIND:
                 self._slots[(signed.kind, signed.view, signed.position)] = signed.content
             self.epoch_closed |= signed.kind == HANDOFF_KIND
 

@@ -125,7 +125,8 @@ class AdminHandler:
             case admin_messages.GetExplanation():
                 full = [f"It waits for {DISK_IS_FULL}."] if node.member.disk.is_full else []
                 of_replica = node.replica.explain(_with_named_leader(node))
-                sentences = [*node.health.explain(), *of_replica, *full, *node.freezer.explain()]
+                of_signer = [] if node.member.signing is None else node.member.signing.explain()
+                sentences = [*node.health.explain(), *of_signer, *of_replica, *full, *node.freezer.explain()]
                 return msgspec.json.encode(sentences)
             case admin_messages.GetEpochs():
                 return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
