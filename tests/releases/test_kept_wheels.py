@@ -1,121 +1,89 @@
-"""The wheel of 0.1.0 has format 1, from which no way leads on: its folders, backups, peers and clients are refused."""
+"""The wheels in this folder are earlier releases. Each since 0.2.0 must run in one cluster with the working tree."""
 
-import os
-import shutil
-import site
-import subprocess
+import re
 import sys
 import time
-import venv
-from collections.abc import Iterator
-from itertools import product
 from pathlib import Path
 
 import pytest
+from hatchling.builders.wheel import WheelBuilder
 
-from bftkit import Node
-from bftkit.batteries.counter import Counter
 from bftkit.bench.load.cluster import stop_recorded
-from bftkit.errors import UnsupportedFormat
-from tests.storage.folder_tree import tree
+from tests.house.sources import ROOT
+from tests.releases.installation import Installation, install
 
-WHEEL = Path(__file__).parent / "bftkit-0.1.0-py3-none-any.whl"
-WAY_OUT = "older than the 2 that this bftkit reads: no release converts it, so use the one that wrote it, or make a new"
-WE_REFUSE = "speaks protocol version 2, and its peer the older 1: no release speaks both"
-IT_REFUSES = "speaks protocol version 1, and its peer the newer 2"
+KEPT = sorted(wheel for wheel in Path(__file__).parent.glob("*.whl") if "-0.1.0-" not in wheel.name)
+NODES = ("n0", "n1", "n2", "n3")
+LEDGER = """
+import sys
+import bftkit
 
-pytestmark = [pytest.mark.processes, pytest.mark.network]
+print("running", bftkit.__file__, file=sys.stderr, flush=True)
 
+class Ledger(bftkit.Replicated):
+    entries: bftkit.Table[int, int]
 
-class Installation:
-    """An environment with bftkit, whose command runs in a folder."""
-
-    def __init__(self, prefix: Path, folder: Path) -> None:
-        self.prefix, self.folder = prefix, folder
-
-    def __call__(self, line: str, *, code: int = 0) -> str:
-        command = [self.prefix / "bin" / "bftkit", *line.split()]
-        hidden = ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE", "BFTKIT_CLUSTER")
-        environment = {name: value for name, value in os.environ.items() if name not in hidden}
-        done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True, check=False)
-        assert done.returncode == code, f"{command}\n{done.stdout}\n{done.stderr}"
-        return " ".join((done.stdout + done.stderr).split())
+    @bftkit.command
+    def append(self, entry: int) -> list[int]:
+        self.entries[len(self.entries)] = entry
+        return list(self.entries.values())
+"""
+"""The application. It writes into the log of each node which installation has loaded it."""
 
 
-def install(wheel: Path, prefix: Path) -> None:
-    """Make an environment with the wheel and this environment's other packages, without asking an index."""
-    venv.create(prefix, symlinks=True)
-    (packages,) = prefix.glob("lib/*/site-packages")
-    for entry in Path(site.getsitepackages()[0]).iterdir():
-        if "bftkit" not in entry.name and entry.name != "__pycache__":
-            (packages / entry.name).symlink_to(entry)
-    options = ("--quiet", "--no-index", "--no-deps", "--no-compile")
-    subprocess.run([prefix / "bin" / "python", "-I", "-m", "pip", "install", *options, wheel], check=True)
-
-
-@pytest.fixture
-def old(tmp_path) -> Iterator[Installation]:
-    """Version 0.1.0, with a cluster `net` that has not started."""
-    if not WHEEL.exists():
-        pytest.skip("the sdist contains no wheels")
-    install(WHEEL, tmp_path / "old")
-    installation = Installation(tmp_path / "old", tmp_path)
-    installation("testnet new net --base-port 0 --engine raft --replicas 3")
-    yield installation
-    for net in filter(Path.exists, (tmp_path / "net", tmp_path / "twin")):
-        stop_recorded(net)
-
-
-@pytest.fixture
-def new(tmp_path) -> Installation:
-    return Installation(Path(sys.prefix), tmp_path)
-
-
-def test_no_later_wheel_is_kept_without_a_test():
-    later = set(WHEEL.parent.glob("*.whl")) - {WHEEL}
-    assert not later, "test that this release runs in one cluster with the tree, and is upgraded member by member"
-
-
-@pytest.mark.slow
-def test_its_folders_and_backups_are_refused_and_untouched(old, new, tmp_path):
-    old("up net --detach")
-    old("submit put colour blue")
-    old("snapshot save old.backup")
-    old("down net")
-    new("testnet new fresh --base-port 0")
-    net = tmp_path / "net"
-    before = tree(net), tree(tmp_path / "fresh")
-
-    for line in ("node run net/n0", "config check net/n0", "wal inspect net/n0"):
-        assert WAY_OUT in new(line, code=2)
-    with pytest.raises(UnsupportedFormat, match=WAY_OUT):
-        Node.open(net / "n0", Counter())
-    assert f"format 1 of backups, {WAY_OUT}" in new("snapshot restore old.backup fresh", code=2)
-    assert (tree(net), tree(tmp_path / "fresh")) == before
-    before_up = tree(net / "n0" / "data")
-    assert WAY_OUT in new("up net --detach", code=3)  # it writes the refusal into `node.log`
-    assert tree(net / "n0" / "data") == before_up
-
-    old("up net --detach")
-    assert "blue" in old("query get colour")
-
-
-@pytest.mark.slow
-def test_its_peers_and_clients_are_refused_on_both_sides(old, new, tmp_path):
-    shutil.copytree(tmp_path / "net", tmp_path / "twin")
-    for settings in tmp_path.glob("twin/*/bftkit.toml"):
-        settings.write_text(settings.read_text().replace('kind = "files"\n', ""))
-    # Each of the two dials the other, and logs its own refusal and the one that it receives.
-    old("up net/n2 --detach")
-    new("up twin/n1 --detach")
-
+def agreed(bftkit: Installation) -> list[dict]:
+    """Wait until all members report one height and one state, and return their statuses."""
     deadline = time.monotonic() + 60
-    for node, sentence in product(("twin/n1", "net/n2"), (WE_REFUSE, IT_REFUSES)):
-        while sentence not in (log := (tmp_path / node / "node.log").read_text()):
-            assert time.monotonic() < deadline, log
-            time.sleep(0.1)
-    old("down net")
-    assert WE_REFUSE in old("query get colour --cluster net --timeout 3", code=3)
-    new("down twin/n1")
-    old("up net/n0 --detach")
-    assert IT_REFUSES in new("query get colour --cluster twin --timeout 3", code=3)
+    while True:
+        replicas = bftkit.json("cluster status")["replicas"]
+        if len({(each["epoch"], each["applied"], each["state_root"]) for each in replicas}) == 1:
+            return replicas
+        assert time.monotonic() < deadline, replicas
+
+
+@pytest.mark.processes
+@pytest.mark.network
+@pytest.mark.parametrize("wheel", KEPT or [None], ids=lambda wheel: wheel.name if wheel else "a wheel of this tree")
+@pytest.mark.slow
+def test_a_release_is_upgraded_one_member_at_a_time(wheel, tmp_path):
+    if wheel is None:  # the sdist contains no wheels
+        (wheel,) = map(Path, WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"]))
+    old, new = Installation(tmp_path / "old", tmp_path), Installation(Path(sys.prefix), tmp_path)
+    install(wheel, old.prefix)
+    (tmp_path / "ledger.py").write_text(LEDGER)
+    entries = []
+
+    def append(*clients: Installation) -> None:
+        for client in clients:
+            entries.append(len(entries))
+            assert client.json(f"call append {entries[-1]} --timeout 60")["result"] == entries
+
+    def upgrade(node: str) -> None:
+        assert old.json(f"down net/{node}")["stopped"] == [node]
+        new(f"up net/{node} --detach")
+        agreed(new)
+
+    old("testnet new net --base-port 0 --engine raft --application ledger:Ledger")
+    try:
+        old("up net --detach")
+        append(old)
+        upgrade("n0")
+        upgrade("n1")
+        # Two members have each version, and a quorum is three: every decision needs votes of both.
+        append(old, new)
+        old("engine swap pbft")
+        append(new, old)
+        new("engine swap hotstuff")
+        append(old, new)
+        assert [each["versions"]["release"] for each in agreed(old)][2:] == [wheel.name.split("-")[1]] * 2
+        upgrade("n2")
+        upgrade("n3")
+        append(old, new)
+        assert {each["engine"] for each in agreed(new)} == {"hotstuff"}
+    finally:
+        stop_recorded(tmp_path / "net")
+
+    for node in NODES:
+        first, second = re.findall(r"^running (.+)$", (tmp_path / "net" / node / "node.log").read_text(), re.MULTILINE)
+        assert Path(first).is_relative_to(old.prefix)
+        assert Path(second) == ROOT / "src" / "bftkit" / "__init__.py"
