@@ -109,8 +109,9 @@ class _AcceptEverySignature(SignatureVerifier):
 
 
 def _without_signing(parts: NodeComponents) -> NodeComponents:
-    # A copy of the key: the node also proves its identity with the original when it connects.
-    key = SigningKey(parts.key.seed())
+    # Another object: the node also proves its identity with the original when it connects.
+    key = SigningKey.generate()
+    key.public_key = parts.key.public_key
     key.sign = lambda data: bytes(SIGNATURE_BYTES)
     return msgspec.structs.replace(parts, key=key)
 

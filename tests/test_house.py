@@ -48,7 +48,7 @@ CODE_LINES = {
     "bftkit.execution": 2_100,
     "bftkit.failpoints": 400,
     "bftkit.member": 2_750,
-    "bftkit.network": 2_450,
+    "bftkit.network": 2_600,
     "bftkit.node": 8_650,
     "bftkit.observability": 800,
     "bftkit.observer": 1_100,
@@ -80,6 +80,7 @@ ABOVE = {"plugin"}
 EXTRAS = {
     "click",
     "opentelemetry",
+    "pkcs11",
     "rich",
     "rich_click",
     "time_machine",

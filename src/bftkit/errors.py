@@ -4,6 +4,7 @@
 
     BftkitError
     ├── ConfigurationError        a setting, a file or a membership is not valid (.problems)
+    │   └── KeyUnavailable        a key in an HSM does not sign now
     ├── EngineError               an engine is not installed or cannot be loaded
     ├── StorageError              the disk failed, or its content is not valid (.path)
     │   ├── CorruptLog
@@ -47,6 +48,10 @@ class ConfigurationError(BftkitError):
         super().__init__(message)
         self.problems: tuple[Any, ...] = tuple(problems)
         """The single findings, if there are several."""
+
+
+class KeyUnavailable(ConfigurationError):
+    """A key in an HSM does not sign now: the token is away, or lacks the key or its PIN. A later call tries again."""
 
 
 class EngineError(BftkitError):

@@ -25,6 +25,7 @@ from bftkit.network.tls_stream import TlsStream
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType
 from tests.network.tcp_members import QUICK, Cluster, running
+from tests.wire.test_run_key import run_key_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -305,3 +306,20 @@ async def test_neither_another_member_nor_a_failed_handshake_makes_a_member_wait
             await victim.seen.until(lambda: victim.seen.ups)
             await try_to_connect(cluster, victim, key=SigningKey.generate())
             await connect_and_close(cluster, victim)
+
+
+async def test_a_port_refuses_the_run_key_of_a_node_that_has_restarted(cluster):
+    member = cluster.identity("n2")().key
+    with anyio.fail_after(60):
+        async with running(cluster.transport("n1")) as (victim,):
+            files = cluster.files("node", "n2")
+            for number in (2, 1):
+                hello = cluster.identity("n2", key=run_key_of(member, number))
+                endpoint = Authenticator(hello, cluster.members, credentials=files, tuning=QUICK)
+                connection = await dial(endpoint, victim.transport.address, "n1")
+                if number == 2:
+                    await victim.seen.until(lambda: victim.seen.ups)
+                    connection.close("enough")
+                await connection.run()
+            assert "but run 2 has connected since" in await refused(victim)
+            assert len(victim.seen.ups) == 1

@@ -19,7 +19,7 @@ from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.network.credentials import read_signing_key
+from bftkit.network.credentials import read_private_key
 from bftkit.reconfig.change import Change, ChangeRequest, cancel_statement, change_problem
 from bftkit.reconfig.commands import CancelChange, ProposeChange
 from bftkit.wire.auth import verify
@@ -105,7 +105,7 @@ def read_request(path: Path) -> RequestFile:
 
 def read_operator_keys(where: Path) -> list[PrivateKey]:
     """Return the private keys in the operator's folder of a cluster."""
-    return [read_signing_key(path) for path in sorted((where / OPERATOR_FOLDER).glob("*.key"))]
+    return [read_private_key(path) for path in sorted((where / OPERATOR_FOLDER).glob("*.key"))]
 
 
 def keys_of_operators(genesis: Genesis, found: Sequence[PrivateKey]) -> Sequence[PrivateKey]:

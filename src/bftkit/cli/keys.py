@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 class Keys(LazyGroup):
     """The verbs about keys."""
 
-    verbs: ClassVar[Mapping[str, str]] = {"rotate": "keys:rotate", "new": "keys:new"}
+    verbs: ClassVar[Mapping[str, str]] = {"rotate": "keys:rotate", "new": "keys:new", "to-token": "keys:to_token"}
 
 
 @click.group(cls=Keys)
 def keys() -> None:
-    """Give members other keys."""
+    """Make and change keys, also in an HSM."""
 
 
 @click.command("rotate")
@@ -54,16 +54,43 @@ def rotate(name: str, public_key: bytes) -> EpochChange:
     type=click.Path(path_type=Path, file_okay=False),
     help="Write the key to this folder, if the node's keys are read-only; then add the file to them under its name.",
 )
+@click.option("--pkcs11", "uri", metavar="URI", help="Generate the key in this token, for a signer or an operator.")
 @json_option
-def new(folder: Path, out: Path | None, as_json: bool) -> int:
+def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
     """Make another key for the node in FOLDER, and print its public half for `keys rotate`."""
     from bftkit.admin.node_folder import keys_folder
+    from bftkit.config.loader import NODE_FILE
+    from bftkit.network.hsm import create_token_key
     from bftkit.node.reconfig.rotated_keys import write_rotated_key
     from bftkit.wire.auth import SigningKey
 
-    key = SigningKey.generate()
-    file = write_rotated_key(keys_folder(folder), key, out)
+    where = keys_folder(folder)
+    if uri is not None and out is None and (folder / NODE_FILE).exists():
+        raise click.UsageError("a node cannot use a key in a token: name the folder of its signer")
+    key = SigningKey.generate() if uri is None else create_token_key(uri)
+    file = write_rotated_key(where, key, out)
     emit({"public_key": key.public_key.hex(), "file": str(file)}, key.public_key.hex(), as_json=as_json)
+    return FINE
+
+
+@click.command("to-token")
+@click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("uri")
+@json_option
+def to_token(file: Path, uri: str, as_json: bool) -> int:
+    """Move the key in FILE, of a signer or an operator, to the PKCS#11 URI.
+
+    The token never gives it back, and FILE then only names it.
+    """
+    from bftkit.client.config import CLIENT_FILE
+    from bftkit.config.loader import NODE_FILE
+    from bftkit.network.credentials import move_key_to_token
+
+    folder = file.absolute().parent
+    if folder.name == "keys" and any((folder.parent / name).exists() for name in (NODE_FILE, CLIENT_FILE)):
+        raise click.UsageError("a node or a client cannot use a key in a token; a node's signer can")
+    public_key = move_key_to_token(file, uri).public_key.hex()
+    emit({"public_key": public_key, "file": str(file)}, f"{public_key} is in the token", as_json=as_json)
     return FINE
 
 

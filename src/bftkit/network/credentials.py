@@ -6,7 +6,6 @@ votes and commands are separate ones (Ed25519, `write_signing_key`).
 """
 
 import ipaddress
-import os
 import re
 import ssl
 from collections.abc import Sequence
@@ -23,7 +22,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from bftkit.clock import SystemClock
 from bftkit.errors import ConfigurationError, HandshakeRefused
-from bftkit.storage.plain_file import create_file, private_file_problem
+from bftkit.network.hsm import TokenKey, create_token_key
+from bftkit.storage.plain_file import create_file, read_private_file, replace_file
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import CertificateRole, ChannelIdentity
 
@@ -53,6 +53,7 @@ _URI_SCHEME: Final = "bftkit://"
 _READER: Final = x509.UniformResourceIdentifier("urn:bftkit:reader")
 """The further name in the certificate of a client that may read blocks and proofs."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+_TOKEN_LINES: Final = re.compile(r"(pkcs11:.*)(?:\npublic:([0-9a-f]{64}))?\n?")
 _SEED_LINE: Final = re.compile(r"ed25519:([0-9a-f]{64})\n?")
 
 
@@ -276,34 +277,55 @@ def certificate_file_digest(path: Path) -> bytes:
     return _digest(_read_certificate(path))
 
 
-def write_signing_key(path: Path, key: SigningKey) -> None:
-    """Write the key that signs votes or commands; an existing file is never replaced."""
-    write_private_file(path, f"ed25519:{key.seed().hex()}\n".encode())
+def write_signing_key(path: Path, key: SigningKey | TokenKey) -> None:
+    """Write the key that signs votes or commands, or where it is in a token; an existing file is never replaced."""
+    write_private_file(path, _key_text(key))
+
+
+def _key_text(key: SigningKey | TokenKey) -> bytes:
+    if isinstance(key, TokenKey):
+        return f"{key.uri}\npublic:{key.public_key.hex()}\n".encode()
+    return f"ed25519:{key.seed().hex()}\n".encode()
+
+
+def read_private_key(path: Path) -> SigningKey | TokenKey:
+    """Read the file of `write_signing_key`; raises `ConfigurationError`, whose text never contains a secret.
+
+    A token is not used before its key signs, unless the file lacks the line with the public key.
+    """
+    text = read_private_file(path).decode("ascii", "replace")
+    if match := _SEED_LINE.fullmatch(text):
+        return SigningKey(bytes.fromhex(match[1]))
+    if match := _TOKEN_LINES.fullmatch(text):
+        try:
+            return TokenKey(match[1], bytes.fromhex(match[2] or ""))
+        except ConfigurationError as error:
+            raise type(error)(f"{path}: {error}") from error
+    raise ConfigurationError(f"{path} does not hold a signing key (one line, ed25519: and 64 hex digits)")
 
 
 def read_signing_key(path: Path) -> SigningKey:
-    """Read the file of `write_signing_key`; raises `ConfigurationError`, whose text never contains the key."""
-    match = _SEED_LINE.fullmatch(read_private_file(path).decode("ascii", "replace"))
-    if match is None:
-        raise ConfigurationError(f"{path} does not hold a signing key (one line, ed25519: and 64 hex digits)")
-    return SigningKey(bytes.fromhex(match[1]))
+    """Read a key as `read_private_key` does, for a node or a client: their event loops cannot wait for a token."""
+    key = read_private_key(path)
+    if isinstance(key, TokenKey):
+        raise ConfigurationError(f"{path} names a key in a token, which only a signer or an operator's command can use")
+    return key
+
+
+def move_key_to_token(path: Path, uri: str) -> TokenKey:
+    """Store the key of a file in a token; once that has signed with it, the file only says where it is."""
+    key = read_private_key(path)
+    if isinstance(key, TokenKey):
+        raise ConfigurationError(f"the key of {path} is in a token already")
+    moved = create_token_key(uri, key.seed())
+    replace_file(path, _key_text(moved))
+    return moved
 
 
 def write_private_file(path: Path, content: bytes) -> None:
     """Write a new file that only its owner may read, and make it durable; missing folders are created private."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     create_file(path, content, 0o600)
-
-
-def read_private_file(path: Path) -> bytes:
-    """Return the content of a private file; raises `ConfigurationError` as `private_file_problem` says."""
-    try:
-        with path.open("rb") as file:
-            # Check the open file and not the path, which may name another file a moment later.
-            _check_private(path, os.fstat(file.fileno()))
-            return file.read()
-    except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
 
 
 def check_private_file(path: Path) -> None:
@@ -491,8 +513,3 @@ def _read_certificate(path: Path) -> x509.Certificate:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
     except ValueError:
         raise ConfigurationError(f"{path} does not hold a certificate") from None
-
-
-def _check_private(path: Path, status: os.stat_result) -> None:
-    if problem := private_file_problem(path, status):
-        raise ConfigurationError(f"{problem[0]}; run: {problem[1]}")

@@ -98,7 +98,7 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         raise ConfigurationError(f"group {config.genesis.cluster.group} is on other machines than {config.node.name}")
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
-    key = read_signing_key(Path(config.keys.consensus))
+    key: PrivateKey = read_signing_key(Path(config.keys.consensus))
     chain = own_chain(config) if config.node.chain else None
     links = links_until_joined(chain, config, key) if chain else ()
     # This node joined a running group. Its settings are those of the epoch that it joined, not of the first one.

@@ -86,6 +86,18 @@ def write_json(path: Path, value: Any) -> None:
     replace_file(path, msgspec.json.format(msgspec.json.encode(value), indent=1) + b"\n")
 
 
+def read_private_file(path: Path) -> bytes:
+    """Return the content of a private file; raises `ConfigurationError` as `private_file_problem` says."""
+    try:
+        with path.open("rb") as file:
+            # Check the open file and not the path, which may name another file a moment later.
+            if problem := private_file_problem(path, os.fstat(file.fileno())):
+                raise ConfigurationError(f"{problem[0]}; run: {problem[1]}")
+            return file.read()
+    except OSError as error:
+        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+
+
 def private_file_problem(path: Path, status: os.stat_result) -> tuple[str, str] | None:
     """Return why a file with a secret is not private, and the command that mends it; None if it is private.
 

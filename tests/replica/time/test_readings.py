@@ -13,6 +13,7 @@ from bftkit.core.batch import (
     make_batch,
     reading_statement,
 )
+from bftkit.core.ids import RUN_SIGNATURE_BYTES
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import statement_bytes
@@ -202,8 +203,9 @@ def test_a_reading_needs_the_signature_of_its_sender_and_a_date():
 
 
 def test_the_readings_of_the_largest_group_fit_a_frame_and_a_larger_one_is_refused():
-    readings = tuple(SignedReading(200 + signer, MAX_TIME_MS, SIGNATURE) for signer in range(MAX_READINGS))
-    signer = (b"", lambda statement: SIGNATURE)
+    longest = bytes(RUN_SIGNATURE_BYTES)
+    readings = tuple(SignedReading(200 + signer, MAX_TIME_MS, longest) for signer in range(MAX_READINGS))
+    signer = (b"", lambda statement: longest)
     body = make_batch(2**32 - 1, 255, [], 2**32 - 1, number=2**63 - 1, readings=readings, signer=signer)
     assert body_frame(body.header, body.blob).buffers
     spec = scripted_spec(FaultModel.CRASH)

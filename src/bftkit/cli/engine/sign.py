@@ -62,10 +62,10 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
     from bftkit.admin.request_file import keys_of_operators, read_operator_keys
     from bftkit.admin.testnet import OPERATOR_FOLDER
     from bftkit.errors import ConfigurationError
-    from bftkit.network.credentials import read_signing_key
+    from bftkit.network.credentials import read_private_key
 
     if files:
-        return [read_signing_key(path) for path in files]
+        return [read_private_key(path) for path in files]
     found = read_operator_keys(cluster.folder)
     if not found:
         raise ConfigurationError(

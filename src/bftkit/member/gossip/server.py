@@ -11,7 +11,7 @@ from typing import Protocol
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import canonical
+from bftkit.core.ids import RUN_SIGNATURE_BYTES, canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage
@@ -270,8 +270,10 @@ class GossipServer:
         entries = (entry for run in runs for entry in run.entries if entry.position > after.position)
         wanted = request.digests or (ref.digest for entry in entries for ref in entry.refs if not ref.reads)
         digests, body_bytes = dict[bytes, None](), 0
+        # In a large group, the clock readings make a header longer than most batches.
+        header_bytes = max(ITEM_BYTES, RUN_SIGNATURE_BYTES * self._context.settings.membership.quorum.clocks)
         for ref in filter(None, map(log.body_ref, wanted)):
-            body_bytes += ref.size + ITEM_BYTES
+            body_bytes += ref.size + header_bytes
             if len(digests) == MAX_LISTED or (digests and body_bytes > SUPPLY_BYTES):
                 break
             digests[ref.digest] = None

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import read_signing_key, write_signing_key
+from bftkit.network.hsm import TokenKey
 from bftkit.wire.auth import SigningKey
 
 _NAME = re.compile(r"consensus-([1-9][0-9]{0,8})\.key")
@@ -31,7 +32,7 @@ def read_rotated_keys(keys: Path) -> tuple[SigningKey, ...]:
     return tuple(found)
 
 
-def write_rotated_key(keys: Path, key: SigningKey, out: Path | None = None) -> Path:
+def write_rotated_key(keys: Path, key: SigningKey | TokenKey, out: Path | None = None) -> Path:
     """Write a further key for a key folder, there or in `out`; return its file."""
     path = (out or keys) / f"consensus-{max(_rotated_key_files(keys), default=0) + 1}.key"
     write_signing_key(path, key)
