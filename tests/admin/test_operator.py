@@ -49,10 +49,8 @@ def wait_once_ordered(operator: Operator, net: LoopbackNet, monkeypatch: pytest.
 
     async def order_and_see(command: OperatorsCommand) -> None:
         await order(command)
-        while isinstance(command, ProposeChange) and not all(
-            node.runtime.changes.phase() for node in net.nodes.values()
-        ):
-            await anyio.sleep(0.01)
+        if isinstance(command, ProposeChange):
+            await net.until_changing()
 
     monkeypatch.setattr(operator, "_order", order_and_see)
 
@@ -76,6 +74,7 @@ async def test_a_swap_is_live_and_every_epoch_is_proved(tmp_path):
             await another.refresh()
             assert [record.engine for record in another.history()] == ["pbft", "hotstuff", "hotstuff"]
             assert [record.sealed_at for record in another.history()] == [0, report.sealed_at, tuned.sealed_at]
+        await net.until_epoch(2)
         assert all(node.runtime.settings.genesis == another.genesis for node in net.nodes.values())
 
 
@@ -147,14 +146,13 @@ async def test_another_operators_change_can_be_taken_back(tmp_path):
         await net.stop("n3")
         node = net.nodes["n0"]
         node.runtime.changes.order(await signed_request(operator, engine="hotstuff"))
-        while not node.runtime.changes.phase():
-            await anyio.sleep(0.01)
+        await net.until_changing()
         await operator.take_back()
-        assert node.runtime.changes.phase() is None
+        await net.until_not_changing()
         report = await operator.swap(SwapRequest(engine="hotstuff", at=10**12, allow_missing=True))
         assert (report.live, report.sealed_at) == (False, 10**12), "a slip of the pen"
         await operator.take_back()
-        assert node.runtime.changes.phase() is None
+        await net.until_not_changing()
         assert (await operator.swap(SwapRequest(engine="hotstuff", allow_missing=True))).live
 
 
@@ -272,8 +270,7 @@ async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path
         async def order_too_late(command: OperatorsCommand) -> None:
             if isinstance(command, ProposeChange):
                 await first.request_change(lambda config: with_weight(config, "n0", 2), ChangeConditions(at=tomorrow))
-                while not all(node.runtime.changes.phase() for node in net.nodes.values()):
-                    await anyio.sleep(0.01)
+                await net.until_changing()
             await order(command)
 
         monkeypatch.setattr(second, "_order", order_too_late)

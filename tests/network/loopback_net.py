@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -57,6 +57,28 @@ class LoopbackNet:
         self.nodes.pop(name).stop()
         await self._ended[name].wait()
 
+    async def until_all(self, is_so: Callable[[Node], object]) -> None:
+        """Wait until something holds at every node that runs.
+
+        Clients and operators go by f + 1 members. They may not yet believe what one node knows, and what they know may
+        not yet have reached a given node.
+        """
+        with anyio.fail_after(60):
+            while not all(is_so(node) for node in self.nodes.values() if node.runtime.is_running):
+                await anyio.sleep(0.01)
+
+    async def until_changing(self) -> None:
+        """Wait until every node knows of a pending change."""
+        await self.until_all(lambda node: node.runtime.changes.phase())
+
+    async def until_not_changing(self) -> None:
+        """Wait until no node has a pending change."""
+        await self.until_all(lambda node: node.runtime.changes.phase() is None)
+
+    async def until_epoch(self, epoch: int) -> None:
+        """Wait until every node has reached an epoch."""
+        await self.until_all(lambda node: node.runtime.settings.epoch >= epoch)
+
 
 @asynccontextmanager
 async def loopback_net(
@@ -75,6 +97,7 @@ async def loopback_net(
     net.machines = machines or {}
     with pytest.MonkeyPatch.context() as patient:
         patient.setattr(operator, "ANSWER_S", 60.0)
+        patient.setattr(operator, "TAKE_BACK_S", 60.0)
         async with anyio.create_task_group() as tasks:
             net._tasks = tasks
             for name in net.names:

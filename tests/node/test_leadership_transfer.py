@@ -19,11 +19,19 @@ from bftkit.member import handover
 from bftkit.node.components import NodeComponents
 from bftkit.node.node import Node
 from bftkit.testing.sim.workload import Sum
+from bftkit_raft import timers
+from tests.node.state.clusters import until
 
 pytestmark = pytest.mark.anyio
 
 HOUR_MS = 3_600_000
 PATIENT = {"election_timeout_ms": HOUR_MS, "heartbeat_ms": 20, "relay_delay_ms": 20}
+
+
+@pytest.fixture(autouse=True)
+def no_early_election(monkeypatch):
+    """After a start only the jitter delays an election, and a member may draw next to none."""
+    monkeypatch.setattr(timers, "election_delay_ms", lambda state: HOUR_MS)
 
 
 class Ahead(SystemClock):
@@ -60,6 +68,7 @@ async def test_leadership_is_transferred_before_the_leader_stops(members, monkey
         term = leader.runtime.replica.engine.view
         await cluster.stop(leader.name)
         assert (await cluster.nodes[0].submit(b"2", timeout=20)).result == b"3"
+        await until(lambda: all(node.runtime.replica.engine.view > term for node in cluster.nodes))
         assert {node.runtime.replica.engine.view for node in cluster.nodes} == {term + 1}, (
             "one election, with one candidate"
         )

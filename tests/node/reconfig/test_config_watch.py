@@ -119,6 +119,7 @@ async def test_a_request_during_another_change_is_proposed_after_it(tmp_path, re
             tomorrow = datetime.now(UTC) + timedelta(days=1)
             later = SwapRequest(engine="raft", at=tomorrow, allow_downgrade=True)
             assert not (await operator.swap(later)).live
+            await net.until_changing()
             path.write_text(path.read_text().replace('engine = "pbft"', 'engine = "hotstuff"'))
             while not logged:
                 await anyio.sleep(0.01)

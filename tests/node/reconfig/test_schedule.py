@@ -207,8 +207,7 @@ async def test_an_entry_that_was_taken_back_is_proposed_again(tmp_path, monkeypa
         path.write_text(path.read_text() + f'\n[[epochs]]\nfrom_time = {time.isoformat()}\nengine = "hotstuff"\n')
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
-            while not node.runtime.changes.phase():
-                await anyio.sleep(0.01)
+            await net.until_changing()
             await operator.take_back()
             while len(logged) < 3:
                 await anyio.sleep(0.01)

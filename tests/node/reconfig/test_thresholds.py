@@ -14,6 +14,7 @@ from bftkit.client.admin_messages import ChangePhase, ChangeStep
 from bftkit.config.chain_file import CHAIN_FILE, read_chain
 from bftkit.network.credentials import read_signing_key
 from tests.network.loopback_net import LoopbackNet, loopback_net
+from tests.node.state.clusters import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -48,10 +49,12 @@ async def test_every_change_can_be_signed_by_several_operators_in_turn(tmp_path,
             assert await sign_and_submit(net, file) == FINE
         assert not (net.folder / "n4" / "bftkit.toml").exists(), "no node can start from it any more"
         known = read_chain(net.folder / "client" / CHAIN_FILE).links[-1].config
+        await until(lambda: net.nodes["n0"].runtime.settings.epoch == 3)
         assert known == net.nodes["n0"].runtime.settings.genesis.config, "clients begin with the keys of today"
         third = read_signing_key(net.folder / "operator-3" / "signing.key")
         assert await command(net, "cluster", "operators", third.public_key.hex(), "--out", file) == FINE
         assert await sign_and_submit(net, file) == FINE
+        await until(lambda: net.nodes["n0"].runtime.settings.epoch == 4)
         changed = net.nodes["n0"].runtime.settings.genesis.config
         assert [(member.name, member.weight) for member in changed.members] == [
             ("n0", 1), ("n1", 2), ("n2", 1), ("n3", 1),
@@ -90,6 +93,7 @@ async def test_a_new_member_joins_with_two_requests(tmp_path):
         assert await command(net, "cluster", "add", "n4", "--out", file) == FINE
         await net.start("n4")
         assert await sign_and_submit(net, file) == FINE
+        await net.until_epoch(2)
         assert len(net.nodes["n4"].runtime.settings.membership) == 5
 
 
@@ -102,14 +106,13 @@ async def test_a_pending_change_is_cancelled_with_the_same_threshold(tmp_path, c
         assert await command(net, "engine", "sign", file, "--key", second, "--yes") == FINE
         assert await command(net, "engine", "submit", file, "--timeout", 0.5) == CHECK_FAILED
         assert "the change may still come" in capsys.readouterr().err
-        while not net.nodes["n0"].runtime.changes.phase():
-            await anyio.sleep(0.01)
+        await net.until_changing()
         assert await command(net, "engine", "cancel") == CHECK_FAILED
         assert await command(net, "engine", "cancel", "--of", file, "--out", other, "--json") == FINE
         document = json.loads(capsys.readouterr().out.partition("{")[2].join(("{", "")))
         assert "cancels this change:" in document["changes"]
         assert net.nodes["n0"].runtime.changes.phase() == ChangePhase(ChangeStep.PREPARING, "preparing")
         assert await sign_and_submit(net, other) == FINE
-        assert net.nodes["n0"].runtime.changes.phase() is None
+        await net.until_not_changing()
         assert await command(net, "engine", "submit", file) == CHECK_FAILED
         assert "this request was taken back" in capsys.readouterr().err
