@@ -5,6 +5,7 @@ It shows only how to commit to such a database. To store data, use a `bftkit.Tab
 
 import errno
 import sqlite3
+import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,6 +27,7 @@ class SqliteKeyValue:
     def __init__(self, path: str | Path = ":memory:") -> None:
         # The node calls from several threads, one at a time.
         self.database: sqlite3.Connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        weakref.finalize(self, self.database.close).atexit = False  # at exit, a node may still use it
         self.database.executescript(SCHEMA)
         self.database.execute("BEGIN")
 
