@@ -21,7 +21,7 @@ nox.needs_version = ">=2024.10"
 nox.options.default_venv_backend = "uv"
 nox.options.download_python = "never"
 nox.options.error_on_missing_interpreters = False
-nox.options.sessions = ["lint", "typing", "tests", "examples", "docs", "pure", "package"]
+nox.options.sessions = ["lint", "side_by_side", "tests"]
 
 ROOT = Path(__file__).parent
 SITE = ROOT / "build" / "docs"
@@ -31,6 +31,10 @@ THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The interpreter that runs nox. It runs every test, whatever its version."""
 PURE = ["core", "execution", "reconfig", "state", "typed", "wire"]
 """The test folders that the other installed interpreters run: quick ones, which depend most on the interpreter."""
+LANES = [("typing", "examples"), ("docs", "package"), ("pure",)]
+"""Sessions that would each leave a core idle. Those of one lane run in turn: `examples` uses the cache of `typing`."""
+HUNT = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
+"""The test that does what the session `mutants` does."""
 
 NIGHTLY = "0:10000"
 """Seeds of a campaign when nothing else is said: each engine's schedules of one night, on a few cores."""
@@ -106,16 +110,31 @@ def typing(session: nox.Session) -> None:
     session.run("mypy", "--strict")
 
 
-def run_tests(session: nox.Session, *chosen: str) -> None:
-    """Run pytest on three processes, since many tests wait. The session fails where no test was collected."""
-    synchronize(session)
-    session.run("pytest", "-n", "3", "--dist", "worksteal", *(session.posargs or chosen), env=COMPILED_ONCE)
+@nox.session(venv_backend="none")
+def side_by_side(session: nox.Session) -> None:
+    """Run typing, examples, docs, package and pure at the same time; print the output of each lane when it ends."""
+
+    def passes(lane: tuple[str, ...]) -> bool:
+        command = [sys.executable, "-m", "nox", "--sessions", *lane]
+        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+        sys.stderr.write(done.stdout)
+        return done.returncode == 0
+
+    with ThreadPoolExecutor(len(LANES)) as threads:
+        if not all(list(threads.map(passes, LANES))):
+            session.error("a session has failed: see its output above")
+
+
+def run_tests(session: nox.Session, processes: int, *arguments: str) -> None:
+    """Run pytest on so many processes. The session fails where no test was collected."""
+    session.run("pytest", "-n", str(processes), "--dist", "worksteal", *arguments, env=COMPILED_ONCE)
 
 
 @nox.session(reuse_venv=True)
 def tests(session: nox.Session) -> None:
-    """Run all tests but the slow ones on the Python that runs nox."""
-    run_tests(session, "-m", "not slow")
+    """Run all tests but the slow ones on the Python that runs nox: on three processes, since many tests wait."""
+    synchronize(session)
+    run_tests(session, 3, *(session.posargs or ["-m", "not slow"]))
 
 
 @nox.session(reuse_venv=True)
@@ -123,7 +142,7 @@ def examples(session: nox.Session) -> None:
     """Check the types of the example programs, and run them."""
     synchronize(session, "--group=examples")
     session.run("mypy", "--strict", "examples")
-    session.run("pytest", "-n", "2", "-p", "no:asyncio", "tests/examples", *session.posargs, env=COMPILED_ONCE)
+    run_tests(session, 2, "-p", "no:asyncio", "tests/examples", *session.posargs)
 
 
 @nox.session(reuse_venv=True)
@@ -140,21 +159,23 @@ def docs(session: nox.Session) -> None:
 @nox.session(python=[version for version in PYTHONS if version != THIS_PYTHON], reuse_venv=True)
 def pure(session: nox.Session) -> None:
     """Run the tests of the pure packages on the other supported Pythons that are installed."""
-    run_tests(session, "-m", "not slow", *(f"tests/{name}" for name in PURE))
+    synchronize(session)
+    chosen = session.posargs or ["-m", "not slow", *(f"tests/{name}" for name in PURE)]
+    session.run("pytest", *chosen, env=COMPILED_ONCE)
 
 
 @nox.session(reuse_venv=True, default=False)
 def outside(session: nox.Session) -> None:
-    """Try clusters with programs of the system: Chromium, Prometheus, curl and Node.js. A missing one is named."""
+    """Try clusters with programs of the system, and name a missing one. `-- -m slow` runs the slow tests instead."""
     synchronize(session, "--group=outside")
-    session.run("pytest", "-n", "2", "--dist", "worksteal", *(session.posargs or ["tests/outside"]), env=COMPILED_ONCE)
+    run_tests(session, 2, "-o", "testpaths=tests/outside", "-m", "not slow", *session.posargs)
 
 
 @nox.session(reuse_venv=True, default=False)
 def thorough(session: nox.Session) -> None:
-    """Run the tests that take long, too: most of the mutants, each phase of a change with each pair of engines."""
+    """Run the slow tests: further seeds, engines, sizes and event loops. The session `mutants` hunts the mutants."""
     synchronize(session)
-    session.run("pytest", "-n", "2", "--dist", "worksteal", "-m", "slow", *session.posargs, env=COMPILED_ONCE)
+    run_tests(session, 2, "-m", "slow", f"--deselect={HUNT}", *session.posargs)
 
 
 def is_installed(python: str) -> bool:
