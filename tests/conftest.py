@@ -26,6 +26,11 @@ settings.register_profile("explore", deadline=None, max_examples=2_000, suppress
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
 
 
+def pytest_collection(session: pytest.Session) -> None:
+    """Collect garbage rarely while the tests are imported: by default it takes a quarter of the time."""
+    gc.set_threshold(1_000_000, 20, 100)
+
+
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Let the collector of garbage look at what tests make, and never again at thousands of tests."""
     gc.collect()

@@ -106,7 +106,7 @@ def test_files_are_short():
 def test_functions_are_short():
     def too_long() -> Iterator[str]:
         for source in sources():
-            for node in ast.walk(source.tree):
+            for node in source.nodes:
                 if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                     length = (node.end_lineno or node.lineno) - node.lineno + 1
                     if length > LONGEST_FUNCTION:
@@ -140,7 +140,7 @@ def test_packages_stay_within_their_budgets():
 
 def test_only_code_counts_against_a_budget():
     text = '"""A module."""\n\n# why\nA = (  # how\n\n    """two\nlines"""\n)\n"""What A is."""\n'
-    assert Source(ROOT / "a.py", text, ast.parse(text)).code_lines == 4
+    assert Source(ROOT / "a.py", text).code_lines == 4
 
 
 def test_a_class_name_means_one_thing():
@@ -150,7 +150,7 @@ def test_a_class_name_means_one_thing():
     """
     homes: dict[str, list[Source]] = {}
     for source in product():
-        for node in ast.walk(source.tree):
+        for node in source.nodes:
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 homes.setdefault(node.name, []).append(source)
     check(
@@ -170,7 +170,7 @@ def test_execution_uses_datetime_without_its_clock():
             f"{source.name}:{node.lineno}: {node.attr}"
             for source in product()
             if source.package == "bftkit.execution"
-            for node in ast.walk(source.tree)
+            for node in source.nodes
             if isinstance(node, ast.Attribute) and node.attr in {"now", "utcnow", "today"}
         ),
         "Take the time from the block.",
@@ -225,7 +225,7 @@ def test_parts_of_a_replica_get_what_they_use():
             if folder not in source.path.parents:
                 continue
             parts = source.path.name not in {"__init__.py", "recovery.py"}
-            for node in ast.walk(source.tree):
+            for node in source.nodes:
                 if parts and isinstance(node, ast.ImportFrom) and node.module == "bftkit.replica.replica":
                     yield f"{source.at(node)} imports the replica"
                 is_set = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
@@ -243,7 +243,7 @@ def test_parts_of_the_simulator_get_what_they_use():
             source.at(node)
             for source in product()
             if source.path.parent in folders
-            for node in ast.walk(source.tree)
+            for node in source.nodes
             if isinstance(node, ast.ImportFrom)
             if node.module == "bftkit.testing.sim.world"
             or (
@@ -270,7 +270,7 @@ def test_product_code_asserts_nothing():
             source.at(node)
             for source in product()
             if not source.package.startswith("bftkit.testing")
-            for node in ast.walk(source.tree)
+            for node in source.nodes
             if isinstance(node, ast.Assert)
         ),
         "Product code raises an error of its own; only `bftkit.testing` asserts.",
@@ -280,7 +280,7 @@ def test_product_code_asserts_nothing():
 def test_product_code_cannot_turn_off_syncs_or_signatures():
     """That takes a substitute for a function or class that syncs, signs or verifies; those stand in `benchmarks`."""
     check(
-        (source.at(node) for source in product() for node in ast.walk(source.tree) if replaces_a_guarantee(node)),
+        (source.at(node) for source in product() for node in source.nodes if replaces_a_guarantee(node)),
         "The wheel has no switch that turns off fsync or signatures: a measurement without them goes to `benchmarks`.",
     )
     (variants,) = (source for source in sources() if source.name == "benchmarks/variants.py")
@@ -293,7 +293,7 @@ def test_only_the_runtime_and_what_stands_on_it_awaits():
             source.at(node)
             for source in product()
             if source.is_pure or source.package.startswith(("bftkit.wire", "bftkit.storage"))
-            for node in ast.walk(source.tree)
+            for node in source.nodes
             if isinstance(node, ast.AsyncFunctionDef | ast.Await | ast.AsyncFor | ast.AsyncWith)
         ),
         "Core, replica, engines, wire and storage are plain functions.",
@@ -334,7 +334,7 @@ def test_thresholds_are_computed_in_one_place():
             source.at(node)
             for source in product()
             if source.name != "src/bftkit/core/quorum.py"
-            for node in ast.walk(source.tree)
+            for node in source.nodes
             if is_threshold(node)
         ),
         "Quorums and numbers of faults come from `bftkit.core.quorum`.",

@@ -61,4 +61,5 @@ def test_only_the_first_client_of_a_process_searches_the_installed_packages(tmp_
     )
     for _ in range(3):
         Client.open(tmp_path / "net")
+        load_engine("pbft")
     assert len(searches) == 1

@@ -1,5 +1,6 @@
 """The entry point of `bftkit` and `python -m bftkit`: it runs without the extra `cli`, in order to ask for it."""
 
+import gc
 import json
 import sys
 
@@ -13,6 +14,7 @@ def main() -> None:
         if "--json" in sys.argv:
             sys.stdout.write(json.dumps({"error": problem, "kind": "ConfigurationError"}) + "\n")
         sys.exit(2)
+    gc.set_threshold(50_000)  # imports make many objects and little garbage
     from bftkit.cli import main as command_line
 
     command_line.main()

@@ -60,7 +60,11 @@ def load_engine(name: str) -> EngineSpec:
 
     Raise EngineError if it is not installed, cannot be imported, or does not return one engine of this name.
     """
-    return _engine_at(_find(ENTRY_POINT_GROUP, "engine", name))
+    key = (name, *sys.path)
+    point = _FOUND.get(key) or _find(ENTRY_POINT_GROUP, "engine", name)
+    spec = _engine_at(point)
+    _FOUND[key] = point  # only one that works: a broken engine may be installed anew
+    return spec
 
 
 def _engine_at(point: EntryPoint) -> EngineSpec:

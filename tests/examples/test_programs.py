@@ -102,7 +102,7 @@ def test_every_example_is_run_listed_and_short() -> None:
         assert f"literalinclude}} ../../examples/{name}.py" in text_of(f"docs/start/{name}.md")
     assert [path.name for path in paths if len(path.read_text("utf-8").splitlines()) > MOST_LINES] == ["chain.py"]
     chain = text_of("examples/chain.py")
-    assert Source(EXAMPLES / "chain.py", chain, ast.parse(chain)).code_lines <= MOST_CODE_LINES_OF_CHAIN
+    assert Source(EXAMPLES / "chain.py", chain).code_lines <= MOST_CODE_LINES_OF_CHAIN
 
 
 @pytest.mark.timeout(5 * HANGS_S)

@@ -10,7 +10,7 @@ import tokenize
 import tomllib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 
 import pytest
@@ -30,11 +30,18 @@ def parse(text: str, name: str) -> ast.Module:
 
 @dataclass(frozen=True)
 class Source:
-    """One Python file, read and parsed once."""
+    """One Python file, read once, and parsed when a rule first needs that."""
 
     path: Path
     text: str
-    tree: ast.Module
+
+    @cached_property
+    def tree(self) -> ast.Module:
+        return parse(self.text, str(self.path))
+
+    @cached_property
+    def nodes(self) -> list[ast.AST]:
+        return list(ast.walk(self.tree))
 
     @property
     def name(self) -> str:
@@ -69,7 +76,7 @@ class Source:
         tokens = tokenize.generate_tokens(io.StringIO(self.text).readline)
         code = (token for token in tokens if token.type != tokenize.COMMENT and token.string.strip())
         lines = {line for token in code for line in range(token.start[0], token.end[0] + 1)}
-        for node in ast.walk(self.tree):
+        for node in self.nodes:
             if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and type(node.value.value) is str:
                 lines -= set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
         return len(lines)
@@ -92,12 +99,7 @@ def text_files() -> list[Path]:
 
 @cache
 def sources() -> list[Source]:
-    found = []
-    for path in text_files():
-        if path.suffix == ".py":
-            text = path.read_text(encoding="utf-8")
-            found.append(Source(path, text, parse(text, str(path))))
-    return found
+    return [Source(path, path.read_text(encoding="utf-8")) for path in text_files() if path.suffix == ".py"]
 
 
 @cache
