@@ -254,6 +254,7 @@ def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
         runs[f"{engine} of {LARGEST}"] = [*command, "--seeds", f"{first}:{first + 10}", "--replicas", str(LARGEST)]
         runs[f"{engine} in changes"] = [*command, "--seeds", tenth, "--replicas", sizes, "--profile", "changes"]
         runs[f"{engine} governed"] = [*command, "--seeds", tenth, "--replicas", "5,8", "--profile", "governed"]
+        runs[f"{engine} with signers"] = [*command, "--seeds", tenth, "--replicas", sizes, "--profile", "signer"]
     for name, (engine, option) in VARIANTS.items():
         command = ["sim", "run", "--engine", engine, *options]
         runs[name] = [*command, "--seeds", tenth, "--replicas", SIZES[engine], "--option", option]

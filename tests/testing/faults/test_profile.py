@@ -47,6 +47,6 @@ def test_the_named_parts_hold_their_own_faults_only():
 
 def test_an_unknown_name_is_refused_with_the_known_ones():
     with pytest.raises(
-        ConfigurationError, match="calm, network, crash, disk, clock, byzantine, changes, clocks, governed, all"
+        ConfigurationError, match="calm, network, crash, disk, clock, byzantine, changes, clocks, governed, signer, all"
     ):
         draw_profile("stormy", Random(1))

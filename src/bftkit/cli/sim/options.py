@@ -54,7 +54,7 @@ def profile_option(default: str | None) -> Callable[[F], F]:
         "--profile",
         default=default,
         show_default=USUAL_PROFILE,
-        help="The faults to inject: calm, network, crash, disk, clock, byzantine, changes, clocks, governed or all.",
+        help="The faults: calm, network, crash, disk, clock, byzantine, changes, clocks, governed, signer or all.",
     )
 
 

@@ -168,6 +168,10 @@ class Profile(msgspec.Struct, frozen=True):
     """See `Limits`; 0 keeps the workload's. Otherwise a run without a workload has commands that set timers."""
     collect_requests: int = 0
     """How many of the longest requests may wait for a batch; 0 keeps the default of `ReplicaTuning`."""
+    signers: int = 0
+    """Members whose key is with a signer outside the node; twins are the first of them."""
+    signer_faults: float = 0.0
+    """Share of requests at which a signer is slow, loses the request, or crashes and stays down for a while."""
 
     @property
     def faults(self) -> int:
@@ -229,6 +233,7 @@ _CLASSES = {
     "changes": _EVERYTHING,
     "clocks": _EVERYTHING,
     "governed": _EVERYTHING,
+    "signer": _EVERYTHING,
     "all": _EVERYTHING,
 }
 
@@ -331,6 +336,8 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
         drawn = _with_time(drawn, Random(f"{seed}/clocks"))
     if profile == "governed":
         drawn = msgspec.structs.replace(drawn, governs=True)
+    if profile == "signer":
+        drawn = _with_signers(drawn, Random(f"{seed}/signers"))
     stops = Random(f"{seed}/planned stops").choice(_PLANNED_STOPS) if drawn.crashes else 0
     return msgspec.structs.replace(
         drawn, swaps=swaps, set_backs=set_backs, wipes=wipes, hand_overs=hand_overs, planned_stops=stops
@@ -349,6 +356,19 @@ def _with_time(drawn: Profile, random: Random) -> Profile:
     )
 
 
+def _with_signers(drawn: Profile, random: Random) -> Profile:
+    """Return a profile with signers, and often with a node that is started twice."""
+    twins = drawn.twins or random.random() < 0.25
+    return msgspec.structs.replace(
+        drawn,
+        signers=random.choice((1, 2, 31, 31)),
+        signer_faults=random.choice((0.0, 0.01, 0.05, 0.2)),
+        twins=twins,
+        byzantine=max(drawn.byzantine, int(twins)),
+        clock_ms=random.choice((0, 0, 0, 250)),
+    )
+
+
 _SWAPS = (0, 0, 1, 1, 2, 4)
 """Draws the number of reconfigurations."""
 
@@ -361,7 +381,7 @@ _HAND_OVERS = (0, 0, 1, 4)
 _PLANNED_STOPS = (0, 1, 2, 4)
 """Draws the number of planned stops, in runs with crashes."""
 
-_WITH_BACKUPS = ("crash", "disk", "changes", "clocks", "governed", "all")
+_WITH_BACKUPS = ("crash", "disk", "changes", "clocks", "governed", "signer", "all")
 """Profiles that may roll back disks."""
 
 _SET_BACKS = 0.2

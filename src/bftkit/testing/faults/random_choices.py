@@ -121,6 +121,7 @@ class Choices:
         self.order: Stream = self._stream("order", decisions)
         self.backup: Stream = self._stream("backup", decisions)
         self.lead: Stream = self._stream("lead", decisions)
+        self.signer: Stream = self._stream("signer", decisions)
 
     def _stream(self, name: str, decisions: Mapping[Name, int] | None) -> Stream:
         random = self.random(name)

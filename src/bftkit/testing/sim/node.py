@@ -50,12 +50,14 @@ from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import RUN_BYTES
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.read_index import TOKEN_BITS
+from bftkit.signer.messages import SignRequest
 from bftkit.storage.wal.log import Log
 from bftkit.testing.checks.agreed_time import early_batch
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.engine_specs import FindEngine
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
+from bftkit.testing.faults.signer import SimulatedSigner
 from bftkit.testing.sim.apply_loop import ANSWERED_AT_ONCE, FINE, MemberObserver, SimulatedApplyLoop
 from bftkit.testing.sim.client_links import ClientLinks, Line
 from bftkit.testing.sim.clock import TRUE_RATE, VirtualClock
@@ -124,6 +126,8 @@ class SimulatedNode(SimulatedMemberContext):
         """Returns for how many microseconds a Byzantine member ignores a message."""
         self.history: BlockKeeper | None = None
         """Gets the blocks that this member executes after its next start."""
+        self.signer: SimulatedSigner | None = None
+        """Signs this member's votes after its next start. A Byzantine behaviour still has the key itself."""
         self._promised = 0
         """The highest log index that any incarnation of this member reported as durable."""
 
@@ -151,9 +155,11 @@ class SimulatedNode(SimulatedMemberContext):
         self._unread: dict[str, list[Any]] = {}
         """What has arrived from the peers that are not read."""
         self._wakes_at, self._turned_us, self._is_turn_planned, self._has_results = 0, 0, False, False
+        with_run_key = None if self.signer is None else self.signer.new_run()
         world = Environment(
             verifier=self.processor,
-            signer_in=self._signer_in,
+            signer_in=lambda settings: with_run_key or self._signer_in(settings),
+            has_signer=self.signer is not None,
             draw_delay=self._draw_delay,
             first_read_token=context.choices.random("readers", self.instance, self.incarnation).getrandbits(TOKEN_BITS),
             read_clock=self.wall_clock.now_ms,
@@ -169,6 +175,8 @@ class SimulatedNode(SimulatedMemberContext):
         self.frontend: SimulatedFrontend = SimulatedFrontend(self, self.links, self.member, self.executor)
         self.application: SimulatedApplyLoop = SimulatedApplyLoop(self, stage)
         self._performers = self._effect_handlers()
+        if self.signer is not None:
+            self._performers[SignRequest] = partial(self.signer.ask, self)
         self.crash_plan.reached("node.after_recovery")
         self.member.start(self._incarnation_name())
         self.turn()

@@ -44,6 +44,7 @@ from bftkit.testing.faults.plan import Fault, chosen_faults, draw_faults, waits_
 from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.faults.random_choices import Choices, Name
 from bftkit.testing.faults.reconfigurations import SimulatedOperators
+from bftkit.testing.faults.signer import SimulatedSigner
 from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.clock import EventHeap
@@ -161,9 +162,18 @@ class World:
         self.nodes += [self.node_type(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():
             make_byzantine(context, self.members, index, how)
+        self._make_signers(profile)
         self._make_wrong_clocks(profile)
         self._make_clients(workload, profile)
         self._make_faults(workload, engine)
+
+    def _make_signers(self, profile: Profile) -> None:
+        drawn = self.choices.random("members with signers").sample(self.instances, len(self.instances))
+        for instances in sorted(drawn, key=len, reverse=True)[: profile.signers]:
+            node = self.nodes[instances[0]]
+            signer = SimulatedSigner(self.context, node.first, self.signatures, node.find_engine)
+            for instance in instances:
+                self.nodes[instance].signer = signer
 
     def _make_wrong_clocks(self, profile: Profile) -> None:
         room = min(profile.wrong_clocks, self.settings.membership.quorum.faults - len(self.checkers.suspects))

@@ -1,0 +1,103 @@
+"""The signer of a simulated member: a real `SignerMachine` that is slow, loses requests, is gone, and crashes.
+
+Twins share one signer, and it outlives every backup of its node's disk. It is checked even if its member is not.
+"""
+
+from collections.abc import Callable
+
+import msgspec
+
+from bftkit.core.ids import canonical
+from bftkit.member.effects import SignerConnection
+from bftkit.reconfig.commands import UNGUARDED_KINDS
+from bftkit.reconfig.epoch_chain import HANDOFF_KIND
+from bftkit.replica.settings import ReplicaSettings
+from bftkit.signer.machine import SignerMachine, SignerRecord, first_record
+from bftkit.signer.messages import SignAnswer, SignRefusal, SignRequest
+from bftkit.testing.checks.safety import Violation
+from bftkit.testing.engine_specs import FindEngine
+from bftkit.testing.sim.member_context import SimulatedMemberContext
+from bftkit.testing.sim.run_context import RunContext
+from bftkit.testing.sim.signing import Signatures, SimulatedKey
+from bftkit.wire.run_key import RunCertificate, RunKey
+
+_FAULTS = ("signers slow", "sign requests lost", "signer crashes before its sync", "signer crashes after its sync")
+_SLOW, _LOST, _BEFORE_SYNC, _AFTER_SYNC = _FAULTS
+
+TROUBLE_US = (1_000, 20_000, 300_000, 3_000_000)
+"""How long a signer stays down, or a slow one takes."""
+
+_records = msgspec.msgpack.Decoder(SignerRecord)
+
+
+class SimulatedSigner:
+    """One signer with its records, over all its restarts."""
+
+    def __init__(
+        self, context: RunContext, settings: ReplicaSettings, signatures: Signatures, find_engine: FindEngine
+    ) -> None:
+        self._context = context
+        self._signatures = signatures
+        self._find_engine = find_engine
+        self._name, self._key = settings.name, settings.membership.public_key(settings.own)
+        self._log = [canonical(first_record(settings.genesis))]
+        self._down_until_us = self._runs = self._epoch = 0
+        self._signed: dict[tuple[str, int, int], bytes] = {}
+        """Every slot with a signature in the newest epoch that has any."""
+        self.crash(0)
+
+    def crash(self, down_us: int) -> None:
+        """Keep only the records, and answer nothing for a time, or until the faults are over."""
+        self._down_until_us = self._context.events.now_us + down_us
+        records = map(_records.decode, self._log)
+        self._machine = SignerMachine(self._name, records, (self._key,), self._find_engine, self._signatures.verify)
+
+    def new_run(self) -> Callable[[bytes], bytes]:
+        """Return the function that signs with a new, certified run key."""
+        self._runs += 1
+        key = SimulatedKey(self._signatures, self._signatures.public_key(f"{self._name}/run {self._runs}"))
+        unsigned = RunCertificate(self._key, key.public_key, self._runs)
+        signature = self._signatures.sign(self._key, unsigned.statement())
+        return RunKey(key, msgspec.structs.replace(unsigned, signature=signature)).sign
+
+    def ask(self, node: SimulatedMemberContext, request: SignRequest) -> None:
+        """Handle a request; the node gets the answer later, unless a fault strikes."""
+        context, stream, where = self._context, self._context.choices.signer, node.instance
+        if context.events.now_us < self._down_until_us and not context.healed:
+            return
+        least, spread = context.profile.sync_us
+        fault, delay_us = None, least + stream.below("sync", where, spread + 1)
+        if stream.chance("fault", where, context.profile.signer_faults):
+            fault, delay_us = stream.among("kind", where, _FAULTS), stream.among("lasts", where, TROUBLE_US)
+            context.hits[fault] += 1
+            context.trace("f", node.index, request.number, fault)
+        if fault == _LOST:
+            return
+        verdict = self._machine.handle(request)
+        if verdict.record is not None and fault != _BEFORE_SYNC:
+            if verdict.record.replaces_earlier:
+                self._log.clear()
+            self._log.append(canonical(verdict.record))
+        if fault in (_BEFORE_SYNC, _AFTER_SYNC):
+            self.crash(delay_us)
+            node.later(0, node.turn, SignerConnection("it has crashed"), kind="signer")
+            node.later(delay_us, node.turn, SignerConnection(), kind="signer")
+            return
+        answer = verdict.answer(self._signatures.sign)
+        if answer.results:
+            self._check(request, answer)
+        node.later(delay_us, node.turn, answer, kind="signer")
+
+    def _check(self, request: SignRequest, answer: SignAnswer) -> None:
+        """Raise Violation if the signer contradicts anything that it has ever signed."""
+        if request.epoch < self._epoch:
+            raise Violation(f"the signer of {self._name} returns from epoch {self._epoch} to {request.epoch}")
+        if request.epoch > self._epoch:
+            self._epoch, self._signed = request.epoch, {}
+        for statement, result in zip(request.statements, answer.results, strict=True):
+            if isinstance(result, SignRefusal) or statement.kind in UNGUARDED_KINDS:
+                continue
+            if (HANDOFF_KIND, 0, 0) in self._signed and statement.slot not in self._signed:
+                raise Violation(f"the signer of {self._name} signs {statement.slot} after the end of its epoch")
+            if self._signed.setdefault(statement.slot, statement.content) != statement.content:
+                raise Violation(f"the signer of {self._name} signs two contents for {statement.slot}")
