@@ -93,7 +93,12 @@ class Driven:
     """One member, by default with the scripted engine. Its disk syncs only when the test says so."""
 
     def __init__(
-        self, settings: ReplicaSettings | None = None, *, executor: Executor | None = None, **options: Any
+        self,
+        settings: ReplicaSettings | None = None,
+        *,
+        executor: Executor | None = None,
+        has_signer: bool = False,
+        **options: Any,
     ) -> None:
         self.settings = settings = settings or settings_of()
         self.now = START_MS
@@ -108,6 +113,7 @@ class Driven:
             draw_delay=lambda delay_ms, jitter_ms: delay_ms + jitter(0, jitter_ms),
             first_read_token=1,
             read_clock=lambda: 1_800_000_000_000 + self.now,
+            has_signer=has_signer,
         )
         self.member = MemberMachine(self.replica, self.executor, world, self.now, 0, observer=self, **options)
         self.replica.dissemination._sign = self.member.egress.sign_batch  # most tests need no start

@@ -19,7 +19,7 @@ class Send(msgspec.Struct, frozen=True, gc=False):
     """Send a message to one member.
 
     A message to the sender itself comes back as `Received`, after the barrier before it. With a signer outside the
-    node, signed messages keep their order, but unsigned ones may overtake them.
+    node, new votes keep their order, but unsigned and repeated messages may overtake them.
     """
 
     to: ReplicaIndex

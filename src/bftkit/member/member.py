@@ -115,8 +115,7 @@ class MemberMachine:
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
         if (signing := self.signing) is not None:
-            for kind in (Send, Broadcast):
-                self._performers[kind] = partial(signing.put, self._performers[kind])
+            self._performers |= {Send: signing.put, Broadcast: signing.put}
             self._results |= {SignAnswer: signing.on_answer, effects.SignerConnection: signing.on_connection}
 
     def _output_handlers(self) -> dict[type[Any], Callable[[Any], None]]:

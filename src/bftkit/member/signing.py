@@ -4,10 +4,10 @@ Only messages that lack their signature wait, in order. All else goes on, so a m
 the group. One request is open at a time; all that is queued meanwhile costs one further round trip and one sync.
 """
 
-from collections.abc import Callable
+from collections import OrderedDict
 from itertools import islice
 
-import msgspec
+from msgspec.structs import replace
 
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.statement import SignedMessage, Statement, statement_bytes
@@ -31,7 +31,7 @@ SILENT_MS = 2_000
 EXPLAINED_MS = 60_000
 """How long a refusal stays in the member's explanation."""
 
-SPARE_PLACES = 4_096
+SPARE_PLACES = 1_024
 """Statements that may wait besides four for each position of the engine's window. Then the oldest is dropped."""
 
 
@@ -57,6 +57,8 @@ class SigningQueue:
         self._verifier = verifier
         self._waiting: dict[Statement, dict[tuple[type, int | None], Send | Broadcast]] = {}
         """The messages of each statement by type and receiver: a retransmission takes no further place."""
+        self._signatures = OrderedDict[Statement, bytes]()
+        """The newest ones, so that a peer that asks for retransmissions cannot keep the signer busy."""
         self._open: SignRequest | None = None
         self._number = 0
         self._asked_at = context.now
@@ -72,22 +74,34 @@ class SigningQueue:
         """Drop what waits, and lead the signer to the context's epoch. The end of the last one is certified already."""
         self._dropped += len(self._waiting)
         self._waiting.clear()
+        self._signatures.clear()
+        self._places = 4 * self._context.settings.window + SPARE_PLACES
         self._genesis = self._context.settings.genesis.digest()
         self._must_ask = True
 
-    def put(self, perform: Callable[..., None], output: Send | Broadcast) -> None:
-        """Let a message wait if it lacks its signature, and else perform it now."""
+    def put(self, output: Send | Broadcast) -> None:
+        """Let a message wait if it lacks its signature, and else send it now."""
         message = output.message
         if not isinstance(message, SignedMessage) or getattr(message, "signature", None):
-            perform(output)
-            return
-        receiver = output.to if isinstance(output, Send) else None
-        self._waiting.setdefault(message.statement(), {})[type(message), receiver] = output
-        if len(self._waiting) > 4 * self._context.settings.window + SPARE_PLACES:
-            self._drop_obsolete()
-            if len(self._waiting) > 4 * self._context.settings.window + SPARE_PLACES:
+            self._send(output)
+        elif (statement := message.statement()) in self._signatures:
+            self._send(output, self._signatures[statement])
+        else:
+            receiver = output.to if isinstance(output, Send) else None
+            self._waiting.setdefault(statement, {})[type(message), receiver] = output
+            if len(self._waiting) > self._places:
+                self._drop_obsolete()
+            if len(self._waiting) > self._places:
                 self._dropped += 1
                 del self._waiting[next(iter(self._waiting))]
+
+    def _send(self, output: Send | Broadcast, signature: bytes = b"") -> None:
+        if signature:
+            output = replace(output, message=replace(output.message, signature=signature))
+        if isinstance(output, Send):
+            self._egress.send(output)
+        else:
+            self._egress.broadcast(output)
 
     def _drop_obsolete(self) -> None:
         """Drop the statements that the replica's guard has deleted at a stable checkpoint: the engine is past them."""
@@ -186,11 +200,10 @@ class SigningQueue:
                 continue
             context.counters.signatures += 1
             for output in outputs.values():
-                message = msgspec.structs.replace(output.message, signature=result)
-                if isinstance(output, Send):
-                    self._egress.send(Send(output.to, message))
-                else:
-                    self._egress.broadcast(Broadcast(message))
+                self._send(output, result)
+            self._signatures[statement] = result
+            if len(self._signatures) > self._places:
+                self._signatures.popitem(last=False)
 
     # -- the state of the signer ------------------------------------------------------------------
 

@@ -1,0 +1,66 @@
+"""Simulated groups whose members have signers."""
+
+import pytest
+
+from bftkit.member.signing import PROBE_MS, SILENT_MS
+from bftkit.testing import Profile, World, run_schedule
+from bftkit.testing.faults.profile import profile_of
+from bftkit.testing.simulation import _advance, settle
+
+ENGINES = ("pbft", "hotstuff", "raft")
+TWINS = Profile(signers=1, signer_faults=0.02, byzantine=1, twins=True, partitions=2, duration_ms=600, think_ms=20)
+TROUBLED = Profile(signers=4, signer_faults=0.1, swaps=2, duration_ms=600, clients=2, envelopes=4)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_member_without_its_signer_follows_and_says_so_and_votes_again_when_it_is_back(engine):
+    world = World(1, Profile(signers=4, checks_health=True, clients=1, think_ms=300), engine=engine)
+    world.start()
+    node = world.nodes[0]
+    assert _advance(world, 2_000, lambda: node.executor.height and not node.member.health.problem)
+    node.signer.crash(10**9)
+    _advance(world, PROBE_MS + SILENT_MS + 1_000)
+    signing, health, client = node.member.signing, node.member.health, world.add_client("late", 4)
+    answers = signing.status().answers
+    assert _advance(world, 10_000, lambda: client.done and node.executor.height >= client.height)
+    assert (signing.problem, signing.status().answers) == ("its signer does not answer", answers)
+    if engine == "raft":  # its votes are not signed
+        assert (health.problem, health.activity()) == ("", None)
+    else:
+        assert health.problem == health.activity().text == signing.problem
+        assert world.nodes[1].member.leadership.tolerated_failures == 0
+    node.signer.crash(0)
+    world.members.switch_off(world.nodes[3])  # no quorum without the first member
+    client = world.add_client("later", 4)
+    assert _advance(world, 30_000, lambda: client.done and not (signing.problem or health.problem))
+    settle(world)
+    assert signing.status().refusals == 0
+
+
+@pytest.mark.parametrize("engine", ENGINES[:2])
+def test_twins_with_one_signer_are_refused_and_leave_no_evidence(engine):
+    for seed in range(20):
+        outcome = run_schedule(seed, engine=engine, profile=TWINS)
+        assert (outcome.violations, outcome.counters.get("accused")) == ((), None)
+        if outcome.counters.get("signer refused"):
+            return
+    pytest.fail("the twins have never disagreed")
+
+
+def test_a_run_with_troubled_signers_repeats_itself():
+    first, second = (run_schedule(1, profile=TROUBLED) for _ in range(2))
+    assert (first.violations, first) == ((), second)
+    assert any("signer" in fault for fault in first.faults_hit)
+
+
+def test_only_their_own_profile_has_signers_also_behind_twins_and_restored_disks():
+    drawn = [profile_of("signer", seed) for seed in range(30)]
+    assert all(profile.signers for profile in drawn)
+    assert all(any(getattr(one, field) for one in drawn) for field in ("twins", "set_backs", "swaps", "signer_faults"))
+    assert not any(profile_of("all", seed).signers for seed in range(30))
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("seed", [13, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(6))])
+def test_a_group_with_signers_survives_all_faults(engine, seed):
+    assert run_schedule(seed, engine=engine, profile="signer").violations == ()
