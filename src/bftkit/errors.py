@@ -4,7 +4,8 @@
 
     BftkitError
     ├── ConfigurationError        a setting, a file or a membership is not valid (.problems)
-    │   └── KeyUnavailable        a key in an HSM does not sign now
+    │   ├── KeyUnavailable        a key in an HSM does not sign now
+    │   └── TemporaryProblem      the machine cannot provide what a setting names, for now
     ├── EngineError               an engine is not installed or cannot be loaded
     ├── StorageError              the disk failed, or its content is not valid (.path)
     │   ├── CorruptLog
@@ -52,6 +53,10 @@ class ConfigurationError(BftkitError):
 
 class KeyUnavailable(ConfigurationError):
     """A key in an HSM does not sign now: the token is away, or lacks the key or its PIN. A later call tries again."""
+
+
+class TemporaryProblem(ConfigurationError):
+    """The settings may be right, but the machine is not ready for them: a port is busy, or a volume is missing."""
 
 
 class EngineError(BftkitError):

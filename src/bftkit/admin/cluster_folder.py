@@ -13,6 +13,7 @@ from bftkit.client.config import find_client_file, read_client_file
 from bftkit.config.addresses import address_hints, next_port, own_addresses
 from bftkit.config.chain_file import CHAIN_FILE, read_chain, write_chain
 from bftkit.config.groups import PORTS_OF_A_GROUP, group_address, group_folder, group_genesis
+from bftkit.config.hosts import address_key, host_key
 from bftkit.config.loader import NODE_FILE, RETIRED_FILE, GenesisConfig, load_genesis, load_node_config, split_address
 from bftkit.config.schema import address_rule, reachable_address_rule
 from bftkit.core.epoch import EpochConfig
@@ -174,7 +175,7 @@ class ClusterFolder:
         folder = self.where / name
         address, client_address = self.planned[name]
         # With the default, the client address follows when an operator changes `address`.
-        client_address = "" if client_address == next_port(address) else client_address
+        client_address = "" if address_key(client_address) == address_key(next_port(address)) else client_address
         genesis = self._genesis_file.read_text(encoding="utf-8")
         write_node(
             folder,
@@ -236,15 +237,15 @@ def check_addresses(name: str, address: str, client_address: str, taken: Collect
     for each in (address, client_address):
         if (problem := address_rule(each) or reachable_address_rule(each)) is not None:
             raise Rejected(f"{each!r}: {problem}")
-        if each in taken:
+        if address_key(each) in map(address_key, taken):
             raise Rejected(f"another member has the address {each}")
-    if address == client_address:
+    if address_key(address) == address_key(client_address):
         raise Rejected(f"other members and clients cannot both reach {name} at {address}")
 
 
 def _require_same_addresses(folder: Path, known: tuple[str, str], requested: tuple[str, str]) -> None:
     """Raise Rejected if other addresses are requested for a member than its finished folder has."""
-    if any(new not in ("", old) for new, old in zip(requested, known, strict=True)):
+    if any(new and address_key(new) != address_key(old) for new, old in zip(requested, known, strict=True)):
         raise Rejected(
             f"{folder.name} is at {known[0]}, and for clients at {known[1]}: "
             f"to move it, change `address` in {folder / NODE_FILE}"
@@ -254,7 +255,7 @@ def _require_same_addresses(folder: Path, known: tuple[str, str], requested: tup
 def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
     """Return the first two of `count` free addresses of this machine: those after the cluster's own, if possible."""
     places = [split_address(address) for address in taken]
-    elsewhere = next((host for host, _ in places if host != HOST), None)
+    elsewhere = next((host for host, _ in places if host_key(host) not in (HOST, "localhost")), None)
     if elsewhere is not None:
         raise Rejected(f"other members are at {elsewhere}: pass --peer-address for the new one")
     behind = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1

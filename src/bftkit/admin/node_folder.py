@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from bftkit.admin.deploy import write_unit
-from bftkit.config.addresses import is_loopback
+from bftkit.config.hosts import is_loopback
 from bftkit.config.loader import (
     GENESIS_FILE,
     NODE_FILE,

@@ -16,6 +16,7 @@ from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import FAILED_SWAP, Run
 from bftkit.bench.run import RunPlan
 from bftkit.bench.running_cluster import RunningCluster
+from bftkit.config.hosts import host_key
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") ->
     several worker threads, because measurements on it would slow each other.
     """
     environments = cluster.ask_workers(measurement.environment)
-    machines = {urlsplit(address).hostname for address in environments}
+    machines = {host_key(urlsplit(address).hostname or "") for address in environments}
     if cluster.jobs > len(machines):
         raise ConfigurationError(
             f"there are {cluster.jobs} worker threads on {len(machines)} machines, and each machine may only measure "

@@ -100,41 +100,50 @@ class LazyGroup(VerbGroup):
         return command
 
 
-class Bftkit(LazyGroup):
-    """All verbs."""
-
-    verbs: ClassVar[Mapping[str, str]] = {
-        "demo": "demo:demo",
-        "testnet": "testnet:testnet",
-        "up": "up:up",
-        "down": "up:down",
+TASKS: Mapping[str, Mapping[str, str]] = {
+    "Try it on this machine": {"demo": "demo:demo", "testnet": "testnet:testnet", "up": "up:up", "down": "up:down"},
+    "Run it in production": {
         "node": "node:node",
         "observer": "observer:observer",
         "gateway": "gateway:gateway",
+        "config": "config:config",
+    },
+    "Use the application": {
         "call": "call:call",
         "submit": "submit:submit",
         "query": "query:query",
         "watch": "watch:watch",
         "blocks": "blocks:blocks",
-        "prove": "prove:prove",
-        "prove-row": "prove:prove_row",
+    },
+    "Create and change a cluster": {
         "cluster": "cluster:cluster",
+        "engine": "engine:engine",
         "keys": "keys:keys",
         "certs": "certs:certs",
         "clients": "clients:clients",
         "snapshot": "snapshot:snapshot",
-        "engine": "engine:engine",
-        "verify-chain": "verify:verify_chain",
-        "verify-proof": "verify:verify_proof",
-        "check-app": "check_app:check_app",
-        "divergence": "divergence:divergence",
+    },
+    "Find a problem": {
         "doctor": "doctor:doctor",
-        "config": "config:config",
+        "divergence": "divergence:divergence",
         "audit": "audit:audit",
         "wal": "wal:wal",
-        "bench": "bench:bench",
-        "sim": "sim:sim",
-    }
+    },
+    "Prove and verify": {
+        "prove": "prove:prove",
+        "prove-row": "prove:prove_row",
+        "verify-proof": "verify:verify_proof",
+        "verify-chain": "verify:verify_chain",
+    },
+    "Test and measure": {"check-app": "check_app:check_app", "sim": "sim:sim", "bench": "bench:bench"},
+}
+"""The verbs with their places, below the headings of the first page."""
+
+
+class Bftkit(LazyGroup):
+    """All verbs."""
+
+    verbs: ClassVar[Mapping[str, str]] = {verb: place for verbs in TASKS.values() for verb, place in verbs.items()}
 
 
 def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
@@ -144,6 +153,7 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 
 
 @click.group(cls=Bftkit, context_settings={"help_option_names": ["-h", "--help"]})
+@click.rich_config({"command_groups": {"bftkit": [{"name": task, "commands": list(TASKS[task])} for task in TASKS]}})
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_show_version, help="Show the version."
 )

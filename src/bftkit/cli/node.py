@@ -24,7 +24,7 @@ def node() -> None:
 @click.option("--log-format", type=click.Choice(["auto", "console", "json"]), default="auto", show_default=True)
 @click.option("--profile", is_flag=True, help="Profile the node, and write NODE.speedscope.json when it ends.")
 def run(folder: Path, log_format: str, profile: bool) -> int:
-    """Run the node whose configuration is in FOLDER until SIGTERM or Ctrl-C."""
+    """Run the node whose configuration is in FOLDER until SIGTERM or Ctrl-C; SIGHUP reloads it."""
     from bftkit.observability.log_lines import READABLE, JsonLines, log_to_stderr
 
     readable = log_format == "console" or (log_format == "auto" and sys.stderr.isatty())
@@ -83,12 +83,12 @@ def report_text(profile: "CpuProfile", file: Path) -> str:
 
 
 def _run(folder: Path) -> int:
+    from bftkit.node.health.exit_codes import is_temporary
     from bftkit.node.process import log_refusal, run_node
 
     try:
         return run_node(folder)
-    except ConfigurationError:
-        # Its text may have many lines, which a log line would make unreadable.
-        raise
     except Exception as error:
+        if isinstance(error, ConfigurationError) and not is_temporary(error):
+            raise  # its text may have many lines, which a log line would make unreadable
         return log_refusal(error)

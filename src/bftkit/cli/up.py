@@ -149,11 +149,13 @@ def _ended(nodes: "list[NodeProcess]", killed: Collection[str]) -> "list[NodePro
 
     A member that was removed from the cluster ends without an error, and the others continue.
     """
+    from bftkit.node.health.exit_codes import REMOVED
+
     ended = [node for node in nodes if not node.is_running and node.name not in killed]
     for node in ended:
         print_progress(node.how_it_ended())
         nodes.remove(node)
-    return [node for node in ended if node.exit_code or all(other.name in killed for other in nodes)]
+    return [node for node in ended if node.exit_code not in (0, REMOVED) or all(each.name in killed for each in nodes)]
 
 
 async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> None:

@@ -26,6 +26,7 @@ from bftkit.config.addresses import address_hints, next_port, peer_problem
 from bftkit.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.groups import GroupGenesis, group_address, group_folder, group_genesis
+from bftkit.config.hosts import address_key
 from bftkit.config.loader import GenesisConfig, first_genesis, load_genesis
 from bftkit.config.schema import address_rule, optional_address_rule
 from bftkit.core.epoch import Genesis, Limits
@@ -262,8 +263,9 @@ def client_parts(
 def _ports_of(address: str, hints: Sequence[Hints], *, is_sharded: bool) -> list[str]:
     """Return where to dial the member that a user has named by an address, in order."""
     # Users know a member by its address for other members, which would refuse a client and report that.
-    for_clients = [pair[1] for known in hints for pair in known.values() if pair[0] == address and pair[1]]
-    if is_sharded and not any(address in pair for known in hints for pair in known.values()):
+    key, pairs = address_key(address), [pair for known in hints for pair in known.values()]
+    for_clients = [pair[1] for pair in pairs if address_key(pair[0]) == key and pair[1]]
+    if is_sharded and not any(key in map(address_key, pair) for pair in pairs):
         # A machine that has joined later may lack this group, and listens only for clients then.
         for_clients = [each for each in (next_port(address),) if address_rule(each) is None]
     return [*for_clients[:1], address]

@@ -1,6 +1,5 @@
 """The addresses of a node and their defaults: where it is reached and where it listens, for members and clients."""
 
-import ipaddress
 from collections.abc import Mapping
 from typing import Any
 
@@ -8,6 +7,7 @@ import msgspec
 
 from bftkit.config.genesis_schema import GenesisConfig
 from bftkit.config.group_checks import check_ports
+from bftkit.config.hosts import address_key
 from bftkit.config.node_schema import NodeSection
 from bftkit.config.schema import address_rule, is_wildcard, reachable_address_rule
 from bftkit.config.toml_file import ConfigFile
@@ -30,7 +30,8 @@ def own_addresses(node: NodeSection, genesis: GenesisConfig) -> OwnAddresses:
     hint, client_hint = address_hints(genesis).get(node.name, ("", ""))
     address = node.address or hint or ("" if is_wildcard(node.listen) else node.listen)
     # A node with an address of its own has moved, so the client address in the genesis file is out of date as well.
-    client_address = node.client_address or (client_hint if address == hint else next_port(address))
+    has_moved = address_key(address) != address_key(hint)
+    client_address = node.client_address or (next_port(address) if has_moved else client_hint)
     return OwnAddresses(
         address=address,
         listen=node.listen or address,
@@ -50,7 +51,7 @@ def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any
     if not own.listen and (node.name in names or genesis.groups) and not file.content["node"].get("address"):
         hint = 'write address = "HOST:PORT" into [node]'
         file.note(("node",), f"{node.name} has no address, here or in the genesis file", hint, at_key=True)
-    elif own.listen and own.client_listen in ("", own.listen):
+    elif own.listen and address_key(own.client_listen) in ("", address_key(own.listen)):
         hint = "set client_listen or client_address to another port"
         file.note(
             ("node",), f"members connect at {own.listen}, and clients need a port of their own", hint, at_key=True
@@ -83,11 +84,3 @@ def next_port(address: str) -> str:
     if port == "0":
         return address  # the system chooses both ports
     return f"{host}:{int(port) + 1}" if port.isdecimal() and int(port) < 65_535 else ""
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a host stands for the machine that uses it."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

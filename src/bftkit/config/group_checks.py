@@ -5,6 +5,7 @@ from typing import Any
 
 from bftkit.config.errors import did_you_mean
 from bftkit.config.groups import MOST_GROUPS, PORTS_OF_A_GROUP
+from bftkit.config.hosts import host_key
 from bftkit.config.node_schema import NodeSection
 from bftkit.config.toml_file import ConfigFile, Values
 from bftkit.config.toml_positions import KeyPath
@@ -53,7 +54,7 @@ def check_ports(file: ConfigFile, pairs: Mapping[KeyPath, Sequence[str | None]],
         host, _, port = address.rpartition(":")
         client_host, _, client_port = (client_address or f"{host}:{int(port) + 1}").rpartition(":")
         own = {
-            (name.lower(), int(first) + PORTS_OF_A_GROUP * group)
+            (host_key(name), int(first) + PORTS_OF_A_GROUP * group)
             for name, first in ((host, port), (client_host, client_port))
             for group in range(groups)
         }

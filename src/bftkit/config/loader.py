@@ -31,6 +31,7 @@ from bftkit.config.genesis_schema import (
 )
 from bftkit.config.group_checks import check_groups, check_node
 from bftkit.config.groups import GroupGenesis, group_address, group_folder, group_genesis
+from bftkit.config.hosts import address_key
 from bftkit.config.node_schema import (
     DATA_FOLDER,
     AuditSection,
@@ -322,7 +323,7 @@ def _check_duplicates(file: ConfigFile, members: Sequence[Values]) -> None:
 _UNIQUE: tuple[tuple[str, tuple[str, ...], Callable[[str], str]], ...] = (
     ("the name", ("name",), str),
     ("the public key", ("public_key",), str.lower),
-    ("the address", ("peer_address", "client_address"), str.lower),
+    ("the address", ("peer_address", "client_address"), address_key),
 )
 
 

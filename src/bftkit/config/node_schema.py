@@ -5,7 +5,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from bftkit.config.schema import RESTART, key, optional_address_rule, reachable_address_rule
+from bftkit.config.schema import RELOAD, RESTART, key, optional_address_rule, reachable_address_rule
 from bftkit.core.log import LEAST_LOG_BYTES
 from bftkit.core.membership import name_problem
 
@@ -106,7 +106,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"],
-        key("Least severe events that are logged: debug, info, warning or error.", RESTART),
+        key("Least severe events that are logged: debug, info, warning or error.", RELOAD),
     ] = "info"
     skip: Annotated[
         str,
@@ -281,7 +281,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
         key(
             'Addresses of other members, as name = "host:port". They are tried before those that the members '
             "announce. After all machines have moved, name one or two here.",
-            RESTART,
+            RELOAD,
         ),
     ] = {}
     keys: KeysSection = KeysSection()

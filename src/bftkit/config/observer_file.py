@@ -9,7 +9,7 @@ import msgspec
 from bftkit.config.errors import Problem, render
 from bftkit.config.loader import GENESIS_FILE, NODE_FILE, RETIRED_FILE
 from bftkit.config.node_schema import MAX_CLIENTS, HistorySection, MetricsSection, file_rule, skip_rule
-from bftkit.config.schema import RESTART, address_rule, key, optional_address_rule, reachable_address_rule
+from bftkit.config.schema import RELOAD, RESTART, address_rule, key, optional_address_rule, reachable_address_rule
 from bftkit.config.toml_file import ConfigFile
 from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
@@ -61,7 +61,7 @@ class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
     insecure: Annotated[bool, key("Connect without TLS, for tests on one machine only.", RESTART)] = False
     skip: Annotated[str, key("The value of node.skip that the members have.", RESTART, skip_rule)] = ""
     log_level: Annotated[
-        Literal["debug", "info", "warning", "error"], key("Least severe events that are logged.", RESTART)
+        Literal["debug", "info", "warning", "error"], key("Least severe events that are logged.", RELOAD)
     ] = "info"
 
 

@@ -4,15 +4,19 @@ The keys themselves are in `genesis_schema` and `node_schema`. Generated files p
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, Literal
 
 import msgspec
 
+from bftkit.config.hosts import for_resolver, host_key
+
 CONFIGURATION_FORMAT: Final = 1
 """Version of the keys in `genesis.toml`, `bftkit.toml` and `client.toml`."""
 
-Applies = Literal["restart", "cluster change", "at its height"]
+Applies = Literal["reload", "restart", "cluster change", "at its height"]
+RELOAD: Final = "reload"
+"""A change takes effect when the process of the node gets SIGHUP, or starts again."""
 RESTART: Final = "restart"
 """A change takes effect when the node starts again."""
 CLUSTER_CHANGE: Final = "cluster change"
@@ -44,6 +48,16 @@ def rule_of(annotation: Any) -> Rule | None:
     return (meta.extra or {}).get("rule") if meta else None
 
 
+def keys_for_restart(old: msgspec.Struct, new: msgspec.Struct) -> Iterator[str]:
+    """Yield the keys that differ between two versions of a file, and whose change takes effect only at a start."""
+    for field in msgspec.structs.fields(old):
+        before, now, meta = getattr(old, field.name), getattr(new, field.name, None), meta_of(field.type)
+        if isinstance(before, msgspec.Struct) and isinstance(now, msgspec.Struct):
+            yield from (f"{field.name}.{name}" for name in keys_for_restart(before, now))
+        elif before != now and meta and (meta.extra or {})["applies"] == RESTART:
+            yield field.name
+
+
 # -- checks of values that their type does not show ----------------------------------------------------
 
 LONGEST_ADDRESS: Final = 260
@@ -56,7 +70,7 @@ def split_address(address: str) -> tuple[str, int]:
     found = _ADDRESS.fullmatch(address)
     if found is None or not 1 <= int(found[2]) <= 65535 or len(address) > LONGEST_ADDRESS or not address.isprintable():
         raise ValueError('an address is "host:port" with a port from 1 to 65535, an IPv6 host in brackets')
-    return found[1].strip("[]"), int(found[2])
+    return for_resolver(found[1]), int(found[2])
 
 
 def address_rule(value: str) -> str | None:
@@ -75,7 +89,7 @@ def optional_address_rule(value: str) -> str | None:
 
 def is_wildcard(address: str) -> bool:
     """Return whether the host of "host:port" stands for all interfaces of a machine."""
-    return address.rpartition(":")[0] in ("*", "0.0.0.0", "[::]")
+    return host_key(address.rpartition(":")[0]) in ("*", "0.0.0.0", "::")
 
 
 def reachable_address_rule(value: str) -> str | None:

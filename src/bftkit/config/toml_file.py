@@ -12,6 +12,8 @@ from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.render import type_in_words
 from bftkit.config.schema import meta_of, rule_of
 from bftkit.config.toml_positions import KeyPath, TomlPositions
+from bftkit.errors import ConfigurationError
+from bftkit.storage.plain_file import is_wrong_path
 
 Values = dict[str, Any]
 """The valid keys of a table, with their values."""
@@ -29,6 +31,8 @@ class ConfigFile:
         try:
             text = path.read_bytes().decode("utf-8")
         except (OSError, UnicodeDecodeError) as error:
+            if isinstance(error, OSError) and not is_wrong_path(error):
+                raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
             reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
             problems.append(Problem(file=str(path), message=f"the file cannot be read: {reason}"))
             return

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from bftkit.clock import SystemClock
-from bftkit.errors import ConfigurationError, HandshakeRefused
+from bftkit.errors import ConfigurationError, HandshakeRefused, TemporaryProblem
 from bftkit.network.hsm import TokenKey, create_token_key
 from bftkit.storage.plain_file import create_file, read_private_file, replace_file
 from bftkit.wire.auth import SigningKey
@@ -239,7 +239,7 @@ def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | 
     if now > certificate.not_valid_after_utc:
         raise ConfigurationError(f"{path} expired on {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC; renew it")
     if now < certificate.not_valid_before_utc:
-        raise ConfigurationError(
+        raise TemporaryProblem(
             f"{path} is not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC; is the clock right?"
         )
     return CredentialFiles(

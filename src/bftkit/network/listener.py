@@ -15,8 +15,9 @@ import msgspec
 from anyio.abc import SocketAttribute, SocketListener, SocketStream, TaskGroup
 
 from bftkit.clock import Clock, SystemClock
+from bftkit.config.hosts import for_resolver
 from bftkit.embedding.forks import close_in_children, forget
-from bftkit.errors import ConfigurationError, HandshakeRefused
+from bftkit.errors import ConfigurationError, HandshakeRefused, TemporaryProblem
 from bftkit.network.authenticator import ADDRESSES_KEPT, HANDSHAKE_BYTES, Authenticator, NoHandshake
 from bftkit.network.claim import CLAIM_WITHIN_BYTES, NO_ROOM_ALERT, Claim, claim_in
 from bftkit.network.connection import FramedConnection, NetworkTuning, loss_reason
@@ -55,7 +56,7 @@ OnRefused = Callable[[str, str], None]
 """Called with the address and the reason when either side has refused the other."""
 
 
-class AddressMissing(ConfigurationError):
+class AddressMissing(TemporaryProblem):
     """A port cannot be opened, because its host name does not resolve or this machine does not have its address."""
 
 
@@ -406,7 +407,7 @@ async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
         multi = await anyio.create_tcp_listener(local_host=None if host == "*" else host, local_port=port)
     except OSError as error:
         is_missing = isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
-        kind = AddressMissing if is_missing else ConfigurationError
+        kind = AddressMissing if is_missing else TemporaryProblem
         raise kind(f"cannot listen at {address}: {error.strerror or error}") from error
     except UnicodeError as error:
         raise ConfigurationError(f"cannot listen at {address}: this is no host name") from error
@@ -475,7 +476,7 @@ def host_and_port(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > _LAST_PORT:
         raise ConfigurationError(f"{address!r} is not host:port")
-    return host.strip("[]"), int(port)
+    return for_resolver(host), int(port)
 
 
 def _address_text(address: object) -> str:

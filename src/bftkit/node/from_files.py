@@ -15,6 +15,7 @@ from bftkit.config.addresses import address_hints, own_addresses
 from bftkit.config.chain_file import ChainFile, read_proved_chain
 from bftkit.config.comparison import KEPT_SETTINGS
 from bftkit.config.groups import GroupGenesis, group_folder, group_genesis
+from bftkit.config.hosts import host_key
 from bftkit.config.loader import (
     GENESIS_FILE,
     NODE_FILE,
@@ -254,8 +255,8 @@ def _workers(config: NodeConfig, address: str, others: Sequence[str]) -> int:
     """Return the number of signature workers; "auto" divides the cores among the members with this node's host."""
     if config.runtime.workers != "auto":
         return config.runtime.workers
-    hosts = [other.rpartition(":")[0] for other in others]
-    return workers_for(cores() // (1 + hosts.count(address.rpartition(":")[0])))
+    hosts = [host_key(other.rpartition(":")[0]) for other in others]
+    return workers_for(cores() // (1 + hosts.count(host_key(address.rpartition(":")[0]))))
 
 
 def _audit(config: NodeConfig) -> AuditParts:

@@ -5,6 +5,7 @@ valid. An empty answer comes first, to say that it is ready. It ends when its in
 does when the node is killed.
 """
 
+import signal
 import sys
 from typing import Any, BinaryIO
 
@@ -57,6 +58,7 @@ def serve(requests: BinaryIO, answers: BinaryIO) -> None:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # `systemctl kill` sends it to all processes of a node
     # What an engine prints when it is imported must not get among the answers.
     _channel, sys.stdout = sys.stdout.buffer, sys.stderr
     serve(sys.stdin.buffer, _channel)

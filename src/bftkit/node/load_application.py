@@ -11,7 +11,7 @@ from typing import Any
 
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.genesis_arguments import EncodedArguments
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, TemporaryProblem
 from bftkit.execution.first_state import run_genesis
 from bftkit.execution.machine_check import require_machine
 from bftkit.execution.state_machine import StateMachine, application_name
@@ -38,7 +38,10 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
             make = partial(make.in_folder, data)
         application = make()
     except (Exception, SystemExit) as error:
-        raise ConfigurationError(f"the application {name} cannot be made: {error!r}") from error
+        # Any other exception may be that of a database or a service that the application opens.
+        is_defect = isinstance(error, TypeError | NameError | AttributeError | ImportError | ConfigurationError)
+        kind = ConfigurationError if is_defect else TemporaryProblem
+        raise kind(f"the application {name} cannot be made: {error!r}") from error
     machine = state_machine_of(application)
     require_machine(machine)
     return machine

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 import anyio
@@ -11,10 +10,7 @@ from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.clock import Clock
-from bftkit.embedding.background import BackgroundTask
-from bftkit.embedding.home import Home
-from bftkit.embedding.lifetime import Openable
-from bftkit.errors import NotReady
+from bftkit.embedding.lifetime import BackgroundNode
 from bftkit.execution.executor import READY_QUERY
 from bftkit.execution.machine_check import require_machine
 from bftkit.node.components import CustomizeComponents, NodeComponents
@@ -32,7 +28,7 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
 
-class Node(Openable, TypedCalls, RowProofs, Subscriptions):
+class Node(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
     """One member of a group; create it with `open`, and enter its context to run it.
 
     Any task may enter and leave the context. All calls belong into the event loop that has entered it; elsewhere they
@@ -45,12 +41,9 @@ class Node(Openable, TypedCalls, RowProofs, Subscriptions):
         require_machine(machine)
         parts = config.components() if isinstance(config, NodeSetup) else config
         self._runtime = NodeRuntime(machine, parts)
-        self.name: str = parts.settings.name
-        """The name of this member."""
+        super().__init__(parts.settings.name, self._runtime.run)
         self._first_genesis = parts.first_genesis
         self._count = len(parts.first_genesis.groups or ()) or 1
-        self._home: Home | None = None
-        self._task: BackgroundTask | None = None
 
     @classmethod
     def open(
@@ -72,41 +65,12 @@ class Node(Openable, TypedCalls, RowProofs, Subscriptions):
         parts = node_parts(path, clock, group)
         return cls(parts if adapt is None else adapt(parts), machine)
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name}>"
-
     @property
     def runtime(self) -> NodeRuntime:
         """The parts of the node, for operators' tools and tests; raises NotReady outside the node's event loop."""
         if self._home is not None:
             self._home.require()
         return self._runtime
-
-    async def __aenter__(self) -> Self:
-        """Start the node, and wait until it has executed its log, but not until it is `ready`; raises why it cannot."""
-        if self._task is not None:
-            raise NotReady("a node can be started only once")
-        self._home = Home("this node")
-        self._task = BackgroundTask(self._runtime.run)
-        await self._task.start()
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Stop the node, and wait until its disk is closed; raises why it has failed, if it has."""
-        runtime, task = self.runtime, self._task
-        if task is None:
-            return
-        try:
-            # After an error, end at once: the other members elect a leader after a timeout.
-            if kind is None:
-                runtime.stop()
-                await task.ended.wait()
-        finally:
-            await task.cancel()
-        if task.failure not in (None, error):
-            raise task.failure
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command, and return once the group has decided it and this node has executed it.

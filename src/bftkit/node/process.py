@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import anyio
 import anyio.abc
@@ -24,16 +24,13 @@ import msgspec
 
 from bftkit.clock import Clock
 from bftkit.config.loader import NodeConfig, load_genesis, load_node_config
-from bftkit.config.observer_file import is_observer, load_observer_file
+from bftkit.config.observer_file import ObserverFile, is_observer, load_observer_file
+from bftkit.config.schema import keys_for_restart
+from bftkit.embedding.lifetime import BackgroundNode
 from bftkit.errors import (
+    Activity,
     ConfigurationError,
-    CorruptLog,
-    DiskRolledBack,
     NotReady,
-    StateDiverged,
-    StorageError,
-    StorageFull,
-    UnsupportedFormat,
 )
 from bftkit.execution.state_machine import StateMachine
 from bftkit.execution.user_code import run_near_fixed_depth
@@ -41,15 +38,16 @@ from bftkit.failpoints.failpoints import VARIABLE, parse_failpoints
 from bftkit.failpoints.storage import FailpointStorage
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.from_files import node_parts
-from bftkit.node.frontend.client_listener import ClientListener
+from bftkit.node.health.exit_codes import INVALID_FILES, REMOVED, exit_code, start_error
 from bftkit.node.load_application import load_application
-from bftkit.node.monitoring.readiness import report_readiness, report_ready
+from bftkit.node.monitoring.readiness import WhyNotReady, report_readiness
 from bftkit.node.node import Node
 from bftkit.node.reconfig.config_watch import watch_genesis_file
 from bftkit.node.reconfig.proposer import Proposer, keep_policy
 from bftkit.node.reconfig.schedule import keep_schedule
 from bftkit.node.safety.data_folder import prepare_data_folder, raise_open_files
 from bftkit.observability.log_lines import JsonLines, defect_in, log_event, log_to_stderr
+from bftkit.observability.systemd import feed_watchdog, ignoring_sighup, notify
 from bftkit.plugins import load_engines, load_policy
 from bftkit.storage.existing import check_folder
 
@@ -69,38 +67,68 @@ lock at each read, write and sync; with Python's default of 5 ms it would then w
 _LOGGER = logging.getLogger("bftkit.process")
 
 
+class _Role(NamedTuple):
+    """A member, a sharded machine or an observer, and what its process does differently."""
+
+    node: BackgroundNode
+    why_not_ready: WhyNotReady
+    begin: Callable[[anyio.abc.TaskGroup], Awaitable[None]]
+    """Called once the node has started."""
+    reload: Callable[[NodeConfig], Awaitable[None]] | None = None
+
+
+@ignoring_sighup()
 def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, clock: Clock | None = None) -> int:
     """Run the node in a folder until SIGTERM or SIGINT; return the exit code of its process.
 
     Raises the reason if the node cannot start. The node itself logs a later failure. The level of the root logger
-    becomes that of the node's configuration.
+    becomes that of the node's configuration, which SIGHUP reloads.
 
     `adapt` and `clock` are those of `Node.open`. Failpoints from the environment wrap the adapted components.
     """
     parse_failpoints(os.environ.get(VARIABLE, ""))  # for its error, also where only workers use them
-    if is_observer(Path(path)):
-        if adapt is not None or clock is not None:
+    settings = _load_settings(Path(path))
+    is_adapted = adapt is not None or clock is not None
+    if isinstance(settings, ObserverFile):
+        if is_adapted:
             raise ConfigurationError("`adapt` and `clock` are for members, and this is an observer")
-        return _run_observer(Path(path))
-    config = load_node_config(path, load_engines())
-    if config.genesis.groups:
-        if adapt is not None or clock is not None:
+        own = settings.observer
+        prepare_data_folder(Path(own.data))
+        application = load_application(load_genesis(own.genesis, load_engines()).cluster.application, Path(own.data))
+        _tune(own.max_clients, settings)
+        make_role = partial(_observer, Path(path), application)
+    elif settings.genesis.groups:
+        if is_adapted:
             raise ConfigurationError("`adapt` and `clock` cannot reach worker processes: use Node.open with `group`")
-        logging.getLogger().setLevel(config.node.log_level.upper())
-        anyio.run(_supervise, config)
-        return 0
-    check_folder(config.node.data)  # before the application, which may write there
-    application = load_application(config.genesis.cluster.application, Path(config.node.data))
-    arm = armed_failpoints(config)
-    tune_process(config)
+        _set_log_level(settings)
+        make_role = partial(_machine, settings)
+    else:
+        check_folder(settings.node.data)  # before the application, which may write there
+        application = load_application(settings.genesis.cluster.application, Path(settings.node.data))
+        arm = armed_failpoints(settings)
+        tune_process(settings)
+        make_role = partial(_member, settings, application, lambda parts: arm(adapt(parts) if adapt else parts), clock)
+    return run_loop(settings, partial(_serve, make_role, Path(path).absolute(), settings))
 
-    def make_parts() -> NodeComponents:
-        # This process has no other work than the node.
-        parts = msgspec.structs.replace(node_parts(config.path, clock), may_block=True)
-        return arm(parts if adapt is None else adapt(parts))
 
-    failure = run_loop(config, partial(_serve, config, application, make_parts))
-    return 0 if failure is None else exit_code(failure)
+def _load_settings(path: Path) -> NodeConfig | ObserverFile:
+    return load_observer_file(path) if is_observer(path) else load_node_config(path, load_engines())
+
+
+def _set_log_level(settings: NodeConfig | ObserverFile) -> None:
+    own = settings.observer if isinstance(settings, ObserverFile) else settings.node
+    logging.getLogger().setLevel(own.log_level.upper())
+
+
+async def reloaded_settings(name: str, path: Path) -> NodeConfig | ObserverFile | None:
+    """Read the files of a running node again, and use their log level; log why and return None if they are invalid."""
+    try:
+        settings = await anyio.to_thread.run_sync(_load_settings, path, abandon_on_cancel=True)
+    except Exception as error:  # no file may end a node that runs
+        log_event(_LOGGER, logging.ERROR, name, "not_reloaded", f"keeps its settings: {error}", defect_in(error))
+        return None
+    _set_log_level(settings)
+    return settings
 
 
 def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
@@ -120,14 +148,14 @@ def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
 
 def tune_process(config: NodeConfig, nodes: int = 1) -> None:
     """Set up the interpreter, the limit of open files and the log level, before the nodes of this process are made."""
-    _tune(nodes * config.runtime.max_clients, config.node.log_level)
+    _tune(nodes * config.runtime.max_clients, config)
 
 
-def _tune(clients: int, log_level: str) -> None:
+def _tune(clients: int, settings: NodeConfig | ObserverFile) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     _use_one_heap()
     raise_open_files(clients)
-    logging.getLogger().setLevel(log_level.upper())
+    _set_log_level(settings)
 
 
 def freeze_heap() -> None:
@@ -137,9 +165,10 @@ def freeze_heap() -> None:
     gc.set_threshold(GC_THRESHOLD, 50, 50)
 
 
-def run_loop(config: NodeConfig, function: Callable[[], Awaitable[T]]) -> T:
+def run_loop(settings: NodeConfig | ObserverFile, function: Callable[[], Awaitable[T]]) -> T:
     """Run an async function in the event loop that a node's settings choose."""
-    options = {"use_uvloop": _use_uvloop(config)}
+    is_wanted = isinstance(settings, ObserverFile) or settings.runtime.uvloop
+    options = {"use_uvloop": is_wanted and importlib.util.find_spec("uvloop") is not None}
     return run_near_fixed_depth(lambda: anyio.run(function, backend_options=options))
 
 
@@ -153,138 +182,132 @@ def propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) 
         tasks.start_soon(keep_policy, proposer, load_policy(config.policy.use), config.policy.options)
 
 
-async def _supervise(config: NodeConfig) -> None:
-    """Run the groups of a machine until a signal; raises the reason if none can start."""
-    from bftkit.node.groups.supervisor import ShardedNode
-
-    try:
-        async with anyio.create_task_group() as tasks:
-            with anyio.CancelScope() as running:
-                await tasks.start(_watch_signals, config.node.name, running.cancel)
-                async with ShardedNode.open(config.path) as node:
-                    groups = list(await node.status())
-                    text = f"listens for the groups {groups}"
-                    log_event(_LOGGER, logging.INFO, node.name, "listening", text, pid=os.getpid(), groups=groups)
-                    await node.ready()
-                    report_ready(node.name)
-                    await node.run_until_stopped()
-            tasks.cancel_scope.cancel()
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
-
-
-def _run_observer(path: Path) -> int:
-    own = load_observer_file(path).observer
-    prepare_data_folder(Path(own.data))
-    application = load_application(load_genesis(own.genesis, load_engines()).cluster.application, Path(own.data))
-    _tune(own.max_clients, own.log_level)
-    options = {"use_uvloop": importlib.util.find_spec("uvloop") is not None}
-    return run_near_fixed_depth(lambda: anyio.run(_observe, path, application, backend_options=options))
-
-
-async def _observe(path: Path, application: StateMachine) -> int:
-    """Run an observer until a signal, and return the exit code; raises the reason if it cannot start."""
-    from bftkit.node.observing.node import ObserverNode
-
-    node, has_started = ObserverNode(path, application, may_block=True), False
-    try:
-        async with anyio.create_task_group() as tasks:
-            await tasks.start(_watch_signals, node.name, node.stop)
-            async with node:
-                has_started, text = True, f"listens for clients and observers at {node.address}"
-                freeze_heap()
-                log_event(_LOGGER, logging.INFO, node.name, "listening", text, pid=os.getpid(), clients=node.address)
-                with suppress(NotReady):  # it has stopped, and logs why
-                    await node.ready()
-                    report_ready(node.name)
-                await node.run_until_stopped()
-            tasks.cancel_scope.cancel()
-    except ExceptionGroup as errors:
-        if not has_started:
-            raise _refusal(errors.exceptions[0]) from None
-        return exit_code(errors.exceptions[0])
-    return 0
-
-
 def _use_one_heap() -> None:
     """Let all threads share one heap. glibc keeps one for each, and each would grow to the largest commit."""
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
-def _use_uvloop(config: NodeConfig) -> bool:
-    return config.runtime.uvloop and importlib.util.find_spec("uvloop") is not None
-
-
-async def _serve(
-    config: NodeConfig, application: StateMachine, make_parts: Callable[[], NodeComponents]
-) -> Exception | None:
-    """Run a node; return why it has failed, or None. Raises the reason if it cannot start."""
-    parts = make_parts()
+def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeComponents, clock: Clock | None) -> _Role:
+    # This process has no other work than the node.
+    parts = adapt(msgspec.structs.replace(node_parts(config.path, clock), may_block=True))
     node = Node(parts, application)
-    failure: Exception | None = None
-    started = False
+    runtime, port = node.runtime, parts.port
+
+    async def why_not_ready() -> Activity | str:
+        return (runtime.member.health.activity() or runtime.why_not_ready()) if runtime.is_running else ""
+
+    async def begin(tasks: anyio.abc.TaskGroup) -> None:
+        propose_changes(tasks, node, config)
+        text = "takes the calls of its own program"
+        if port is not None:
+            text = f"{'listens for' if port.is_open else 'waits until it can serve'} clients at {port.address}"
+        _log_listening(node, text, engine=runtime.settings.spec.name, clients=port and port.address)
+
+    async def reload(new: NodeConfig) -> None:
+        runtime.use_peers(new.peers)
+
+    return _Role(node, why_not_ready, begin, reload)
+
+
+def _machine(config: NodeConfig) -> _Role:
+    from bftkit.node.groups.supervisor import ShardedNode
+
+    node = ShardedNode.open(config.path)
+
+    async def begin(tasks: anyio.abc.TaskGroup) -> None:
+        groups = list(await node.status())
+        _log_listening(node, f"listens for the groups {groups}", groups=groups)
+
+    return _Role(node, node.why_not_ready, begin, lambda new: node.reload())
+
+
+def _observer(path: Path, application: StateMachine) -> _Role:
+    from bftkit.node.observing.node import ObserverNode
+
+    node = ObserverNode(path, application, may_block=True)
+
+    async def why_not_ready() -> str:
+        return (await node.status()).problem or ""
+
+    async def begin(tasks: anyio.abc.TaskGroup) -> None:
+        _log_listening(node, f"listens for clients and observers at {node.address}", clients=node.address)
+
+    return _Role(node, why_not_ready, begin)
+
+
+def _log_listening(node: BackgroundNode, text: str, **fields: Any) -> None:
+    log_event(_LOGGER, logging.INFO, node.name, "listening", text, pid=os.getpid(), **fields)
+
+
+async def _serve(make_role: Callable[[], _Role], path: Path, settings: NodeConfig | ObserverFile) -> int:
+    """Run a node, and return the exit code; raises a failure that the node has not logged, or at its start."""
+    role, has_started = make_role(), anyio.Event()
+    node, failure, is_logged = role.node, None, False
     async with anyio.create_task_group() as tasks:
         try:
             # Handle signals before the start, which may take long: it executes the log again.
-            await tasks.start(_watch_signals, node.name, node.stop)
-            is_listening = anyio.Event()
-            tasks.start_soon(report_readiness, node, is_listening)
+            await tasks.start(_stop_on_signal, node)
+            await tasks.start(_reload_on_signal, role, path, settings)
+            tasks.start_soon(report_readiness, node.name, node.ready, role.why_not_ready, has_started)
             async with node:
-                started = True
-                propose_changes(tasks, node, config)
                 freeze_heap()
-                _log_listening(node, parts.port)
-                is_listening.set()
-                await node.run_until_stopped()
+                with suppress(NotReady):  # a signal has stopped it already
+                    await role.begin(tasks)
+                has_started.set()
+                # The first sign of life arms the watchdog, which must not end a long start.
+                tasks.start_soon(feed_watchdog, node.name)
+                try:
+                    await node.run_until_stopped()
+                except Exception:
+                    is_logged = True
+                    raise
         except Exception as error:
             # Raise it only after the task group has ended, which would wrap it in an exception group.
             failure = error
         tasks.cancel_scope.cancel()
-    if failure is not None and not started:
-        raise _refusal(failure)
-    return failure
+    if failure is None:
+        return REMOVED if isinstance(node, Node) and node.runtime.is_removed else 0
+    if is_logged:
+        return exit_code(failure)
+    raise start_error(failure)
 
 
-def _log_listening(node: Node, port: ClientListener | None) -> None:
-    address, text = None, "takes the calls of its own program"
-    if port is not None:
-        address = port.address
-        text = f"listens for clients at {address}" if port.is_open else f"waits until it can serve clients at {address}"
-    engine = node.runtime.settings.spec.name
-    log_event(_LOGGER, logging.INFO, node.name, "listening", text, pid=os.getpid(), engine=engine, clients=address)
-
-
-def _refusal(error: Exception) -> Exception:
-    """Return a start error as a ConfigurationError if the files on the disk are at fault, and not a full disk."""
-    if not isinstance(error, StorageError) or isinstance(error, StorageFull):
-        return error
-    more = "; `bftkit wal inspect` says what the log holds" if isinstance(error, CorruptLog) else ""
-    refusal = ConfigurationError(f"{error}{more}")
-    refusal.__cause__ = error
-    return refusal
-
-
-async def _watch_signals(node: str, stop: Callable[[], None], *, task_status: anyio.abc.TaskStatus[None]) -> None:
+async def _stop_on_signal(node: BackgroundNode, *, task_status: anyio.abc.TaskStatus[None]) -> None:
     with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         task_status.started()
         async for number in signals:
             name = signal.Signals(number).name
-            log_event(_LOGGER, logging.INFO, node, "stopping", f"stops because of {name}", signal=name)
-            stop()
+            log_event(_LOGGER, logging.INFO, node.name, "stopping", f"stops because of {name}", signal=name)
+            notify(node.name, STOPPING=1)
+            node.stop()
 
 
-def exit_code(error: Exception) -> int:
-    """Return the exit code: 2 for invalid files, 4 for a node that was frozen, and 1 for other failures."""
-    if isinstance(error, ConfigurationError | UnsupportedFormat):
-        return 2
-    return 4 if isinstance(error, StateDiverged | DiskRolledBack) else 1
+async def _reload_on_signal(
+    role: _Role, path: Path, first: NodeConfig | ObserverFile, *, task_status: anyio.abc.TaskStatus[None]
+) -> None:
+    with anyio.open_signal_receiver(signal.SIGHUP) as signals:
+        task_status.started()
+        async for _ in signals:
+            if (new := await reloaded_settings(role.node.name, path)) is None:
+                continue
+            if role.reload is not None and isinstance(new, NodeConfig):
+                with suppress(NotReady):  # it stops
+                    await role.reload(new)
+            keys = list(keys_for_restart(first, new))
+            level = logging.WARNING if keys else logging.INFO
+            text = f"has reloaded its settings{'; these need a restart: ' if keys else ''}{', '.join(keys)}"
+            log_event(_LOGGER, level, role.node.name, "reloaded", text, restart=keys)
 
 
 def log_refusal(error: Exception) -> int:
     """Log why a node cannot start, and return the exit code."""
     code = exit_code(error)
-    fields = {"event": "refused" if code == 2 else "failed", "reason": str(error), "kind": type(error).__name__}
+    fields = {
+        "event": "refused" if code == INVALID_FILES else "failed",
+        "reason": str(error),
+        "kind": type(error).__name__,
+    }
     _LOGGER.error("the node cannot start: %s", error, extra=fields, exc_info=defect_in(error))
     return code
 

@@ -7,7 +7,7 @@ certified: see `bftkit.node.safety.freeze`.
 import random
 import secrets
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing
 from functools import partial
 from typing import Any
@@ -194,6 +194,8 @@ class NodeRuntime(NodeTasks):
         super().__init__(parts.settings.name, parts.clock)
         self.damage: str = ""
         """Damage that was found on the disk at the start, and how it is repaired; empty if there was none."""
+        self.is_removed: bool = False
+        """Whether the node has stopped because it is no member any more."""
         self._application = application
         parts.present_program(partial(describe_commands, application, shard=Shard.of(parts.first_genesis)))
         self._parts = parts
@@ -438,7 +440,9 @@ class NodeRuntime(NodeTasks):
 
     def why_not_ready(self) -> str:
         """Return why the node cannot serve now; empty if it can."""
-        activity = self.member.health.activity()
+        activity, port = self.member.health.activity(), self._parts.port
+        if activity is None and self.is_running and port is not None and not port.is_open:
+            return f"it waits for its address, {port.address}"
         return activity.text if activity is not None else "" if self.is_running else "it is starting"
 
     async def _run_transport(self, *, task_status: TaskStatus[None]) -> None:
@@ -447,6 +451,11 @@ class NodeRuntime(NodeTasks):
             task_status.started()
             await self.freezer.begun.wait()
             tasks.cancel_scope.cancel()  # A frozen node disconnects from its peers.
+
+    def use_peers(self, peers: Mapping[str, str]) -> None:
+        """Replace the table `[peers]`, for the connections that are dialled from now on."""
+        if self._parts.addresses is not None:
+            self._parts.addresses.book.peers = dict(peers)
 
     def client_of(self, key: SigningKey) -> LocalClient:
         """Return a client in this process whose commands a key signs; raises NotReady unless the node runs."""
@@ -555,7 +564,7 @@ class NodeRuntime(NodeTasks):
         if isinstance(report, reports.AccusedReport):
             self.audit.accused(report.evidence)
         elif isinstance(report, reports.LeftReport):
-            self._reason = report.detail
+            self._reason, self.is_removed = report.detail, True
             self.stop()
         elif isinstance(report, reports.HaltedReport):
             self._fail(ApplicationError(report.detail))

@@ -6,6 +6,8 @@ also those of the application, with `log_to_stderr`.
 
 import json
 import logging
+import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -13,6 +15,12 @@ from typing import Any
 
 from bftkit.errors import ApplicationError, BftkitError
 
+MOST_REPEATS, REPEATS_S = 10, 60.0
+"""A process writes equal lines so often within so many seconds, and then counts them."""
+MOST_KINDS = 1_000
+"""Different lines that are counted at a time."""
+
+_NUMBER = re.compile(r"(?<![\w-])\d+")
 _ATTRIBUTES = {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"}
 """Attributes that every record has; all others are fields of its event."""
 
@@ -64,6 +72,40 @@ READABLE = logging.Formatter("%(asctime)s  %(levelname)-7s  %(message)s")
 
 
 class _StderrHandler(logging.StreamHandler[Any]):
+    """Writes records, and limits those that repeat. Debug records are not limited."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._since = 0.0
+        self._counts: Counter[tuple[str, int, str, str]] = Counter()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if not 0 <= record.created - self._since < REPEATS_S or len(self._counts) >= MOST_KINDS:
+            self.report_repeats()
+            self._since = record.created
+        try:
+            text = record.getMessage()
+        except Exception:  # as every handler: a record of the application must not change the result of its command
+            self.handleError(record)
+            return
+        if record.levelno > logging.DEBUG:
+            # A trouble is the same with another port or duration; other lines have their news in the numbers.
+            text = _NUMBER.sub("N", text) if record.levelno >= logging.WARNING else text
+            kind = record.name, record.levelno, str(getattr(record, "group", "")), text[:1_000]
+            self._counts[kind] += 1
+            if self._counts[kind] > MOST_REPEATS:
+                return
+        super().emit(record)
+
+    def report_repeats(self) -> None:
+        """Write how many lines of each kind were left out, and count anew."""
+        counts, self._counts = self._counts, Counter()
+        for (name, level, _, text), count in list(counts.items()):
+            if (more := count - MOST_REPEATS) > 0:
+                record = logging.LogRecord(name, level, "", 0, "%d more times: %s", (more, text), None)
+                vars(record).update(event="repeated", count=more)
+                super().emit(record)
+
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
         """Drop the record.
 
@@ -84,3 +126,4 @@ def log_to_stderr(formatter: logging.Formatter) -> Iterator[None]:
     finally:
         root.setLevel(level)
         root.removeHandler(handler)
+        handler.report_repeats()

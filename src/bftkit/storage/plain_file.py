@@ -152,3 +152,9 @@ def _temporary_file(path: Path, content: bytes, mode: int) -> Iterator[Path]:
     finally:
         temporary.unlink(missing_ok=True)
     sync_directory(str(path.parent))
+
+
+def is_wrong_path(error: OSError) -> bool:
+    """Return whether a file is missing, of another type or forbidden; False for troubles of the disk or the system."""
+    kinds = FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError, PermissionError
+    return isinstance(error, kinds) or error.errno in (errno.ELOOP, errno.ENAMETOOLONG)

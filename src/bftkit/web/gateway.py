@@ -22,13 +22,18 @@ from bftkit.web.calls import CallRoutes, json_response
 from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
-from bftkit.web.guard import VISIT, Guard, require
+from bftkit.web.guard import VISIT, Guard, is_among_origins, require
 from bftkit.web.page.owner import ClusterOwner
 from bftkit.web.page.routes import PageRoutes
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.streams import StreamEndpoint, StreamRoutes
 from bftkit.web.tokens import Right, Tokens
+
+
+class _Cors(CORSMiddleware):
+    def is_allowed_origin(self, origin: str) -> bool:
+        return is_among_origins(origin, self.allow_origins)
 
 
 class Gateway:
@@ -70,7 +75,7 @@ class Gateway:
         self._routes.router.redirect_slashes = False
         self._entrance: ASGIApp = self._admit
         if settings.origins:
-            self._entrance = CORSMiddleware(
+            self._entrance = _Cors(
                 self._admit,
                 allow_origins=settings.origins,
                 allow_methods=("GET", "POST"),

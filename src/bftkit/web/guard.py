@@ -1,13 +1,13 @@
 """What every request passes first: `Host`, `Origin`, the token, the rate, and a place among those that are handled."""
 
-import ipaddress
 import time
 from collections import Counter, OrderedDict
-from functools import lru_cache
+from collections.abc import Iterable
 from urllib.parse import urlsplit
 
 from starlette.requests import HTTPConnection
 
+from bftkit.config.hosts import address_key, host_key, ip_of, is_loopback
 from bftkit.web.problems import HttpProblem, ProblemCode
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Token, Tokens
@@ -96,7 +96,7 @@ class Guard:
         """A peer that reads no response holds its place until it is cut off."""
         self._tokens = tokens
         self._settings = settings
-        self._hosts = {"localhost", *map(str.lower, settings.hosts)}
+        self._hosts = {"localhost", *map(host_key, settings.hosts)}
         self._paid_until: OrderedDict[str, float] = OrderedDict()
         """For each user, when its rate will have covered all its requests; the least recent user first."""
 
@@ -106,11 +106,12 @@ class Guard:
         authority, origin = headers.get("host", ""), headers.get("origin")
         host = _host_in(authority)
         # A page of any site reaches this machine once its name resolves to it. An address cannot be rebound.
-        if host not in self._hosts and _address(host) is None:
+        if host_key(host) not in self._hosts and ip_of(host) is None:
             raise HttpProblem(
                 ProblemCode.UNKNOWN_HOST, f"this gateway is not {host!r}: its operator names it with --host"
             )
-        if origin not in (None, f"http://{authority}", f"https://{authority}", *self._settings.origins):
+        origins = f"http://{authority}", f"https://{authority}", *self._settings.origins
+        if origin is not None and not is_among_origins(origin, origins):
             raise HttpProblem(
                 ProblemCode.FORBIDDEN, f"pages of {origin} may not call: the operator allows it with --origin"
             )
@@ -160,16 +161,8 @@ def _host_in(authority: str) -> str:
         return ""
 
 
-@lru_cache(maxsize=64)
-def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return None
-    return getattr(address, "ipv4_mapped", None) or address
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a name or an IP address means this machine only."""
-    address = _address(host)
-    return host == "localhost" if address is None else address.is_loopback
+def is_among_origins(origin: str, allowed: Iterable[str]) -> bool:
+    """Return whether an origin has the scheme, host and port of an allowed one."""
+    parts = (each.partition("://") for each in (origin, *allowed))
+    own, *others = ((scheme, address_key(authority)) for scheme, _, authority in parts)
+    return own in others

@@ -20,11 +20,11 @@ from anyio.abc import TaskStatus
 from uvicorn import Config
 from uvicorn.server import ServerState
 
+from bftkit.config.hosts import for_resolver, is_loopback
 from bftkit.embedding.background import BackgroundTask, asyncio_loop
 from bftkit.errors import ConfigurationError
 from bftkit.web.connections import MAX_HEAD_BYTES, HttpConnection, ReaderConnection
 from bftkit.web.gateway import Gateway
-from bftkit.web.guard import is_loopback
 
 MAX_CONNECTIONS = 16_384
 HANDSHAKES_AT_ONCE = 256
@@ -92,7 +92,7 @@ def split_address(listen: str) -> tuple[str, int]:
     with suppress(ValueError):
         parts = urlsplit(f"//{listen}")
         if parts.hostname and parts.port is not None and parts.netloc == listen:
-            return parts.hostname, parts.port
+            return for_resolver(parts.hostname), parts.port
     raise ConfigurationError(f"{listen!r} is no address to listen on: write HOST:PORT, such as 127.0.0.1:8080")
 
 

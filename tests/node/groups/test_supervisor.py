@@ -16,6 +16,7 @@ from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.config.groups import group_address
 from bftkit.config.loader import LimitsSection, group_config, load_node_config, split_address
 from bftkit.node.groups.supervisor import groups_of_workers
+from bftkit.node.health.exit_codes import exit_code
 from bftkit.plugins import load_engines
 
 PATIENCE_S = 100
@@ -141,8 +142,21 @@ async def test_a_group_whose_port_is_in_use_starts_once_it_is_free(tmp_path: Pat
 
 
 async def test_a_machine_of_which_no_group_can_start_says_why(tmp_path: Path):
-    with pytest.raises(ConfigurationError, match=r"no group can start: .* there is no module nowhere"):
+    with pytest.raises(ConfigurationError, match=r"no group can start: .* there is no module nowhere") as found:
         await ShardedNode.open(write(tmp_path, workers=1, application="nowhere:Bank"))
+    assert exit_code(found.value) == 2
+
+
+@pytest.mark.slow
+async def test_a_silent_worker_is_replaced(tmp_path: Path, monkeypatch, caplog):
+    monkeypatch.setenv("WATCHDOG_USEC", "4000000")
+    machine = write(tmp_path, groups=2, workers=1)
+    async with ShardedNode.open(machine) as node:
+        assert await submit(machine, 0) == 1
+        os.kill(first := (await node.status())[0].worker, signal.SIGSTOP)
+        await state_of(node, 0, lambda state: state.mode == "running" and state.worker != first)
+        assert await submit(machine, 0) == 2
+    assert "has not answered for 4 s" in caplog.text
 
 
 @pytest.mark.slow

@@ -85,8 +85,8 @@ def test_a_read_only_file_system_is_an_error(member):
         pytest.skip("there is no unshare here")
     if done.returncode == 77 or "unshare" in done.stderr:
         pytest.skip("this user may not mount anything")
-    assert done.returncode == 2
-    assert "mounted read-only" in refusal(done.stderr)
+    assert done.returncode == 1  # it may be mounted again
+    assert "mounted read-only" in json.loads(done.stderr)["reason"]
 
 
 def test_the_error_for_a_damaged_log_names_the_inspection_command(member, capfd):

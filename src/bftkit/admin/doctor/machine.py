@@ -11,7 +11,8 @@ from pathlib import Path
 
 from bftkit.admin.doctor.findings import CannotCheck, Observation
 from bftkit.admin.doctor.site import LocalNode, Site
-from bftkit.config.addresses import address_hints, is_loopback
+from bftkit.config.addresses import address_hints
+from bftkit.config.hosts import address_key, is_loopback
 from bftkit.config.loader import split_address
 from bftkit.node.from_files import own_chain
 from bftkit.node.safety.data_folder import WANTED
@@ -65,7 +66,12 @@ def address(node: LocalNode) -> Iterator[Observation]:
                 "FAIL", f"{each} does not resolve: {error}", "Add the name to DNS, or correct [node] address."
             )
             return
-        if is_spread and each == own.address == own.listen and all(map(is_loopback, hosts)):
+        if (
+            is_spread
+            and each == own.address
+            and address_key(each) == address_key(own.listen)
+            and all(map(is_loopback, hosts))
+        ):
             evidence = f"{each} is {hosts[0]} here, where other machines cannot reach the node"
             yield Observation("WARN", evidence, "Set address and listen in [node], or correct /etc/hosts.")
             return

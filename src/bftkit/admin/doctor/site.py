@@ -17,8 +17,9 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.client import Client
 from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, ClientFile, cluster_of, find_client_file, read_client_file
-from bftkit.config.addresses import OwnAddresses, is_loopback, own_addresses
+from bftkit.config.addresses import OwnAddresses, own_addresses
 from bftkit.config.groups import group_genesis
+from bftkit.config.hosts import is_loopback
 from bftkit.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
 from bftkit.config.observer_file import refuse_observer
 from bftkit.errors import BftkitError, ConfigurationError, NotReady

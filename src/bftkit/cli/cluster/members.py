@@ -171,7 +171,7 @@ def operators(keys: tuple[bytes, ...], threshold: int) -> EpochChange:
 
 def _remote_host(address: str | None) -> str:
     """Return the host of an address; empty for loopback, or without an address."""
-    from bftkit.config.addresses import is_loopback
+    from bftkit.config.hosts import is_loopback
     from bftkit.config.schema import split_address
 
     host = split_address(address)[0] if address else ""

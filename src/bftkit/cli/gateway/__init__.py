@@ -72,9 +72,10 @@ def gateway(
         if ParameterSource.COMMANDLINE in sources:
             raise click.UsageError("write the options behind the last verb, such as: gateway token list --cluster DIR")
         return FINE
+    from bftkit.config.hosts import is_loopback
     from bftkit.observability.log_lines import READABLE, log_to_stderr
+    from bftkit.observability.systemd import ignoring_sighup
     from bftkit.web import GatewaySettings
-    from bftkit.web.guard import is_loopback
     from bftkit.web.server import MAX_CONNECTIONS, split_address
 
     if (certificate is None) != (key is None):
@@ -91,7 +92,7 @@ def gateway(
         with suppress(ValueError):  # the system has a lower limit of its own, and the server keeps to the present one
             resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES if hard < 0 else min(OPEN_FILES, hard), hard))
     options = {"tls": certificate and key and (certificate, key), "max_connections": max_connections or MAX_CONNECTIONS}
-    with log_to_stderr(READABLE), cluster.pointing_to_explain():
+    with log_to_stderr(READABLE), ignoring_sighup(), cluster.pointing_to_explain():
         anyio.run(_serve, cluster, _tokens(cluster, file), chosen, listen, options, backend_options=_fastest_loop())
     return FINE
 

@@ -14,17 +14,22 @@ class WorkerRequest(IntEnum):
 
     STATES = 0
     METRICS = 1
+    RELOAD = 2
+    """As STATES, after the worker has read its settings again."""
 
 
 class GroupState(msgspec.Struct, frozen=True):
     """The state of one group on one machine."""
 
     mode: Literal["starting", "running", "frozen", "failed", "silent"]
-    """A group that has failed is started again. A silent one has a worker that does not answer."""
+    """A group that has failed is started again. A silent one has a worker that does not answer, and is killed if
+    that lasts."""
     problem: str
     """Why it cannot serve now; empty if it can."""
     worker: int
     """Process id of its worker."""
+    has_invalid_files: bool = False
+    """Whether it has failed in a way that another start alone does not mend."""
 
 
 class WorkerReport(msgspec.Struct, frozen=True, tag=True):

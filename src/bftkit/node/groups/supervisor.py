@@ -2,12 +2,12 @@
 
 import logging
 import os
+import signal
 import socket
 import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 import anyio
@@ -15,10 +15,8 @@ import msgspec
 from anyio.abc import TaskStatus
 
 from bftkit.config.loader import NodeConfig, group_config, load_node_config
-from bftkit.embedding.background import BackgroundTask
-from bftkit.embedding.home import Home
-from bftkit.embedding.lifetime import Openable
-from bftkit.errors import ConfigurationError, NotReady
+from bftkit.embedding.lifetime import BackgroundNode
+from bftkit.errors import ConfigurationError, NotReady, TemporaryProblem
 from bftkit.node.cores import cores
 from bftkit.node.from_files import is_placed
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
@@ -26,10 +24,13 @@ from bftkit.node.lane_process import LENGTH_BYTES
 from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.monitoring.metrics import LIVE
 from bftkit.observability.log_lines import log_event
+from bftkit.observability.systemd import watchdog_s
 from bftkit.plugins import load_engines
 
 ANSWER_S = 2.0
 """How long a worker may take for a report; then its groups count as silent."""
+SILENT_S = 60.0
+"""How long a worker may be silent, unless the watchdog of systemd has another period; then it is killed."""
 POLL_S = 0.1
 """Pause between two reports while a caller waits for the groups."""
 STOP_S = 20.0
@@ -62,6 +63,9 @@ class _WorkerProcess:
         self.pid = 0
         self._present = [group for group in groups if is_placed(group_config(config, group))]
         """The groups that this machine was a member of at the last report."""
+        self._silent_s = 0.0
+        self._is_watched = False
+        """Not while a group starts: to read a large state blocks the event loop."""
         self._socket: socket.socket | None = None
         self._asked: dict[WorkerRequest, anyio.Event] = {}
         self._reports: dict[WorkerRequest, WorkerReport] = {}
@@ -81,6 +85,23 @@ class _WorkerProcess:
             log_event(_LOGGER, logging.ERROR, self._config.node.name, "worker_ended", text, groups=self._groups)
             await anyio.sleep(pause_s)
 
+    async def watch(self) -> None:
+        """Kill the process whenever its event loop hangs, until cancelled; `run` starts another one."""
+        limit_s = usual_s = watchdog_s() or SILENT_S
+        while True:
+            await anyio.sleep(usual_s / 10)
+            states = (await self.report(WorkerRequest.STATES)).groups.values()
+            if WorkerRequest.STATES not in self._asked:
+                limit_s = limit_s if any(state.problem for state in states) else usual_s
+                continue
+            self._silent_s += usual_s / 10 + ANSWER_S  # not by the clock: the whole machine may have been suspended
+            if self._is_watched and self._silent_s >= limit_s:
+                text = f"the worker of the groups {self._groups} has not answered for {limit_s:g} s, and is killed"
+                log_event(_LOGGER, logging.ERROR, self._config.node.name, "worker_silent", text, groups=self._groups)
+                os.kill(self.pid, signal.SIGKILL)
+                # If it was in a long command, which the next process executes again, that must get to its end.
+                self._is_watched, limit_s = False, 2 * limit_s
+
     async def _run_once(self) -> int:
         own, other = socket.socketpair()
         with own, other:
@@ -92,7 +113,7 @@ class _WorkerProcess:
                 with anyio.move_on_after(STOP_S, shield=True):
                     process.terminate()
                     await self._read(own, received)
-                self.pid, self._socket = 0, None
+                self.pid, self._socket, self._is_watched = 0, None, False
                 self._reports.clear()
                 while self._asked:
                     self._asked.popitem()[1].set()
@@ -138,6 +159,8 @@ class _WorkerProcess:
         elif message.request in self._asked:
             self._reports[message.request], self._present = message, list(message.groups)
             self._without_report = GroupState("silent", "its worker does not answer", self.pid)
+            self._silent_s = 0
+            self._is_watched = all(state.mode != "starting" for state in message.groups.values())
             self._asked.pop(message.request).set()
 
     async def report(self, request: WorkerRequest) -> WorkerReport:
@@ -153,11 +176,12 @@ class _WorkerProcess:
         return WorkerReport(request, dict.fromkeys(self._present, self._without_report), {})
 
 
-class ShardedNode(Openable):
+class ShardedNode(BackgroundNode):
     """All groups of one machine of a sharded cluster: ``async with ShardedNode.open("net/n0") as node``.
 
     They run in worker processes, which import the application that the genesis file names; call it through a `Client`.
     The workers' log records go to the loggers of this program, with the attribute `group`.
+    Entering waits until each group listens or has failed, and raises ConfigurationError if all have failed.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -165,51 +189,36 @@ class ShardedNode(Openable):
         config = self._config = load_node_config(path, load_engines())
         if not config.genesis.groups:
             raise ConfigurationError(f"{config.node.genesis} has no [[groups]]: open this member with Node.open")
-        self.name: str = config.node.name
-        """The name of this member, in all its groups."""
+        super().__init__(config.node.name, self._run)
+        self._stopped = anyio.Event()
         self._workers = [_WorkerProcess(config, groups) for groups in groups_of_workers(config, cores())]
-        self._task: BackgroundTask | None = None
-        self._home: Home | None = None
 
     @classmethod
     def open(cls, path: str | Path) -> Self:
         """Return the machine that a configuration file or its folder describes; raises ConfigurationError."""
         return cls(path)
 
-    async def __aenter__(self) -> Self:
-        """Start the workers, and wait until each group listens or has failed; ConfigurationError if all have failed."""
-        if self._task is not None:
-            raise NotReady("a node can be started only once")
-        self._home, self._task = Home("this node"), BackgroundTask(self._run)
-        await self._task.start()
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Let all groups hand over their leadership and stop, and wait until the workers have ended."""
-        if self._task is not None and self._home is not None:
-            self._home.require()
-            await self._task.cancel()
-            if self._task.failure not in (None, error):
-                raise self._task.failure
-
     async def _run(self, *, task_status: TaskStatus[None]) -> None:
         try:
             async with anyio.create_task_group() as tasks:
                 if address := self._config.metrics.address:
-                    server = MonitoringServer(address, self.metrics, self._why_not_live, self._why_not_ready, self.name)
+                    server = MonitoringServer(address, self.metrics, self._why_not_live, self.why_not_ready, self.name)
                     await tasks.start(server.run)
                 for worker in self._workers:
                     tasks.start_soon(worker.run)
+                    tasks.start_soon(worker.watch)
                 while True:
                     states = await self.status()
-                    if "starting" not in (modes := {state.mode for state in states.values()}):
+                    if "starting" not in (modes := {state.mode for state in states.values()}) or self._stopped.is_set():
                         break
                     await anyio.sleep(POLL_S)
                 if modes == {"failed"}:
-                    raise ConfigurationError(f"no group can start: {_problems(states)}")
+                    is_final = all(state.has_invalid_files for state in states.values())
+                    kind = ConfigurationError if is_final else TemporaryProblem
+                    raise kind(f"no group can start: {_problems(states)}")
                 task_status.started()
+                await self._stopped.wait()
+                tasks.cancel_scope.cancel()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
@@ -220,7 +229,7 @@ class ShardedNode(Openable):
     async def ready(self) -> None:
         """Wait until this machine has caught up in each of its groups, and each can decide; NotReady unless open."""
         while True:
-            if not await self._why_not_ready():
+            if not await self.why_not_ready():
                 return
             await anyio.sleep(POLL_S)
 
@@ -228,6 +237,14 @@ class ShardedNode(Openable):
         """Wait until this object is closed, or has failed: then `close` raises why."""
         if self._task is not None:
             await self._task.ended.wait()
+
+    def stop(self) -> None:
+        """Let all groups hand over their leadership and stop; `run_until_stopped` waits for the workers."""
+        self._stopped.set()
+
+    async def reload(self) -> None:
+        """Let the workers take `log_level` and `[peers]` from the node's file again; NotReady unless open."""
+        await self._report(WorkerRequest.RELOAD)
 
     async def metrics(self) -> bytes:
         """Return the metrics of all groups and workers in the text format of Prometheus; NotReady unless open."""
@@ -260,7 +277,8 @@ class ShardedNode(Openable):
         states = await self.status()
         return _problems({group: each for group, each in states.items() if each.mode in ("frozen", "silent")})
 
-    async def _why_not_ready(self) -> str:
+    async def why_not_ready(self) -> str:
+        """Return the problems of all groups; empty if each can serve. NotReady unless open."""
         return _problems(await self.status())
 
 

@@ -26,6 +26,7 @@ from bftkit.node.from_files import is_placed, parts_of
 from bftkit.node.groups.arrival import GroupPlace
 from bftkit.node.groups.messages import GroupState, WorkerLog, WorkerReport, WorkerRequest
 from bftkit.node.groups.supervisor import RestartPause
+from bftkit.node.health.exit_codes import INVALID_FILES, exit_code, start_error
 from bftkit.node.lane_process import with_length
 from bftkit.node.load_application import load_application
 from bftkit.node.node import Node
@@ -35,6 +36,7 @@ from bftkit.node.process import (
     freeze_heap,
     log_refusal,
     propose_changes,
+    reloaded_settings,
     run_loop,
     tune_process,
 )
@@ -94,7 +96,7 @@ class _Worker:
         self._machine, self._groups, self._supervisor = machine, groups, supervisor
         self._arm = armed_failpoints(machine)
         self._nodes: dict[int, Node] = {}
-        self._failures: dict[int, str] = {}
+        self._failures: dict[int, GroupState] = {}
 
     async def run(self) -> None:
         """Run the groups until SIGTERM, or the end of the supervisor; then stop them in order."""
@@ -123,7 +125,8 @@ class _Worker:
             except Exception as error:
                 while isinstance(error, ExceptionGroup):
                     error = error.exceptions[0]
-                self._failures[group], pause_s = str(error), pause.next_s()
+                is_invalid, pause_s = exit_code(start_error(error)) == INVALID_FILES, pause.next_s()
+                self._failures[group] = GroupState("failed", str(error), os.getpid(), is_invalid)
                 text, kind = f"starts again in {pause_s:g} s: {error}", type(error).__name__
                 log_event(
                     _LOGGER, logging.ERROR, self._machine.node.name, "group_failed", text, defect_in(error), kind=kind
@@ -175,16 +178,23 @@ class _Worker:
                 await anyio.wait_readable(self._supervisor.socket)
                 if not (data := self._supervisor.socket.recv(1)):
                     break
-                request = WorkerRequest(data[0])
+                if (request := WorkerRequest(data[0])) is WorkerRequest.RELOAD:
+                    await self._reload()
                 states = {group: self._state(group) for group in (*self._nodes, *self._failures)}
                 measured = self._nodes if request is WorkerRequest.METRICS else {}
                 metrics = {group: node.runtime.metrics.request().result() for group, node in measured.items()}
                 self._supervisor.send(WorkerReport(request, states, metrics))
         signal.raise_signal(signal.SIGTERM)
 
+    async def _reload(self) -> None:
+        if isinstance(new := await reloaded_settings(self._machine.node.name, Path(self._machine.path)), NodeConfig):
+            self._machine = msgspec.structs.replace(self._machine, peers=new.peers)
+            for group, node in self._nodes.items():
+                node.runtime.use_peers(group_config(self._machine, group).peers)
+
     def _state(self, group: int) -> GroupState:
         if group in self._failures:
-            return GroupState("failed", self._failures[group], os.getpid())
+            return self._failures[group]
         runtime = self._nodes[group].runtime
         if not runtime.is_running:
             return GroupState("starting", "it is starting", os.getpid())
@@ -195,6 +205,7 @@ class _Worker:
 def main(parent: str, descriptor: str, path: str, *groups: str) -> int:
     """Run groups of the machine that a file describes; return the exit code."""
     die_with_parent(int(parent))
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the supervisor asks for a reload
     supervisor = _Supervisor(int(descriptor))
     logging.getLogger().addHandler(supervisor)
     try:

@@ -1,67 +1,68 @@
-"""Tell the log and systemd what a node's process does after its start, and when it is ready."""
+"""Report to the log and to systemd what a node's process does after its start, and when it is ready."""
 
 import logging
 import os
-import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import anyio
 
 from bftkit.errors import Activity, NotReady
-from bftkit.node.node import Node
 from bftkit.observability.log_lines import log_event
+from bftkit.observability.systemd import notify
 
 LOOK_S = 1.0
 """Pause between two looks at a node that is not ready; one that is ready sooner logs nothing else."""
 
 PROGRESS_S = 10.0
-"""Shortest pause between two lines about the progress of one activity."""
+"""Shortest pause between two lines about the progress of one activity, and between two looks at a ready node."""
+
+WhyNotReady = Callable[[], Awaitable[Activity | str]]
+"""Returns what a node does, or an empty text if it serves; may raise NotReady while the node does not run."""
 
 _LOGGER = logging.getLogger("bftkit.process")
 
 
-async def report_readiness(node: Node, is_listening: anyio.Event) -> None:
-    """Log `not_ready` with each activity of a starting node, and then `ready`; return early if it stops."""
+async def report_readiness(
+    name: str, ready: Callable[[], Awaitable[None]], why_not: WhyNotReady, has_started: anyio.Event
+) -> None:
+    """Log `not_ready` with each activity of a starting node, and then `ready`; keep systemd's status up to date."""
+    states: dict[str, int] = {}
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(_report_activities, node)
-        await is_listening.wait()
-        try:
-            await node.ready()
-        except NotReady:
-            return  # the node logs why it has stopped
-        finally:
-            tasks.cancel_scope.cancel()
-    report_ready(node.name)
+        tasks.start_soon(_report_activities, name, why_not)
+        await has_started.wait()
+        with suppress(NotReady):  # it has stopped or is frozen, and logs why
+            await ready()
+            while await why_not():  # its own program can read before its port is open
+                await anyio.sleep(LOOK_S / 10)
+                await ready()
+            log_event(_LOGGER, logging.INFO, name, "ready", "is ready: it answers reads", pid=os.getpid())
+            states["READY"] = 1
+        tasks.cancel_scope.cancel()
+    # READY is repeated, because a full socket drops a message, and systemd would wait for ever.
+    while True:
+        if not notify(name, **states, STATUS=(await _look(why_not))[0] or "it serves"):
+            return
+        await anyio.sleep(PROGRESS_S)
 
 
-def report_ready(name: str) -> None:
-    """Tell the log and systemd that the node of this process is ready."""
-    log_event(_LOGGER, logging.INFO, name, "ready", "is ready: it answers reads", pid=os.getpid())
-    _notify(name, "READY=1\nSTATUS=")
+async def _look(why_not: WhyNotReady) -> tuple[str, dict[str, str | int | None]]:
+    """Return what a node does, as a sentence and as the fields of a log line."""
+    try:
+        found = await why_not()
+    except NotReady:
+        found = "it starts or stops"
+    if isinstance(found, str):
+        return found, {}
+    return found.text, {"code": found.code.value, "done": found.done, "total": found.total}
 
 
-async def _report_activities(node: Node) -> None:
-    logged: Activity | None = None
-    logged_s = 0.0
+async def _report_activities(name: str, why_not: WhyNotReady) -> None:
+    logged, code, due_s = "", None, 0.0
     while True:
         await anyio.sleep(LOOK_S)
-        activity = node.runtime.member.health.activity() if node.runtime.is_running else None
-        if activity is None or activity == logged:
-            continue
-        if logged is None or activity.code is not logged.code or anyio.current_time() >= logged_s + PROGRESS_S:
-            logged, logged_s = activity, anyio.current_time()
-            fields = {"code": activity.code.value, "done": activity.done, "total": activity.total}
-            log_event(_LOGGER, logging.INFO, node.name, "not_ready", f"is not ready: {activity.text}", None, **fields)
-            _notify(node.name, f"STATUS={activity.text}")
-
-
-def _notify(name: str, state: str) -> None:
-    """Send a state to the service manager, if there is one: see sd_notify(3)."""
-    address = os.environ.get("NOTIFY_SOCKET", "")
-    if not address:
-        return
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-            manager.setblocking(False)
-            manager.sendto(state.encode(), "\0" + address[1:] if address.startswith("@") else address)
-    except OSError as error:
-        log_event(_LOGGER, logging.WARNING, name, "not_notified", f"cannot notify systemd at {address}: {error}")
+        text, fields = await _look(why_not)
+        if text not in ("", logged) and (fields.get("code") != code or anyio.current_time() >= due_s):
+            logged, code, due_s = text, fields.get("code"), anyio.current_time() + PROGRESS_S
+            log_event(_LOGGER, logging.INFO, name, "not_ready", f"is not ready: {text}", None, **fields)
+            notify(name, STATUS=text)

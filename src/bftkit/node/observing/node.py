@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 import anyio
@@ -17,8 +16,7 @@ from bftkit.client.replies import answer_in
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.embedding.background import BackgroundTask
-from bftkit.embedding.home import Home
-from bftkit.embedding.lifetime import Openable
+from bftkit.embedding.lifetime import BackgroundNode
 from bftkit.errors import NotReady, Rejected
 from bftkit.execution.machine_check import require_machine
 from bftkit.execution.requests import OBSERVERS_HOLDER
@@ -38,7 +36,7 @@ POLL_S = 0.02
 """Pause between two looks at an observer that is not ready."""
 
 
-class ObserverNode(Openable, TypedCalls, RowProofs, Subscriptions):
+class ObserverNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
     """A node that follows a group, verifies and executes its blocks, and never votes; enter its context to run it.
 
     Queries, watches and proofs show its own state. That covers the commands that were submitted through it, but
@@ -50,14 +48,11 @@ class ObserverNode(Openable, TypedCalls, RowProofs, Subscriptions):
         machine = state_machine_of(machine)
         require_machine(machine)
         self._runtime = ObserverRuntime(machine, ObserverParts(Path(path)), may_block=may_block)
-        self.name: str = self._runtime.name
-        """The name in its certificate."""
+        super().__init__(self._runtime.name, self._runtime.run)
         self.address: str = self._runtime.parts.file.observer.address
         """Where clients and other observers reach it, "host:port"."""
         if (first := self._runtime.parts.first).groups:
             self._number, self._count = first.config.group, len(first.groups)
-        self._home: Home | None = None
-        self._task: BackgroundTask | None = None
         self._client: tuple[Client, LocalConnector] | None = None
         self._opening = anyio.Lock(fast_acquire=True)
 
@@ -66,29 +61,13 @@ class ObserverNode(Openable, TypedCalls, RowProofs, Subscriptions):
         """Return the observer whose folder `bftkit observer new` has written; raises ConfigurationError."""
         return cls(path, machine)
 
-    async def __aenter__(self) -> Self:
-        """Start the observer, and wait until it has executed its log, but not until it is `ready`."""
-        if self._task is not None:
-            raise NotReady("an observer can be started only once")
-        self._home, self._task = Home("this observer"), BackgroundTask(self._runtime.run)
-        await self._task.start()
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Stop the observer, and wait until its disk is closed; raises why it has failed, if it has."""
-        if self._task is None or self._home is None:
-            return
-        self._home.require()
+    async def _wind_down(self, task: BackgroundTask, *, is_orderly: bool) -> None:
         try:
             if self._client is not None:
                 await self._client[0].close()
         finally:
             self._runtime.stop()
-            await self._task.wait()
-        if self._task.failure not in (None, error):
-            raise self._task.failure
+            await task.wait()
 
     def _running(self) -> ObserverRuntime:
         runtime = self._runtime

@@ -7,6 +7,7 @@ import msgspec
 from bftkit.clock import Clock, SystemClock
 from bftkit.config.addresses import address_hints
 from bftkit.config.groups import group_address, group_genesis
+from bftkit.config.hosts import address_key
 from bftkit.config.loader import first_genesis, load_genesis
 from bftkit.config.observer_file import ObserverFile, load_observer_file
 from bftkit.core.epoch import EpochConfig, Genesis
@@ -34,8 +35,10 @@ class ObserverParts:
         self.first: Genesis = first_genesis(genesis, engines[genesis.cluster.engine])
         # Users know a machine by the addresses in the genesis file, of which only one is this group's port for clients.
         shift = genesis.cluster.group if whole.groups else 0
-        ports = {each: group_address(pair[1], shift) for pair in address_hints(whole).values() for each in pair}
-        self.seeds: tuple[str, ...] = tuple(ports.get(seed) or seed for seed in own.seeds)
+        ports = {
+            address_key(each): group_address(pair[1], shift) for pair in address_hints(whole).values() for each in pair
+        }
+        self.seeds: tuple[str, ...] = tuple(ports.get(address_key(seed)) or seed for seed in own.seeds)
         self.members: tuple[str, ...] = tuple(address for _, address in address_hints(genesis).values() if address)
         key = read_signing_key(Path(own.signing_key))
         self.identity: LocalIdentity = LocalIdentity(

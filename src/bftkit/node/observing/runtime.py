@@ -152,6 +152,8 @@ class ObserverRuntime(NodeTasks):
 
     def why_not_ready(self) -> str:
         """Return why the observer does not answer, or may be far behind; empty if neither."""
+        if self.is_running and not self.parts.port.is_open:
+            return f"it waits for its address, {self.parts.port.address}"
         return (self.service.why_no_reads() or self.machine.problem) if self.is_running else "it is starting"
 
     def status(self) -> ObserverStatus:

@@ -5,7 +5,7 @@ import resource
 from pathlib import Path
 from typing import Final
 
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, TemporaryProblem
 from bftkit.node.state.keeper import StateKeeper
 from bftkit.storage.existing import check_folder
 from bftkit.storage.files import DIRECTORY_MODE, FileStorage
@@ -22,18 +22,20 @@ def open_data_folder(path: Path) -> Storage:
 def prepare_data_folder(path: Path) -> None:
     """Create a data folder if it is missing.
 
-    Raises ConfigurationError if the path is a file, or if this user may not read and write there, and
-    UnsupportedFormat if another release has written the folder.
+    Raises ConfigurationError if the path is a file; TemporaryProblem if this user may not read and write there, as
+    before its volume is mounted; and UnsupportedFormat if another release has written the folder.
     """
     check_folder(path)
     try:
         path.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError) as error:
+        if any(each.is_symlink() and not each.exists() for each in (path, *path.parents)):
+            raise TemporaryProblem(f"the data folder {path} cannot be made: a link to it has no target") from error
         raise ConfigurationError(f"the data folder {path} cannot be made: a file is in its place") from error
     except OSError as error:
-        raise ConfigurationError(f"the data folder {path} cannot be made: {error.strerror}") from error
+        raise TemporaryProblem(f"the data folder {path} cannot be made: {error.strerror}") from error
     if (problem := folder_problem(path)) is not None:
-        raise ConfigurationError(f"the data folder {path} cannot be used: {problem}")
+        raise TemporaryProblem(f"the data folder {path} cannot be used: {problem}")
 
 
 def folder_problem(path: Path) -> str | None:
