@@ -22,6 +22,7 @@ def test_version_and_help(capsys):
     assert run(["--help"]) == FINE
     text = capsys.readouterr().out
     assert all(verb in text for verb in Bftkit.verbs)
+    assert text.index("Try it") < text.index("demo") < text.index("Find a problem") < text.index("doctor")
 
 
 def test_calls_name_the_module_that_is_missing(tmp_path, capsys):

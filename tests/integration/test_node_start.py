@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 from bftkit import BftkitError, Client
-from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.config.loader import LimitsSection
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
@@ -180,6 +180,34 @@ def test_a_node_is_ready_only_with_a_quorum_and_tells_its_log_and_systemd(tmp_pa
                 node.ready()
                 while not systemd.recv(1_000).startswith(b"READY=1\n"):
                     pass
+
+
+@pytest.mark.parametrize("groups", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_sighup_reloads_the_log_level_and_the_peers_and_survives_an_invalid_file(tmp_path, groups):
+    net, moved = tmp_path / "net", choose_ports(0, 8)[::4]
+    write_testnet(net, NewCluster(replicas=2, groups=groups, engine="raft", base_port=0))
+    files = [net / name / "bftkit.toml" for name in ("n0", "n1")]
+    for file, port in zip(files, moved, strict=True):  # neither knows where the other is
+        file.write_text(file.read_text().replace('\naddress = ""', f'\naddress = "127.0.0.1:{port}"', 1))
+    text = files[0].read_text()
+    with run(net / "n0", net / "n1") as (node, _):
+        node.until("listening")
+        files[0].write_text("nonsense")
+        node.process.send_signal(signal.SIGHUP)
+        node.until("not_reloaded")
+        text = text.replace('"info"', '"debug"').replace("uvloop = true", "uvloop = false")
+        files[0].write_text(text.replace("\n[peers]", f'\n[peers]\nn1 = "127.0.0.1:{moved[1]}"'))
+        node.process.send_signal(signal.SIGHUP)
+        node.until("reloaded")
+        assert node.said[-1]["restart"] == ["runtime.uvloop"]
+        if "ready" not in [line["event"] for line in node.said]:
+            node.ready()
+        files[0].write_text(text.replace('"debug"', '"warning"'))
+        node.process.send_signal(signal.SIGHUP)
+        node.until("reloaded")
+        code, said = node.stop()
+    assert code == 0
+    assert not {"stopping", "stopped"} & {line["event"] for line in said}
 
 
 def assert_failed(node: Process, kind: str, *words: str, with_code: int = 1) -> None:

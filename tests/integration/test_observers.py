@@ -1,6 +1,7 @@
 """Observers as processes: kill -9 and engine swaps under load, one group of several, and the gateway."""
 
 import json
+import signal
 import subprocess
 import sys
 import time
@@ -144,6 +145,7 @@ def test_a_gateway_serves_from_an_observer(tmp_path):
         with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as gateway:
             try:
                 assert "listens" in gateway.stdout.readline()
+                gateway.send_signal(signal.SIGHUP)  # does not end it
                 headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
                 added = json.loads(fetch(Request(f"http://{listen}/api/v1/commands/add", b'{"number": 2}', headers)))
                 read = json.loads(fetch(f"http://{listen}/api/v1/queries/value"))

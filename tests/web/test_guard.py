@@ -129,3 +129,9 @@ def test_bad_names_and_settings_are_refused():
     ):
         with pytest.raises(ConfigurationError):
             bad()
+
+
+def test_hosts_and_origins_are_compared_as_dns_does():
+    guard = guard_of(hosts=("Shop.Example.",), origins=("https://Shop.Example.",))
+    assert outcome(guard, host="LocalHost.:80") == outcome(guard, origin="https://shop.example") == outcome(guard)
+    assert outcome(guard, host="shop.example") == outcome(guard, host="SHOP.example.") == []

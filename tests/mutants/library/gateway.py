@@ -84,14 +84,14 @@ MUTANTS = (
         "gateway: any name is served",
         "A page whose name resolves to this machine reads nothing.",
         _ADMIT,
-        rewriting("host not in self._hosts and", "False and"),
+        rewriting("host_key(host) not in self._hosts and", "False and"),
         fails(guard.test_another_name_is_refused),
     ),
     Mutant(
         "gateway: any site may call",
         "A page of another site opens no WebSocket to the gateway.",
         _ADMIT,
-        rewriting("if origin not in", "if False and origin not in"),
+        rewriting("if origin is not None and", "if False and"),
         fails(guard.test_another_site_is_refused),
     ),
     Mutant(
