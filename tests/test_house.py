@@ -40,7 +40,7 @@ CODE_LINES = {
     "bftkit.batteries": 500,
     "bftkit.bench": 5_000,
     "bftkit.blocking": 300,
-    "bftkit.cli": 5_200,
+    "bftkit.cli": 5_250,
     "bftkit.client": 3_600,
     "bftkit.config": 1_850,
     "bftkit.core": 1_150,

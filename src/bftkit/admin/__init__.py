@@ -25,10 +25,12 @@ if TYPE_CHECKING:
         issue,
         read_authority,
         read_credentials,
+        read_private_key,
         read_signing_key,
         write_credentials,
         write_signing_key,
     )
+    from bftkit.network.hsm import TokenKey
     from bftkit.node.events import (
         CertificateExpires,
         CertificateRefused,
@@ -130,12 +132,14 @@ __all__ = [
     "StateCertified",
     "StatesDiffer",
     "SwapRequest",
+    "TokenKey",
     "Versions",
     "inclusion_problem",
     "issue",
     "prove",
     "read_authority",
     "read_credentials",
+    "read_private_key",
     "read_signing_key",
     "run_node",
     "swap_engine",
