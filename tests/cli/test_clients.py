@@ -19,10 +19,10 @@ from bftkit.cli.main import FINE, USAGE, run
 from bftkit.config.genesis_schema import LimitsSection
 from bftkit.errors import HandshakeRefused
 from bftkit.network.credentials import read_credentials, read_signing_key
-from bftkit.network.dialer import connect_client
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.wire.handshake import LocalIdentity
+from tests.network.tcp_members import connect_client
 
 pytestmark = pytest.mark.network
 PATIENCE_S = 120

@@ -43,7 +43,7 @@ from bftkit.network.credentials import (
     read_credentials,
     write_credentials,
 )
-from bftkit.network.dialer import connect_client, dial
+from bftkit.network.dialer import dial
 from bftkit.network.tls_stream import TlsStream
 from bftkit.node.from_files import node_parts
 from bftkit.plugins import load_engines
@@ -54,6 +54,7 @@ from bftkit.wire.framing import FrameType, encode_frame, frame_header
 from bftkit.wire.handshake import ChannelIdentity, LocalIdentity
 from bftkit_pbft.messages import NewView, NewViewCopy, Prepare, PrePrepare, PrePrepareCopy, ViewChange, ViewChangeCopy
 from tests.machines import KeyValue, get, put, result
+from tests.network.tcp_members import connect_client
 
 pytestmark = pytest.mark.anyio
 

@@ -35,10 +35,10 @@ from bftkit.testing.engine_specs import Settings, clear_engine_cache
 from bftkit.testing.engines.twins import TwinsPlan, twins_cases
 from bftkit.testing.engines.twins_run import run_twins_case
 from bftkit.testing.engines.twins_scenarios import parse_scenario
-from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import Outcome, finish, run_schedule
+from tests.testing.faults.mute_engine import mute
 
 ENOUGH_S = 60.0
 """A mutant that is not found within so long counts as a survivor."""

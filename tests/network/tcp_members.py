@@ -8,9 +8,10 @@ import anyio
 from bftkit.admin.testnet import choose_ports
 from bftkit.network.addresses.book import AddressBook
 from bftkit.network.addresses.exchange import AddressExchange
+from bftkit.network.authenticator import Authenticator
 from bftkit.network.connection import NetworkTuning
 from bftkit.network.credentials import create_authority, issue, read_credentials, write_credentials
-from bftkit.network.dialer import RedialDelays
+from bftkit.network.dialer import RedialDelays, dial
 from bftkit.network.tcp import TcpTransport
 from bftkit.storage.memory import MemoryStorage
 from bftkit.wire.auth import SigningKey
@@ -136,3 +137,8 @@ async def running(*transports):
         yield members
         for member in members:
             await member.stop()
+
+
+async def connect_client(address, hello, members, *, expected_name=None, credentials=None, tuning=None):
+    """Return a bare connection to a client port."""
+    return await dial(Authenticator(hello, members, credentials=credentials, tuning=tuning), address, expected_name)

@@ -7,8 +7,8 @@ from bftkit.reconfig.change import Change
 from bftkit.testing.engine_specs import usual_options
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.reconfigurations import config_after
-from bftkit.testing.observers.overlay import Overlay
 from bftkit.testing.sim.world import World
+from tests.observer.simulated.overlay import Overlay
 
 ENGINES = ("pbft", "raft", "hotstuff")
 STEADY = Profile(clients=1, envelopes=10**6, think_ms=200, snapshot_positions=2_048)

@@ -14,16 +14,16 @@ from bftkit.core.log import CommitEntry
 from bftkit.member.gossip.messages import TO_OBSERVER, CommitRun, Supply
 from bftkit.replica.messages import SnapshotChunk
 from bftkit.replica.sync.state_transfer import WRONG_CHUNK
-from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.faults.reconfigurations import LEAST_PATIENCE_MS, present_engine
-from bftkit.testing.observers.faulty import OBSERVER_FAULTS, make_faulty
-from bftkit.testing.observers.links import LinkEnd
-from bftkit.testing.observers.overlay import Overlay
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish
 from bftkit.typed.machine import command_maker_of
 from tests.observer.parts import ENGINES, expect_every_block, run, started, swap
+from tests.observer.simulated.faulty import OBSERVER_FAULTS, make_faulty
+from tests.observer.simulated.links import LinkEnd
+from tests.observer.simulated.overlay import Overlay
+from tests.testing.faults.mute_engine import mute
 
 MEMBERS = [f"n{index:02}" for index in range(4)]
 TYPED = Workload(counter.Counter, command_maker_of(counter.Counter))

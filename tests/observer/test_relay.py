@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from bftkit.core.ids import canonical
 from bftkit.execution.requests import OBSERVERS_HOLDER, Busy, OpenSession, SignedCommands, request_statement
 from bftkit.testing.checks.tagged_machine import tagged
-from bftkit.testing.observers.faulty import make_faulty
 from tests.member.parts import Line
 from tests.observer.parts import run, started
+from tests.observer.simulated.faulty import make_faulty
 
 KEY = Line().public_key
 OPENING = OpenSession(KEY, bytes(16), b"", OBSERVERS_HOLDER)

@@ -1,7 +1,7 @@
 """Open connections: resolve, connect, authenticate, and dial again with growing pauses when a connection is lost."""
 
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
 import anyio
@@ -10,9 +10,8 @@ from anyio.abc import SocketStream
 
 from bftkit.clock import Clock
 from bftkit.errors import BftkitError, ConfigurationError
-from bftkit.network.authenticator import Authenticator, HelloFactory, NotDialled
+from bftkit.network.authenticator import Authenticator, NotDialled
 from bftkit.network.connection import FramedConnection, NetworkTuning
-from bftkit.network.credentials import CredentialFiles
 from bftkit.network.listener import host_and_port
 
 
@@ -81,39 +80,6 @@ async def open_stream(address: str, tuning: NetworkTuning) -> SocketStream:
         # A malformed address makes one member unreachable, and must not stop others.
         # asyncio raises `RuntimeError` for host names once the main thread has ended; other threads may go on.
         raise NotDialled(f"cannot connect: {error}") from error
-
-
-async def connect_client(
-    address: str,
-    hello: HelloFactory,
-    members: Mapping[str, bytes],
-    *,
-    expected_name: str | None = None,
-    credentials: CredentialFiles | None = None,
-    tuning: NetworkTuning | None = None,
-) -> FramedConnection:
-    """Connect a client or an operator to the client port of one replica.
-
-    `hello` returns a `LocalIdentity` with the cluster, the role "client" or "admin", the name, the signing key and, if
-    known, the genesis digest. The nonce is filled in here, so ``nonce=b""`` will do. With credentials, role and name
-    must be those of the certificate. `members` maps the replicas' names to their public keys: the other side must be
-    one of them, and `expected_name` if that is given.
-
-    Use it like this, with one connection to each replica::
-
-        connection = await connect_client(address, hello, members, expected_name="n0", credentials=files)
-        connection.send(encode_frame(FrameType.REQUEST, payload))   # at once; False: dropped (full, or ended)
-        await connection.run(on_frames)   # passes on REPLY and ADMIN_REPLY frames until `connection.close("done")`
-
-    To dial again after the connection has ended, use `keep_connected`. To close a connection that was never run, call
-    `close` and then `run`.
-
-    Raises:
-        HandshakeRefused: the replica is unreachable or another one than expected, or one side refuses the other.
-        ConfigurationError: the credentials cannot be used.
-    """
-    endpoint = Authenticator(hello, members, credentials=credentials, tuning=tuning)
-    return await dial(endpoint, address, expected_name)
 
 
 def _connect_reason(error: OSError) -> str:

@@ -3,10 +3,10 @@
 import msgspec
 
 from bftkit.core.epoch import Genesis, fallback_config
-from bftkit.testing.faults.mute_engine import FOR_EVER_MS, mute
 from bftkit.testing.simulation import seeded_world
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing
+from tests.testing.faults.mute_engine import FOR_EVER_MS, mute
 
 CALM = msgspec.structs.replace(CHANGING, swaps=3, clients=2)
 DUMB = Schedules(profile=CALM, silent_ms=FOR_EVER_MS)

@@ -9,7 +9,6 @@ import pytest
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminResponse
 from bftkit.errors import HandshakeRefused, MalformedMessage, WireError
 from bftkit.network.connection import NetworkTuning
-from bftkit.network.dialer import connect_client
 from bftkit.node.frontend import client_listener
 from bftkit.node.frontend.client_listener import (
     CLIENT_OUTBOX_BYTES,
@@ -19,7 +18,7 @@ from bftkit.node.frontend.client_listener import (
 )
 from bftkit.wire.framing import FrameType, encode_frame
 from bftkit.wire.pieces import PieceJoiner
-from tests.network.tcp_members import GENESIS, QUICK, Cluster
+from tests.network.tcp_members import GENESIS, QUICK, Cluster, connect_client
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 

@@ -23,7 +23,6 @@ from bftkit.core.ids import ZERO_DIGEST
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
 from bftkit.errors import HandshakeRefused, Rejected, StorageError
-from bftkit.network.dialer import connect_client
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.reconfig.policy import EngineProposal
 from bftkit.replica.reports import (
@@ -34,6 +33,7 @@ from bftkit.testing.sim.workload import Sum
 from bftkit.wire.auth import SigningKey
 from bftkit.wire.handshake import LocalIdentity
 from tests.network.loopback_net import LoopbackNet, loopback_net
+from tests.network.tcp_members import connect_client
 from tests.node.parts import proposer_of
 
 pytestmark = pytest.mark.anyio

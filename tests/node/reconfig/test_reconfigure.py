@@ -24,9 +24,9 @@ from bftkit.plugins import load_engine
 from bftkit.reconfig.change import Change
 from bftkit.reconfig.commands import ChangeStateMachine, ProposeChange
 from bftkit.replica.settings import ReplicaTuning
-from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.sim.workload import Sum
 from bftkit.wire.auth import SigningKey
+from tests.testing.faults.mute_engine import mute
 
 pytestmark = pytest.mark.anyio
 

@@ -13,13 +13,13 @@ from bftkit.reconfig.epoch_chain import HANDOFF_KIND
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import spec_of, usual_options
 from bftkit.testing.faults.disk_files import CrashMode
-from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.reconfigurations import with_distinct_timeouts
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import settle
 from tests.mutants.runner import applied, load_mutants
+from tests.testing.faults.mute_engine import mute
 
 MEMBERS = 4
 PROFILE = Profile(

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.testing.faults.disk_files import CrashMode
-from bftkit.testing.faults.mute_engine import FOR_EVER_MS, mute
 from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.simulation import run_schedule
+from tests.testing.faults.mute_engine import FOR_EVER_MS, mute
 
 CRASHES = Profile(
     crashes=6, crashes_at_output=6, crashes_in_disk=4, power_cuts=3, sync_us=(100, 20_000), envelopes=16, think_ms=20,

@@ -14,10 +14,10 @@ from bftkit.testing.checks import reconfig_model as change_model
 from bftkit.testing.checks.reconfig_model import Command, Group, ModelStep, read_log, refusal
 from bftkit.testing.checks.reconfig_trace import EVERY, TracingCheckers
 from bftkit.testing.checks.safety import Checkers, Violation
-from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.simulation import run, run_schedule, seeded_world
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import applied, load_mutants
+from tests.testing.faults.mute_engine import mute
 
 FOUR = Group(4, is_byzantine=True)
 LOG = (

@@ -23,9 +23,9 @@ from bftkit.replica.reports import Report
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode
-from bftkit.testing.observers.links import LinkEnd
 from bftkit.testing.sim.clock import VirtualClock
 from bftkit.testing.sim.node import MEMORY_BYTES, SimulatedNode
+from tests.observer.simulated.links import LinkEnd
 
 
 class BlockHashes(dict[int, bytes]):

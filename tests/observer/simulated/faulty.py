@@ -10,7 +10,7 @@ from bftkit.core.ids import ZERO_DIGEST
 from bftkit.member.gossip.effects import CloseGossip, SendGossip
 from bftkit.member.gossip.messages import TO_OBSERVER, Have, PassOn, Reached, Referral, Supply
 from bftkit.replica.messages import SnapshotChunk
-from bftkit.testing.observers.node import SimulatedObserver
+from tests.observer.simulated.node import SimulatedObserver
 
 
 def _invents_blocks(supply: Supply) -> Supply:

@@ -8,11 +8,11 @@ from bftkit.core.ids import canonical
 from bftkit.network.addresses.record import AddressRecord
 from bftkit.observer.sources import ObserverEnvironment
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.observers.links import LinkEnd
-from bftkit.testing.observers.node import BlockHashes, SimulatedObserver
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.processor import SimulatedProcessor
 from bftkit.testing.sim.world import World
+from tests.observer.simulated.links import LinkEnd
+from tests.observer.simulated.node import BlockHashes, SimulatedObserver
 
 
 class Overlay:

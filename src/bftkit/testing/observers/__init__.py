@@ -1,1 +1,0 @@
-"""Observers in a simulated run: their machines, their connections, and faulty ones."""
