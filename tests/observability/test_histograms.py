@@ -1,6 +1,5 @@
 """Histograms: exact counts, and quantiles within their error."""
 
-import json
 from math import ceil
 
 import pytest
@@ -28,19 +27,9 @@ def test_a_quantile_is_within_the_relative_error(values, share, precision_bits):
 
 
 @given(VALUES)
-def test_totals_and_extremes_are_exact(values):
+def test_the_count_and_the_greatest_value_are_exact(values):
     histogram = recorded(values)
-    assert (histogram.count, histogram.total) == (len(values), sum(values))
-    assert (histogram.least, histogram.greatest) == (min(values), max(values))
-    assert sum(count for _, count in histogram.buckets()) == len(values)
-
-
-@given(st.lists(st.integers(0, 1 << 40), max_size=50))
-def test_a_dump_loads_as_the_same(values):
-    histogram = recorded(values)
-    copy = LogLinearHistogram.load(json.loads(json.dumps(histogram.dump())))
-    assert copy.dump() == histogram.dump()
-    assert copy.count == histogram.count
+    assert (histogram.count, histogram.greatest) == (len(values), max(values))
 
 
 def test_an_empty_histogram_has_quantile_zero():
@@ -49,7 +38,7 @@ def test_an_empty_histogram_has_quantile_zero():
 
 def test_values_out_of_range_count_at_the_ends():
     histogram = recorded([-3, 1 << 80])
-    assert (histogram.least, histogram.greatest) == (0, GREATEST_VALUE)
+    assert (histogram.quantile(0), histogram.greatest) == (0, GREATEST_VALUE)
 
 
 def test_a_value_may_count_many_times():
@@ -61,7 +50,7 @@ def test_a_value_may_count_many_times():
 
 def test_small_values_are_exact():
     histogram = recorded(range(512), precision_bits=8)
-    assert histogram.buckets() == [(value, 1) for value in range(512)]
+    assert [histogram.quantile((value + 0.5) / 512) for value in range(512)] == list(range(512))
 
 
 @pytest.mark.parametrize("precision_bits", [0, 15])

@@ -1,9 +1,8 @@
 """Histograms of integers: fixed buckets for metrics, and log-linear ones for the quantiles of benchmarks."""
 
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
 
 from bftkit.errors import ConfigurationError
 
@@ -52,7 +51,7 @@ class LogLinearHistogram:
         ConfigurationError: the precision is not from 1 to 14 bits.
     """
 
-    __slots__ = ("_counts", "count", "greatest", "least", "precision_bits", "total")
+    __slots__ = ("_counts", "count", "greatest", "precision_bits")
 
     def __init__(self, precision_bits: int = 8) -> None:
         if not 1 <= precision_bits <= 14:
@@ -61,10 +60,6 @@ class LogLinearHistogram:
         self._counts: list[int] = []
         self.count: int = 0
         """How many values were recorded."""
-        self.total: int = 0
-        """Sum of all values, exact."""
-        self.least: int = 0
-        """The least value, exact; 0 if there is none."""
         self.greatest: int = 0
         """The greatest value, exact; 0 if there is none."""
 
@@ -78,10 +73,8 @@ class LogLinearHistogram:
         if index >= len(self._counts):
             self._counts.extend([0] * (index + 1 - len(self._counts)))
         self._counts[index] += times
-        self.least = min(self.least, value) if self.count else value
         self.greatest = max(self.greatest, value)
         self.count += times
-        self.total += value * times
 
     def quantile(self, share: float) -> int:
         """Return a value that this share of all values does not exceed: 0.5 for the median; 0 if there are none."""
@@ -94,33 +87,6 @@ class LogLinearHistogram:
                 # The last bucket may extend beyond the greatest value that was recorded.
                 return min(self._greatest_of(index), self.greatest)
         return self.greatest
-
-    def buckets(self) -> list[tuple[int, int]]:
-        """Return the buckets in use as (greatest value, count), in rising order."""
-        return [(self._greatest_of(index), count) for index, count in enumerate(self._counts) if count]
-
-    def dump(self) -> dict[str, Any]:
-        """Return the content as plain data, for another process."""
-        return {
-            "precision_bits": self.precision_bits,
-            "total": self.total,
-            "least": self.least,
-            "greatest": self.greatest,
-            "counts": [[index, count] for index, count in enumerate(self._counts) if count],
-        }
-
-    @classmethod
-    def load(cls, dumped: Mapping[str, Any]) -> "LogLinearHistogram":
-        """Return the histogram from the result of `dump`."""
-        histogram = cls(dumped["precision_bits"])
-        pairs = dumped["counts"]
-        histogram._counts = [0] * (pairs[-1][0] + 1 if pairs else 0)
-        for index, count in pairs:
-            histogram._counts[index] = count
-        histogram.count = sum(histogram._counts)
-        histogram.total, histogram.least = dumped["total"], dumped["least"]
-        histogram.greatest = dumped["greatest"]
-        return histogram
 
     def _greatest_of(self, index: int) -> int:
         shift = max(0, (index >> self.precision_bits) - 1)

@@ -55,7 +55,6 @@ async def test_all_is_well():
         replicas.execute(number)
     verdict = await replicas.judge()
     assert verdict == Verdict(0, 0, True, 0, 4)
-    assert verdict.is_good
 
 
 async def test_acknowledged_commands_that_are_missing_are_lost():
@@ -70,7 +69,6 @@ async def test_commands_executed_twice_are_duplicated():
     replicas.execute(0, times=3)
     verdict = await replicas.judge()
     assert verdict == Verdict(0, 10, True, 0, 4)
-    assert not verdict.is_good
 
 
 async def test_a_single_lost_command_is_found():

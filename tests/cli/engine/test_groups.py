@@ -5,7 +5,7 @@ import json
 import pytest
 
 from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
-from bftkit.testing.conformance import PROPERTIES
+from bftkit.testing.conformance.report import PROPERTIES
 
 
 def test_a_conforming_engine_passes(capsys):

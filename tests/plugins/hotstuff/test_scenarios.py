@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bftkit.testing.conformance import LIES
+from bftkit.testing.conformance.byzantine import LIES
 
 FILES = sorted((Path(__file__).resolve().parents[2] / "scenarios" / "hotstuff").glob("*.txt"))
 

@@ -13,18 +13,10 @@ import pytest
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.conformance import (
-    LIES,
-    PROPERTIES,
-    Case,
-    Failure,
-    NotConforming,
-    check_engine,
-    conformance_cases,
-    examine_engine,
-    run_cases,
-    sizes_of,
-)
+from bftkit.testing.conformance import Case, NotConforming, check_engine, conformance_cases, examine_engine
+from bftkit.testing.conformance.byzantine import LIES
+from bftkit.testing.conformance.case import Failure
+from bftkit.testing.conformance.report import PROPERTIES, run_cases, sizes_of
 from bftkit.testing.engines.scenario import replay_scenario
 from bftkit.testing.solo import solo_spec
 from tests.portions import one_in

@@ -326,7 +326,6 @@ class LoadGenerator:
             **summary,
             refused=total.refused,
             refusal=max(reasons, key=reasons.__getitem__, default=None),
-            latency_us=total.latency_us.dump(),
             generator_cpu_share=own / summary["seconds"],
             before=status,
             **(costs or {**of_all, "after": await _status(clients, self.config.status_s)}),

@@ -45,11 +45,6 @@ class LoadProcess:
                 self._lines.put(json.loads(line))
         self._lines.put(None)
 
-    @property
-    def pid(self) -> int:
-        """Return the id of the process."""
-        return self._process.pid
-
     def __enter__(self) -> "LoadProcess":
         return self
 

@@ -58,11 +58,6 @@ class Verdict(msgspec.Struct, frozen=True):
     agreeing: int
     """How many members have the most common height and root."""
 
-    @property
-    def is_good(self) -> bool:
-        """Return whether nothing is wrong."""
-        return self.equal_state and not self.lost and not self.duplicated
-
 
 async def judge(client: Replicas, lanes: Sequence[Lane], unknown: set[int], settle_s: float) -> Verdict:
     """Check all replicas once their states are equal, or after `settle_s` seconds, which is also the query timeout.

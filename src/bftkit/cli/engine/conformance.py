@@ -9,7 +9,7 @@ from bftkit.cli.options import LARGEST_INTEGER, Integer, emit, json_option, prin
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from bftkit.testing.conformance import ConformanceReport
+    from bftkit.testing.conformance.report import ConformanceReport
 
 MOST_NUMBERS = 100_000
 
@@ -49,7 +49,8 @@ def test_engine(
     as_json: bool,
 ) -> int:
     """Test an engine against every property of the engine contract."""
-    from bftkit.testing.conformance import BOUND_MS, examine_engine
+    from bftkit.testing.conformance import examine_engine
+    from bftkit.testing.conformance.case import BOUND_MS
 
     tried: list[str] = []
 

@@ -12,32 +12,7 @@ For a separate test of each case, use `@pytest.mark.parametrize("case", conforma
 seed, and shows the smallest scenario found with a command that repeats it.
 """
 
-from bftkit.testing.conformance.byzantine import LIES
-from bftkit.testing.conformance.case import BOUND_MS, Case, Failure, NotConforming, Property
-from bftkit.testing.conformance.report import (
-    PROPERTIES,
-    ConformanceReport,
-    PropertyResult,
-    check_engine,
-    conformance_cases,
-    examine_engine,
-    run_cases,
-    sizes_of,
-)
+from bftkit.testing.conformance.case import Case, NotConforming
+from bftkit.testing.conformance.report import check_engine, conformance_cases, examine_engine
 
-__all__ = [
-    "BOUND_MS",
-    "LIES",
-    "PROPERTIES",
-    "Case",
-    "ConformanceReport",
-    "Failure",
-    "NotConforming",
-    "Property",
-    "PropertyResult",
-    "check_engine",
-    "conformance_cases",
-    "examine_engine",
-    "run_cases",
-    "sizes_of",
-]
+__all__ = ["Case", "NotConforming", "check_engine", "conformance_cases", "examine_engine"]
