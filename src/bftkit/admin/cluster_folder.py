@@ -1,6 +1,5 @@
 """An operator's folder of a cluster: a client's files, the certificate authority, and the folders of nodes."""
 
-import socket
 from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
@@ -8,7 +7,7 @@ from pathlib import Path
 from bftkit.admin.node_folder import consensus_key, has_run, keys_folder, listen_for, write_identity, write_node
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders, retire
-from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, choose_ports
+from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, are_free, choose_ports
 from bftkit.client.config import find_client_file, read_client_file
 from bftkit.config.addresses import address_hints, next_port, own_addresses
 from bftkit.config.chain_file import CHAIN_FILE, read_chain, write_chain
@@ -259,18 +258,6 @@ def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
     if elsewhere is not None:
         raise Rejected(f"other members are at {elsewhere}: pass --peer-address for the new one")
     behind = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1
-    is_usable = behind + count <= FIRST_EPHEMERAL_PORT and _are_free(*range(behind, behind + count))
+    is_usable = behind + count <= FIRST_EPHEMERAL_PORT and are_free(*range(behind, behind + count))
     ports = (behind, behind + 1) if is_usable else choose_ports(0, count)
     return f"{HOST}:{ports[0]}", f"{HOST}:{ports[1]}"
-
-
-def _are_free(*ports: int) -> bool:
-    for port in ports:
-        with socket.socket() as probe:
-            # Without this option, a port counts as used for a while after its last connection has ended (TIME_WAIT).
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((HOST, port))
-            except OSError:
-                return False
-    return True

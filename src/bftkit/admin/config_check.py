@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 import msgspec
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bftkit.admin.each_group import hosted_groups
@@ -21,6 +20,7 @@ from bftkit.config.loader import GenesisConfig, NodeConfig, check_files, load_ge
 from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.config.toml_file import ConfigFile
 from bftkit.errors import ConfigurationError
+from bftkit.network.certificate_watch import has_issued
 from bftkit.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials, read_signing_key
 from bftkit.node.from_files import checked_credentials, checked_start
 
@@ -163,7 +163,7 @@ def _distrust(parties: dict[str, _Certificates]) -> Iterator[Problem]:
         (owner, judge)
         for owner in parties
         for judge in parties
-        if not any(_has_issued(authority, parties[owner].own) for authority in parties[judge].trusted)
+        if not any(has_issued(authority, parties[owner].own) for authority in parties[judge].trusted)
     ]
     while failures:
         name = Counter(party for pair in failures for party in pair).most_common(1)[0][0]
@@ -176,14 +176,6 @@ def _distrust(parties: dict[str, _Certificates]) -> Iterator[Problem]:
             message=f"another authority: {judge} does not accept the certificate of {owner}; {', '.join(trusts)}",
             suggestion="all certificates of a cluster come from one authority",
         )
-
-
-def _has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
 
 
 def _fingerprints(party: _Certificates) -> str:

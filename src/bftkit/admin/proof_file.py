@@ -11,6 +11,7 @@ from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError
 from bftkit.execution.command_proof import CommandProof, NotProved, verify_command_proof
 from bftkit.reconfig.epoch_chain import weakest_fault_model
+from bftkit.storage.plain_file import decoding_file
 from bftkit.typed.replicated import StateField
 from bftkit.typed.row_proof import RowEvidence, RowProof
 from bftkit.wire.auth import verify
@@ -79,13 +80,9 @@ def write_proof(path: Path, proof: CommandProof) -> None:
 
 def read_proof(path: Path) -> CommandProof:
     """Read a proof; raises ConfigurationError if the file has none."""
-    try:
+    with decoding_file(path, "proof of a command"):
         proof = msgspec.json.decode(read_json_file(path, PROOF_FORMAT), type=ProofFile).proof
         canonical(proof)  # the signed encoding has bounded numbers, and JSON does not
-    except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-    except (msgspec.DecodeError, RecursionError, OverflowError) as error:
-        raise ConfigurationError(f"{path} holds no proof of a command: {error}") from error
     return proof
 
 

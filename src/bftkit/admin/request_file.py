@@ -22,6 +22,7 @@ from bftkit.errors import ConfigurationError, Rejected
 from bftkit.network.credentials import read_private_key
 from bftkit.reconfig.change import Change, ChangeRequest, cancel_statement, change_problem
 from bftkit.reconfig.commands import CancelChange, ProposeChange
+from bftkit.storage.plain_file import decoding_file
 from bftkit.wire.auth import verify
 from bftkit.wire.sanitize import printable
 
@@ -90,14 +91,10 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def read_request(path: Path) -> RequestFile:
     """Read a request file; raises ConfigurationError if it is not valid, or the group would refuse the request."""
-    try:
+    with decoding_file(path, "change request"):
         request = msgspec.json.decode(read_json_file(path, REQUEST_FORMAT), type=RequestFile)
         problem = request.problem()
         in_words(request)  # a request that cannot be shown must not be signed
-    except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-    except (ValueError, OverflowError, RecursionError) as error:
-        raise ConfigurationError(f"{path} holds no change request: {error}") from error
     if problem is not None:
         raise ConfigurationError(f"{path}: {printable(problem)}")
     return request

@@ -270,16 +270,20 @@ def member_names(replicas: int) -> list[str]:
 
 def usual_base_port(replicas: int) -> int:
     """Return `DEFAULT_BASE_PORT`; 0, for any free ports, if a program listens on one that a testnet needs there."""
-    try:
-        for port in range(DEFAULT_BASE_PORT, DEFAULT_BASE_PORT + 2 * replicas):
-            with socket.socket() as probe:
-                probe.setsockopt(
-                    socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-                )  # as a node: closed connections do not count
+    return DEFAULT_BASE_PORT if are_free(*range(DEFAULT_BASE_PORT, DEFAULT_BASE_PORT + 2 * replicas)) else 0
+
+
+def are_free(*ports: int) -> bool:
+    """Return whether a node could listen on these ports of loopback."""
+    for port in ports:
+        with socket.socket() as probe:
+            # Without this option, a port counts as used for a while after its last connection has ended (TIME_WAIT).
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
                 probe.bind((HOST, port))
-    except OSError:
-        return 0
-    return DEFAULT_BASE_PORT
+            except OSError:
+                return False
+    return True
 
 
 def choose_ports(base_port: int, count: int) -> range:

@@ -19,7 +19,7 @@ from bftkit.core.ids import canonical
 from bftkit.core.membership import sorted_by_name
 from bftkit.errors import ConfigurationError
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain, weakest_fault_model
-from bftkit.storage.plain_file import write_json
+from bftkit.storage.plain_file import decoding_file, write_json
 from bftkit.wire.auth import verify
 
 CHAIN_FILE = "chain.json"
@@ -72,13 +72,9 @@ def write_chain(
 
 def read_chain(path: Path) -> ChainFile:
     """Read a chain without verifying it; ConfigurationError if the file does not hold one."""
-    try:
+    with decoding_file(path, "chain of epochs"):
         chain = msgspec.json.decode(read_json_file(path, CHAIN_FORMAT), type=ChainFile)
         canonical(chain)  # raises for a number that is valid in JSON and too long for what is signed
-    except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-    except (msgspec.DecodeError, RecursionError, OverflowError) as error:
-        raise ConfigurationError(f"{path} holds no chain of epochs: {error}") from error
     return chain
 
 

@@ -101,10 +101,11 @@ def is_issued_by(certificate_pem: bytes, authorities_pem: bytes) -> bool:
         authorities = x509.load_pem_x509_certificates(authorities_pem)
     except ValueError:
         return False
-    return any(_has_signed(authority, certificate) for authority in authorities)
+    return any(has_issued(authority, certificate) for authority in authorities)
 
 
-def _has_signed(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+def has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Return whether an authority has signed a certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):

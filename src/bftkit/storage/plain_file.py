@@ -120,6 +120,17 @@ def _is_mounted_read_only(path: Path) -> bool:
 
 
 @contextmanager
+def decoding_file(path: Path, content: str) -> Iterator[None]:
+    """Turn errors of reading and decoding a file into a ConfigurationError; `content` names what it should hold."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+    except (ValueError, msgspec.DecodeError, OverflowError, RecursionError) as error:
+        raise ConfigurationError(f"{path} holds no {content}: {error}") from error
+
+
+@contextmanager
 def reading_files() -> Iterator[None]:
     """Turn an `OSError` into a ConfigurationError: even `Path.is_file` raises one in the folder of another user."""
     try:

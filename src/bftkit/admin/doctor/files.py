@@ -7,7 +7,6 @@ from pathlib import Path
 
 import msgspec
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 
 from bftkit.admin.backup.writing import LAST_BACKUP_FILE
 from bftkit.admin.config_check import checked_machine
@@ -16,6 +15,7 @@ from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.config.errors import Problem
 from bftkit.config.loader import NODE_FILE, load_genesis
 from bftkit.errors import ConfigurationError
+from bftkit.network.certificate_watch import has_issued
 from bftkit.network.credentials import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
@@ -170,9 +170,7 @@ def _judge_authority(path: Path, authority_path: Path) -> Observation:
     except (OSError, ValueError) as error:
         return Observation("FAIL", f"{path.name} or {authority_path.name} cannot be read: {error}", copy)
     for issuer in trusted:
-        try:
-            issued.verify_directly_issued_by(issuer)
-        except (ValueError, TypeError, InvalidSignature):
+        if not has_issued(issuer, issued):
             continue
         way_out = "Create a new authority, and issue all certificates anew."
         return judge_expiry(_days_until(issuer.not_valid_after_utc), way_out)
