@@ -11,7 +11,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, chosen_group, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE, VerbGroup
-from bftkit.cli.options import Decorator, emit, group_option, json_option, wrapped
+from bftkit.cli.options import EXISTING_FILE, Decorator, emit, group_option, json_option, wrapped
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -41,8 +41,7 @@ paths_argument: Decorator = click.argument(
 @click.option(
     "--chain",
     "chain_path",
-    default=None,
-    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    type=EXISTING_FILE,
     help="Also compare with the epochs in this file, as written by `engine history --export`.",
 )
 @optional_cluster("Also compare with the epochs of this running cluster: its folder, or HOST:PORT of any member.")

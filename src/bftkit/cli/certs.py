@@ -8,7 +8,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, VerbGroup
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import authority_option, emit, json_option
 
 
 @click.group(cls=VerbGroup)
@@ -19,12 +19,7 @@ def certs() -> None:
 @certs.command()
 @click.argument("names", nargs=-1)
 @cluster_option
-@click.option(
-    "--authority",
-    type=click.Path(path_type=Path),
-    show_default="authority in the cluster's folder",
-    help="Folder with the authority's key.",
-)
+@authority_option
 @click.option("--out", type=click.Path(path_type=Path), help="Write to OUT/NAME, and change no file that is in use.")
 @click.option(
     "--role",

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
@@ -33,7 +34,6 @@ UNCHANGED = (
 @click.option(
     "--commands",
     "source",
-    default=None,
     type=click.Path(path_type=Path, exists=True),
     help="Commands to execute: a file with one per line, in the words of `submit`, or the bundle of a frozen node.",
 )
@@ -82,12 +82,7 @@ def _document(verdict: "ApplicationVerdict") -> dict[str, Any]:
     found = verdict.finding
     return {
         "ok": verdict.ok,
-        "application": verdict.application,
-        "commands": verdict.commands,
-        "seed": verdict.seed,
-        "raised": verdict.raised,
-        "changed_state": verdict.changed_state,
-        "warnings": list(verdict.warnings),
+        **msgspec.structs.asdict(verdict),
         "finding": None
         if found is None
         else {

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import rich_click as click
 from rich.console import Console, Group
@@ -43,11 +43,13 @@ def demo(
     from bftkit.bench.report.layout import demo_lines
     from bftkit.plugins import load_engine
 
-    page_port = web_port(web, port, excludes=("seconds", "as_json", "html", "plots", "csv"))
+    page_port = web_port(web, port, excludes=("--seconds", "--json", "--html", "--plots", "--csv"))
     for name in (engine, *({swap} - {"", "none"})):
         load_engine(name)  # A mistyped name is reported before anything runs.
     is_live = sys.stdout.isatty() and not output.as_json
-    screen: Screen = LiveScreen() if is_live else PlainScreen(sys.stderr if output.as_json else sys.stdout)
+    screen: LiveScreen | PlainScreen = (
+        LiveScreen() if is_live else PlainScreen(sys.stderr if output.as_json else sys.stdout)
+    )
     plan = DemoPlan(
         engine=engine, replicas=replicas, seconds=seconds, kill=not no_kill, swap=None if swap == "none" else swap
     )
@@ -79,22 +81,6 @@ def _in_a_browser(plan: "DemoPlan", port: int) -> int:
     return CODES[verdict]
 
 
-class Screen(Protocol):
-    """Shows the demonstration; a context manager."""
-
-    def __enter__(self) -> Self: ...
-
-    def __exit__(self, *_: object) -> None: ...
-
-    def log(self, at: float, text: str) -> None:
-        """Print a line about an event, with its time in seconds from the start."""
-        ...
-
-    def show(self, at: float, status: Sequence[dict[str, Any]], rate: float) -> None:
-        """Show the status of the replicas and the commands per second."""
-        ...
-
-
 class PlainScreen:
     """Prints lines only, for pipes and files."""
 
@@ -108,7 +94,7 @@ class PlainScreen:
         pass
 
     def log(self, at: float, text: str) -> None:
-        """Print a line."""
+        """Print a line about an event, with its time in seconds from the start."""
         click.echo(f" t={at:.1f}s  {text}" if at else text, file=self._stream)
         self._stream.flush()
 

@@ -24,12 +24,7 @@ def divergence() -> None:
 
 @divergence.command("compare")
 @click.argument("bundle", type=click.Path(path_type=Path))
-@click.option(
-    "--application",
-    default=None,
-    metavar="MODULE:CLASS",
-    help="The state machine. By default the one that the node ran.",
-)
+@click.option("--application", metavar="MODULE:CLASS", help="The state machine. By default the one that the node ran.")
 @json_option
 def compare(bundle: Path, application: str | None, as_json: bool) -> int:
     """Execute the commands in BUNDLE again, and report the first height and key that differ.

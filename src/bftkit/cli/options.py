@@ -30,6 +30,8 @@ from bftkit.typed.samples import call_from_words
 from bftkit.typed.values import decode_plain, with_defaults
 
 F = TypeVar("F", bound=Callable[..., Any])
+Pairs = tuple[tuple[str, str], ...]
+"""The names and values of an option NAME=VALUE."""
 
 DEFAULT_CLUSTER = "net"
 PLAIN_WIDTH = 80
@@ -88,6 +90,14 @@ genesis_argument_option: Callable[[Any], Any] = click.option(
 )
 
 
+authority_option: Decorator = click.option(
+    "--authority",
+    type=click.Path(path_type=Path),
+    show_default="authority in the cluster's folder",
+    help="Folder of the authority, with its key and the certificates that it has issued.",
+)
+
+
 def add_options(function: F, options: Sequence[Decorator]) -> F:
     """Add options to the function of a verb; its help lists them in this order."""
     for option in reversed(options):
@@ -121,6 +131,7 @@ class Integer(click.IntRange):
         return number
 
 
+EXISTING_FILE: click.Path = click.Path(path_type=Path, exists=True, dir_okay=False)
 SECONDS: Number = Number(0, min_open=True)
 
 
@@ -155,7 +166,6 @@ def html_option(function: F) -> F:
     """Add `--html`, the file of a report. Its folder must exist before anything is measured."""
     return click.option(
         "--html",
-        default=None,
         type=click.Path(path_type=Path, dir_okay=False, writable=True),
         callback=for_plots,
         help="Also write a report with plots to this HTML file.",
@@ -167,6 +177,22 @@ def timeout_option(function: F) -> F:
     return click.option(
         "--timeout", default=10.0, show_default=True, type=SECONDS, help="Seconds to wait for a reply."
     )(function)
+
+
+def whole_numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[int]:
+    """Parse integers separated by commas; a callback for click."""
+    try:
+        return [] if value is None else [int(part) for part in value.split(",")]
+    except ValueError:
+        raise click.BadParameter("give integers separated by commas, such as 4,7") from None
+
+
+def named_values(_: click.Context, __: click.Parameter, values: Sequence[str]) -> Pairs:
+    """Parse NAME=VALUE; a callback for click."""
+    pairs = [value.partition("=") for value in values]
+    if not all(name and equals for name, equals, _ in pairs):
+        raise click.BadParameter("give NAME=VALUE, such as view_timeout_ms=900")
+    return tuple((name, value) for name, _, value in pairs)
 
 
 def in_a_folder(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
@@ -398,6 +424,21 @@ def to_text(application: Any, data: bytes, call: bytes = b"") -> str:
     return decode(data) if decode is not None else data.decode("utf-8", "backslashreplace")
 
 
+def refuse_options(names: Sequence[str], reason: str) -> None:
+    """Raise UsageError if the user has typed one of these options."""
+    if name := _first_typed(names):
+        raise click.UsageError(f"{name} {reason}")
+
+
+def _first_typed(names: Sequence[str]) -> str | None:
+    context = get_current_context()
+    for parameter in context.command.params:
+        source = context.get_parameter_source(parameter.name or "")
+        if parameter.opts[0] in names and source is ParameterSource.COMMANDLINE:
+            return parameter.opts[0]
+    return None
+
+
 def web_options(*, default_port: int) -> Decorator:
     """Return a decorator that adds `--web` and `--port`, which the function passes to `web_port`."""
     web = click.option("--web", is_flag=True, help="Serve the live page, with controls, until Ctrl-C.")
@@ -407,23 +448,15 @@ def web_options(*, default_port: int) -> Decorator:
 
 
 def web_port(web: bool, port: int, *, excludes: Sequence[str]) -> int | None:
-    """Return the port of the live page, or None without `--web`; `excludes` names parameters that do not go with it.
+    """Return the port of the live page, or None without `--web`; `excludes` names options that do not go with it.
 
     Raises UsageError for those, and ConfigurationError without the extra `web`.
     """
-    context = get_current_context()
-    typed = {
-        each.name: each.opts[0]
-        for each in context.command.params
-        if context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE
-    }
     if not web:
-        if "port" in typed:
-            raise click.UsageError("--port needs --web")
+        refuse_options(("--port",), "needs --web")
         return None
-    for name in excludes:
-        if name in typed:
-            raise click.UsageError(f"--web runs until Ctrl-C, and does not go with {typed[name]}")
+    if name := _first_typed(excludes):
+        raise click.UsageError(f"--web runs until Ctrl-C, and does not go with {name}")
     if (missing := missing_extra("--web", "starlette", "uvicorn", "websockets")) is not None:
         raise ConfigurationError(missing)
     return port

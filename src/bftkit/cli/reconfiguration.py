@@ -14,7 +14,7 @@ import rich_click as click
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.cluster.status import whole_replicas
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import SECONDS, add_options, emit, json_option, new_file, print_progress
+from bftkit.cli.options import SECONDS, Decorator, add_options, emit, json_option, new_file, print_progress
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 from bftkit.errors import ConfigurationError
 
@@ -111,26 +111,23 @@ class EpochChange:
         return live_text(self.what, report)
 
 
+change_timeout_option: Decorator = click.option(
+    "--timeout",
+    default=30.0,
+    show_default=True,
+    type=SECONDS,
+    help="Seconds until a change is taken back that is not live.",
+)
+
 _OPTIONS = (
     click.option("--dry-run", is_flag=True, help="Ask every replica whether it could, and change nothing."),
     click.option("--allow-missing", is_flag=True, help="Without as many replicas as may be faulty."),
+    change_timeout_option,
     click.option(
-        "--timeout",
-        default=30.0,
-        show_default=True,
-        type=SECONDS,
-        help="Seconds until a change is taken back that is not live.",
-    ),
-    click.option(
-        "--lasts",
-        default=None,
-        type=click.IntRange(1, 10**12),
-        help="Heights until the request lapses.",
-        show_default="100000",
+        "--lasts", type=click.IntRange(1, 10**12), help="Heights until the request lapses.", show_default="100000"
     ),
     click.option(
         "--out",
-        default=None,
         type=click.Path(path_type=Path, dir_okay=False),
         callback=new_file,
         help="Change nothing: write the request for other operators to sign.",

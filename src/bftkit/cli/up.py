@@ -54,7 +54,7 @@ def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> in
     from bftkit.bench.load.cluster import NodeProcess, node_folders, read_record
     from bftkit.errors import ConfigurationError
 
-    page_port = web_port(web, port, excludes=("detach", "as_json"))
+    page_port = web_port(web, port, excludes=("--detach", "--json"))
     directory = directory.absolute()  # a node is named after its folder, even if that was given as "."
     folders = node_folders(directory)
     _require_client(directory, folders)

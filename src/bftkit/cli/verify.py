@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
-from bftkit.cli.options import Decorator, Integer, as_plain, emit, json_option, value_as_text
+from bftkit.cli.options import EXISTING_FILE, Decorator, Integer, as_plain, emit, json_option, value_as_text
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -17,8 +17,7 @@ if TYPE_CHECKING:
 genesis_option: Decorator = click.option(
     "--genesis",
     "genesis_file",
-    default=None,
-    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    type=EXISTING_FILE,
     help="The cluster's genesis.toml. By default the one in the same folder, if there is one.",
 )
 
@@ -67,7 +66,7 @@ def verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
 
 
 @click.command("verify-proof")
-@click.argument("proof", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("proof", type=EXISTING_FILE)
 @genesis_option
 @click.option(
     "--application",

@@ -24,8 +24,8 @@ ROOT_DIGITS = 12
 @click.command(cls=WordsCommand)
 @click.argument("words", metavar="[METHOD [ARGUMENT]...]", nargs=-1)
 @cluster_or_observer
-@click.option("--seconds", default=None, type=Number(0, min_open=True), help="Stop after so many seconds.")
-@click.option("--events", default=None, type=Integer(1), help="Stop after so many events.")
+@click.option("--seconds", type=Number(0, min_open=True), help="Stop after so many seconds.")
+@click.option("--events", type=Integer(1), help="Stop after so many events.")
 @json_option
 def watch(
     *, words: tuple[str, ...], cluster: ClusterLocation, seconds: float | None, events: int | None, as_json: bool

@@ -6,14 +6,12 @@ import rich_click as click
 
 from bftkit.cli.bench.output import as_text
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import Number, emit, html_option, json_option
-
-DOCUMENT = click.Path(path_type=Path, exists=True, dir_okay=False)
+from bftkit.cli.options import EXISTING_FILE, Number, emit, html_option, json_option
 
 
 @click.command("compare")
-@click.argument("before", type=DOCUMENT)
-@click.argument("after", type=DOCUMENT)
+@click.argument("before", type=EXISTING_FILE)
+@click.argument("after", type=EXISTING_FILE)
 @click.option(
     "--tolerance",
     default=0.0,

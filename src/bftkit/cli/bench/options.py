@@ -6,7 +6,7 @@ from pathlib import Path
 import rich_click as click
 
 from bftkit.bench.results import LeftOut
-from bftkit.cli.options import Decorator, Number
+from bftkit.cli.options import Decorator, Number, whole_numbers
 
 MOST_REPLICAS = 100
 MOST_OUTSTANDING = 1_000_000
@@ -15,24 +15,16 @@ MOST_CALLERS = 1_000
 """All callers run in one process, and each connects to every member."""
 
 
-def numbers(_: click.Context, __: click.Parameter, value: str) -> list[int]:
-    """Parse integers separated by commas; a callback for click."""
-    try:
-        return [int(part) for part in value.split(",")]
-    except ValueError:
-        raise click.BadParameter("give integers separated by commas, such as 4,7") from None
-
-
 def positive_numbers(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
     """Parse positive integers separated by commas; a callback for click."""
-    return _from_one_to(MOST_OUTSTANDING, numbers(context, parameter, value))
+    return _from_one_to(MOST_OUTSTANDING, whole_numbers(context, parameter, value))
 
 
 def groups_of(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
     """Parse numbers of groups separated by commas; a callback for click."""
     from bftkit.config.groups import MOST_GROUPS
 
-    return _from_one_to(MOST_GROUPS, numbers(context, parameter, value))
+    return _from_one_to(MOST_GROUPS, whole_numbers(context, parameter, value))
 
 
 def _from_one_to(most: int, found: list[int]) -> list[int]:
@@ -43,7 +35,7 @@ def _from_one_to(most: int, found: list[int]) -> list[int]:
 
 def callers_of(context: click.Context, parameter: click.Parameter, value: str | None) -> list[int]:
     """Parse numbers of callers separated by commas, if there are any; a callback for click."""
-    return [] if value is None else _from_one_to(MOST_CALLERS, numbers(context, parameter, value))
+    return _from_one_to(MOST_CALLERS, whole_numbers(context, parameter, value))
 
 
 def rates_of(context: click.Context, parameter: click.Parameter, value: str | None) -> list[float | None]:
@@ -63,7 +55,7 @@ def payload_of(_: click.Context, __: click.Parameter, value: int) -> int:
 
 def payloads_of(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
     """Parse payload lengths separated by commas; a callback for click."""
-    return [payload_of(context, parameter, each) for each in numbers(context, parameter, value)]
+    return [payload_of(context, parameter, each) for each in whole_numbers(context, parameter, value)]
 
 
 # Options of the verbs that measure one cluster. `bench run` accepts several values for most of them.
@@ -73,6 +65,14 @@ replicas_option: Decorator = click.option(
 payload_option: Decorator = click.option(
     "--payload", default=128, show_default=True, callback=payload_of, help="Length of a command in bytes."
 )
+submit_option: Decorator = click.option(
+    "--submit",
+    type=click.Choice(["batch", "single"]),
+    default="batch",
+    show_default=True,
+    help="Whether the load generator submits commands together or one by one.",
+)
+
 outstanding_option: Decorator = click.option(
     "--outstanding",
     default=6400,
@@ -83,7 +83,6 @@ outstanding_option: Decorator = click.option(
 directory_option: Decorator = click.option(
     "--dir",
     "directory",
-    default=None,
     type=click.Path(path_type=Path, exists=True),
     help="Folder for the data of the nodes. By default the system's folder for temporary files.",
 )

@@ -5,10 +5,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rich_click as click
-from click import get_current_context
-from click.core import ParameterSource
 
-from bftkit.cli.options import F, add_options, encode_lines, genesis_argument_option, lines_of
+from bftkit.cli.options import (
+    EXISTING_FILE,
+    F,
+    add_options,
+    encode_lines,
+    genesis_argument_option,
+    lines_of,
+    refuse_options,
+)
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -28,10 +34,7 @@ _OPTIONS = (
         help="A command to send over and over, in the words of `submit`: 'deposit user{n} 5'. May be repeated.",
     ),
     click.option(
-        "--commands",
-        "file",
-        type=click.Path(path_type=Path, exists=True, dir_okay=False),
-        help="A file with one such command per line, as for `check-app`.",
+        "--commands", "file", type=EXISTING_FILE, help="A file with one such command per line, as for `check-app`."
     ),
     click.option(
         "--keys",
@@ -47,15 +50,6 @@ _OPTIONS = (
 def own_load_options(function: F) -> F:
     """Add the options for a `LoadChoice`."""
     return add_options(function, _OPTIONS)
-
-
-def refuse_options(names: tuple[str, ...], reason: str) -> None:
-    """Raise UsageError if the user has typed one of these options."""
-    context = get_current_context()
-    for parameter in context.command.params:
-        source = context.get_parameter_source(parameter.name or "")
-        if parameter.opts[0] in names and source is ParameterSource.COMMANDLINE:
-            raise click.UsageError(f"{parameter.opts[0]} {reason}")
 
 
 @dataclass(frozen=True)

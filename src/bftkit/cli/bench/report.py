@@ -5,10 +5,11 @@ from pathlib import Path
 import rich_click as click
 
 from bftkit.cli.bench.output import Output, output_options
+from bftkit.cli.options import EXISTING_FILE
 
 
 @click.command("report")
-@click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("file", type=EXISTING_FILE)
 @output_options
 def report(*, file: Path, output: Output) -> int:
     """Print and draw a result again, without measuring.

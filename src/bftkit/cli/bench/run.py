@@ -12,16 +12,16 @@ from bftkit.cli.bench.options import (
     callers_of,
     directory_option,
     groups_of,
-    numbers,
     payloads_of,
     positive_numbers,
     possible_groups,
     rates_of,
+    submit_option,
 )
 from bftkit.cli.bench.output import Output, output_options
-from bftkit.cli.bench.own_load import LoadChoice, own_load_options, refuse_options
+from bftkit.cli.bench.own_load import LoadChoice, own_load_options
 from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
-from bftkit.cli.options import Integer, Number, print_progress, wrapped
+from bftkit.cli.options import Integer, Number, print_progress, refuse_options, whole_numbers, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
 from bftkit.errors import ClientError
@@ -51,7 +51,9 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
 
 @click.command("run")
 @click.option("--engine", "engines", default="pbft", show_default=True, help="Engines, separated by commas.")
-@click.option("--replicas", default="4", show_default=True, callback=numbers, help="Numbers of nodes, with commas.")
+@click.option(
+    "--replicas", default="4", show_default=True, callback=whole_numbers, help="Numbers of nodes, with commas."
+)
 @click.option(
     "--groups",
     default="1",
@@ -68,13 +70,7 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
     help="Lengths of a command in bytes, with commas.",
 )
 @click.option("--seconds", default=10.0, show_default=True, type=Number(1), help="Length of each run.")
-@click.option(
-    "--submit",
-    type=click.Choice(["batch", "single"]),
-    default="batch",
-    show_default=True,
-    help="Whether the load generator submits commands together or one by one.",
-)
+@submit_option
 @click.option(
     "--outstanding",
     "loads",

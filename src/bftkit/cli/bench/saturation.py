@@ -7,7 +7,7 @@ from typing import Any
 import rich_click as click
 from msgspec.structs import replace
 
-from bftkit.cli.bench.options import directory_option, payload_option, replicas_option
+from bftkit.cli.bench.options import directory_option, payload_option, replicas_option, submit_option
 from bftkit.cli.bench.output import Output, output_options
 from bftkit.cli.options import Number, print_progress
 from bftkit.cli.signals import ends_on_signals
@@ -17,13 +17,7 @@ from bftkit.cli.signals import ends_on_signals
 @click.option("--engine", default="pbft", show_default=True, help="The engine.")
 @replicas_option
 @payload_option
-@click.option(
-    "--submit",
-    type=click.Choice(["batch", "single"]),
-    default="batch",
-    show_default=True,
-    help="Whether the load generator submits commands together or one by one.",
-)
+@submit_option
 @click.option(
     "--limit-ms",
     default=100.0,

@@ -9,7 +9,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, VerbGroup
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import authority_option, emit, json_option
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, tell_problems
 from bftkit.errors import ConfigurationError
 
@@ -18,13 +18,6 @@ if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
     from bftkit.client.reconfigure import ChangeConditions
     from bftkit.core.epoch import EpochConfig
-
-_authority_option = click.option(
-    "--authority",
-    type=click.Path(path_type=Path),
-    show_default="authority in the cluster's folder",
-    help="Folder of the authority, which keeps the certificates that it has issued.",
-)
 
 
 @click.group(cls=VerbGroup)
@@ -35,7 +28,7 @@ def clients() -> None:
 @clients.command()
 @click.argument("name")
 @cluster_option
-@_authority_option
+@authority_option
 @click.option("--out", type=click.Path(path_type=Path), help="The new folder, in place of clients/NAME.")
 @click.option("--days", type=click.IntRange(1, 3650), show_default="825", help="How long the certificate is valid.")
 @click.option("--reader", is_flag=True, help="Let it read blocks and proofs, which show the data of all clients.")
@@ -97,7 +90,7 @@ def new_key(file: Path, as_json: bool) -> int:
 
 @clients.command("list")
 @cluster_option
-@_authority_option
+@authority_option
 @json_option
 def list_all(*, cluster: ClusterLocation, authority: Path | None, as_json: bool) -> int:
     """List the certificates of clients and operators, and ask the cluster which are revoked."""
@@ -164,7 +157,7 @@ class _Revoking(EpochChange):
     type=click.Path(path_type=Path),
     help="Revoke only the certificate in this file.",
 )
-@_authority_option
+@authority_option
 @changes_the_cluster
 def revoke(name: str, files: tuple[Path, ...], authority: Path | None) -> EpochChange:
     """Revoke every certificate that the client NAME was given, and end its connections and sessions.

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @click.command("rebalance")
-@click.option("--replication", default=None, type=Integer(1), help="Another number of members for each group.")
+@click.option("--replication", type=Integer(1), help="Another number of members for each group.")
 @changes_the_cluster
 def rebalance(replication: int | None) -> EpochChange:
     """Spread the groups of a sharded cluster and their leaders evenly, such as after restarts."""

@@ -33,9 +33,9 @@ def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[i
 @click.command("test")
 @click.argument("name")
 @click.option("--property", "properties", multiple=True, metavar="NAME", help="Only this promise; may be repeated.")
-@click.option("--members", default=None, callback=_numbers, help="Sizes of groups: 4, or 4,7, or 4:8.")
-@click.option("--seeds", default=None, callback=_numbers, help="Random seeds: 3, or 1,2, or 1:100.")
-@click.option("--bound-ms", default=None, type=Integer(1), help="How long a healed group may take.")
+@click.option("--members", callback=_numbers, help="Sizes of groups: 4, or 4,7, or 4:8.")
+@click.option("--seeds", callback=_numbers, help="Random seeds: 3, or 1,2, or 1:100.")
+@click.option("--bound-ms", type=Integer(1), help="How long a healed group may take.")
 @click.option("--python", "interpreters", multiple=True, metavar="PATH", help="Also under this one; may be repeated.")
 @json_option
 def test_engine(

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @click.command("history")
-@click.option("--export", "file", default=None, type=click.Path(path_type=Path), help="Write the chain for others.")
+@click.option("--export", "file", type=click.Path(path_type=Path), help="Write the chain for others.")
 @cluster_option
 @timeout_option
 @json_option

@@ -11,8 +11,16 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE
-from bftkit.cli.options import SECONDS, emit, json_option, new_file, print_progress
-from bftkit.cli.reconfiguration import Printed, in_turn, means_all_groups, swap_text, tell_problems, write_draft
+from bftkit.cli.options import EXISTING_FILE, emit, json_option, new_file, print_progress
+from bftkit.cli.reconfiguration import (
+    Printed,
+    change_timeout_option,
+    in_turn,
+    means_all_groups,
+    swap_text,
+    tell_problems,
+    write_draft,
+)
 from bftkit.cli.signals import CHANGE_MAY_COME, explain_interruption
 
 if TYPE_CHECKING:
@@ -21,18 +29,17 @@ if TYPE_CHECKING:
     from bftkit.core.epoch import Genesis
     from bftkit.core.statement import PrivateKey
 
-FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
 TAKEN_BACK: Printed = {"cancelled": True}, "taken back: the cluster stays as it is"
 MAY_BE_TAKEN_BACK = "the change may still be taken back"
 
 
 @click.command("sign")
-@click.argument("file", type=FILE)
+@click.argument("file", type=EXISTING_FILE)
 @click.option(
     "--key",
     "key_files",
     multiple=True,
-    type=FILE,
+    type=EXISTING_FILE,
     help="Private key of an operator; by default those in the cluster's folder.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask.")
@@ -75,14 +82,8 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
 
 
 @click.command("submit")
-@click.argument("files", nargs=-1, required=True, type=FILE)
-@click.option(
-    "--timeout",
-    default=30.0,
-    show_default=True,
-    type=SECONDS,
-    help="Seconds until a change is taken back that is not live.",
-)
+@click.argument("files", nargs=-1, required=True, type=EXISTING_FILE)
+@change_timeout_option
 @cluster_option
 @json_option
 def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLocation, as_json: bool) -> int:
@@ -129,10 +130,9 @@ async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: flo
 
 
 @click.command("cancel")
-@click.option("--of", "requested", default=None, type=FILE, help="The file with the request, where several must sign.")
+@click.option("--of", "requested", type=EXISTING_FILE, help="The file with the request, where several must sign.")
 @click.option(
     "--out",
-    default=None,
     type=click.Path(path_type=Path, dir_okay=False),
     callback=new_file,
     help="Take nothing back: write what is to be taken back for other operators to sign.",

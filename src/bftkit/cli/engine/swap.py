@@ -5,20 +5,12 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.options import LARGEST_INTEGER, Number
+from bftkit.cli.options import LARGEST_INTEGER, Number, Pairs, named_values
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, swap_text
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
     from bftkit.client.reconfigure import ChangeConditions
-
-
-def _options(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
-    """Parse `name=value`; the engine checks the values."""
-    pairs = [value.partition("=") for value in values]
-    if not all(name and equals for name, equals, _ in pairs):
-        raise click.BadParameter("say name=value")
-    return {name: value for name, _, value in pairs}
 
 
 def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[str, Any]:
@@ -41,8 +33,10 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
 
 @click.command("swap")
 @click.argument("engine")
-@click.option("--option", "options", multiple=True, callback=_options, metavar="NAME=VALUE", help="Of the new engine.")
-@click.option("--at", "moment", default=None, callback=_moment, metavar="HEIGHT|+N|TIME", help="End the epoch there.")
+@click.option(
+    "--option", "options", multiple=True, callback=named_values, metavar="NAME=VALUE", help="Of the new engine."
+)
+@click.option("--at", "moment", callback=_moment, metavar="HEIGHT|+N|TIME", help="End the epoch there.")
 @click.option("--allow-downgrade", is_flag=True, help="Also to an engine that does not tolerate Byzantine faults.")
 @click.option(
     "--fall-back-after",
@@ -53,7 +47,7 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
 )
 @changes_the_cluster
 def swap_engine(
-    engine: str, options: dict[str, str], moment: dict[str, Any], allow_downgrade: bool, fall_back_after: float
+    engine: str, options: Pairs, moment: dict[str, Any], allow_downgrade: bool, fall_back_after: float
 ) -> EpochChange:
     """Change the engine of the running cluster to ENGINE, or the options of the present one.
 
@@ -67,7 +61,7 @@ def swap_engine(
     from bftkit.plugins import load_engine
 
     load_engine(engine)  # A mistyped name is reported before the cluster is dialled.
-    request = SwapRequest(engine=engine, options=options, fall_back_after_s=fall_back_after)
+    request = SwapRequest(engine=engine, options=dict(options), fall_back_after_s=fall_back_after)
     return _Swap(engine, next_engine(request), **moment, allow_downgrade=allow_downgrade)
 
 

@@ -7,7 +7,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import VerbGroup
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import authority_option, emit, json_option
 
 
 @click.group(cls=VerbGroup)
@@ -30,12 +30,7 @@ def observer() -> None:
     help="Where clients and other observers reach it.",
 )
 @click.option("--metrics", default="", metavar="HOST:PORT", help="Where it serves /livez, /readyz and /metrics.")
-@click.option(
-    "--authority",
-    type=click.Path(path_type=Path),
-    show_default="authority in the cluster's folder",
-    help="Folder with the authority's key.",
-)
+@authority_option
 @json_option
 def new(*, folder: Path, cluster: ClusterLocation, as_json: bool, **options: Any) -> None:
     """Write the folder DIR of an observer with that name; `bftkit node run DIR` starts it.

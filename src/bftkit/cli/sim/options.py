@@ -3,13 +3,13 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
 
-from bftkit.cli.options import LARGEST, LARGEST_INTEGER, Integer
+from bftkit.cli.options import LARGEST, LARGEST_INTEGER, F, Integer, named_values
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -17,21 +17,10 @@ if TYPE_CHECKING:
     from bftkit.testing.campaign.shrink import RecordedCase
     from bftkit.testing.campaign.state import Finding
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 USUAL_ENGINE = "pbft"
 USUAL_PROFILE = "all"
 USUAL_SIZE = "4, or what the engine takes"
-
-
-def whole_numbers(_: click.Context, __: click.Parameter, value: str | None) -> tuple[int, ...] | None:
-    """Parse integers separated by commas; a callback for click."""
-    if value is None:
-        return None
-    try:
-        return tuple(int(part) for part in value.split(","))
-    except ValueError:
-        raise click.BadParameter("give integers separated by commas, such as 4,7") from None
 
 
 def number_range(_: click.Context, __: click.Parameter, value: str | None) -> range | None:
@@ -65,14 +54,6 @@ def engine_option(default: str | None) -> Callable[[F], F]:
     )
 
 
-def _settings(_: click.Context, __: click.Parameter, values: Sequence[str]) -> tuple[tuple[str, str], ...]:
-    """Parse NAME=VALUE; a callback for click."""
-    pairs = [value.partition("=") for value in values]
-    if not all(name and equals for name, equals, _ in pairs):
-        raise click.BadParameter("give NAME=VALUE, such as view_timeout_ms=900")
-    return tuple((name, value) for name, _, value in pairs)
-
-
 def settings_option(function: F) -> F:
     """Add `--option`."""
     return click.option(
@@ -80,7 +61,7 @@ def settings_option(function: F) -> F:
         "settings",
         multiple=True,
         metavar="NAME=VALUE",
-        callback=_settings,
+        callback=named_values,
         help="Set an option of the engine. May be repeated.",
     )(function)
 
@@ -99,7 +80,6 @@ def dask_option(function: F) -> F:
     return click.option(
         "--dask",
         "scheduler",
-        default=None,
         metavar="ADDRESS",
         callback=_scheduler,
         help="Run on the workers of this Dask scheduler, such as tcp://10.0.0.1:8786, not on this machine.",
@@ -131,11 +111,7 @@ def case_options(function: F) -> F:
     """Add the options that determine a schedule: SEED, `--engine`, `--replicas`, `--profile` and `--option`."""
     function = settings_option(profile_option(USUAL_PROFILE)(function))
     function = click.option(
-        "--replicas",
-        default=None,
-        show_default=USUAL_SIZE,
-        type=click.IntRange(1, 31),
-        help="Number of replicas.",
+        "--replicas", show_default=USUAL_SIZE, type=click.IntRange(1, 31), help="Number of replicas."
     )(function)
     function = engine_option(USUAL_ENGINE)(function)
     return click.argument("seed", type=Integer(0))(function)

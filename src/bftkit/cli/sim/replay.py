@@ -7,7 +7,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import Integer, emit, json_option, wrapped
+from bftkit.cli.options import EXISTING_FILE, Integer, emit, json_option, wrapped
 from bftkit.cli.sim.options import case_of, case_options, counts
 
 if TYPE_CHECKING:
@@ -19,16 +19,11 @@ if TYPE_CHECKING:
 @case_options
 @click.option(
     "--decisions",
-    default=None,
-    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    type=EXISTING_FILE,
     help="Use the random decisions in this file, as written by `sim shrink`, not those of the seed.",
 )
-@click.option(
-    "--trace", default=None, type=click.Path(path_type=Path), help="Write every event to this file, as lines of JSON."
-)
-@click.option(
-    "--chart", default=None, type=click.Path(path_type=Path), help="Write a chart of all messages to this HTML file."
-)
+@click.option("--trace", type=click.Path(path_type=Path), help="Write every event to this file, as lines of JSON.")
+@click.option("--chart", type=click.Path(path_type=Path), help="Write a chart of all messages to this HTML file.")
 @click.option("--last", default=0, show_default=True, type=Integer(0), help="Print so many of the last events.")
 @json_option
 def replay(

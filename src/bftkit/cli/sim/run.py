@@ -7,7 +7,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
-from bftkit.cli.options import Number, emit, json_option, print_progress, progress_of, wrapped
+from bftkit.cli.options import Number, emit, json_option, print_progress, progress_of, whole_numbers, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import (
     USUAL_ENGINE,
@@ -21,7 +21,6 @@ from bftkit.cli.sim.options import (
     number_range,
     profile_option,
     settings_option,
-    whole_numbers,
 )
 
 if TYPE_CHECKING:
@@ -53,26 +52,21 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
 @settings_option
 @click.option(
     "--replicas",
-    default=None,
     show_default=USUAL_SIZE,
     callback=whole_numbers,
     help="Number of replicas. Several numbers, separated by commas, take turns.",
 )
-@click.option(
-    "--jobs", default=None, show_default="all cores", type=click.IntRange(1, 1024), help="Number of processes."
-)
+@click.option("--jobs", show_default="all cores", type=click.IntRange(1, 1024), help="Number of processes.")
 @dask_option
-@click.option("--shard", default=None, callback=_shard, help="Run only part I of N of the seeds, given as I/N.")
+@click.option("--shard", callback=_shard, help="Run only part I of N of the seeds, given as I/N.")
 @click.option(
     "--resume",
-    default=None,
     type=click.Path(path_type=Path),
     help="File with the progress of the campaign. It is created, or continued if it exists.",
 )
 @click.option(
     "--least-events-per-s",
     "least",
-    default=None,
     type=Number(0, min_open=True),
     help="Exit with code 1 if a core simulates fewer events per second.",
 )
@@ -83,7 +77,7 @@ def run(
     seeds: range,
     profile: str,
     settings: tuple[tuple[str, str], ...],
-    replicas: tuple[int, ...] | None,
+    replicas: list[int],
     jobs: int | None,
     scheduler: str | None,
     shard: tuple[int, int] | None,
@@ -103,7 +97,7 @@ def run(
         result = run_campaign(
             seeds,
             engine=engine,
-            replicas=replicas,
+            replicas=replicas or None,
             profile=profile,
             settings=settings,
             executor=cluster,

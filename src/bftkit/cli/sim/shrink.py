@@ -17,9 +17,7 @@ SHOWN_DECISIONS = 40
 @click.command()
 @case_options
 @click.option("--runs", default=600, show_default=True, type=Integer(1), help="The most schedules to try.")
-@click.option(
-    "--out", default=None, type=click.Path(path_type=Path), help="File for the result. By default SEED.case.json."
-)
+@click.option("--out", type=click.Path(path_type=Path), help="File for the result. By default SEED.case.json.")
 @json_option
 def shrink(
     seed: int,

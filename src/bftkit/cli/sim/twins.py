@@ -6,10 +6,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import rich_click as click
 
 from bftkit.cli.main import FINE, UNSAFE
-from bftkit.cli.options import Integer, emit, json_option, print_progress, wrapped
+from bftkit.cli.options import EXISTING_FILE, Integer, emit, json_option, print_progress, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option, number_range, settings_option
 
@@ -30,12 +31,7 @@ PROGRESS_EVERY_S = 2.0
 @click.option("--engine", default="pbft", show_default=True, help="The engine.")
 @click.option("--views", default=3, show_default=True, type=click.IntRange(1, 100), help="Views per scenario.")
 @click.option("--members", default=4, show_default=True, type=click.IntRange(1, 31), help="Number of members.")
-@click.option(
-    "--twins",
-    default=None,
-    type=Integer(0),
-    help="Number of faulty members. By default as many as the engine tolerates.",
-)
+@click.option("--twins", type=Integer(0), help="Number of faulty members. By default as many as the engine tolerates.")
 @click.option(
     "--lose",
     multiple=True,
@@ -45,24 +41,17 @@ PROGRESS_EVERY_S = 2.0
 @click.option("--aimed", is_flag=True, help="Also lose them for a single instance.")
 @click.option("--restarts", is_flag=True, help="Also restart an instance in each view; faulty ones lose their state.")
 @click.option("--change", is_flag=True, help="Also reconfigure the group, with whole replicas instead of bare engines.")
-@click.option("--seed", default=None, type=Integer(0), help="Shuffle the scenarios with this seed.")
+@click.option("--seed", type=Integer(0), help="Shuffle the scenarios with this seed.")
 @click.option(
-    "--range",
-    "places",
-    metavar="A:B",
-    default=None,
-    callback=number_range,
-    help="Run only the scenarios from A to B, without B.",
+    "--range", "places", metavar="A:B", callback=number_range, help="Run only the scenarios from A to B, without B."
 )
-@click.option(
-    "--jobs", default=None, type=click.IntRange(1, 1024), help="Number of processes. By default one per core."
-)
+@click.option("--jobs", type=click.IntRange(1, 1024), help="Number of processes. By default one per core.")
 @dask_option
 @click.option(
     "--scenario",
     "files",
     multiple=True,
-    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    type=EXISTING_FILE,
     help="Run the scenario in this file, not the numbered ones. May be repeated.",
 )
 @settings_option
@@ -192,12 +181,7 @@ def _finding(plan: Any, settings: tuple[tuple[str, str], ...], violation: Any) -
     words += ["--aimed"] * plan.aimed + ["--restarts"] * plan.restarts + ["--change"] * plan.change
     words += [f"--option {name}={value}" for name, value in settings]
     words.append(f"--range {violation.index}:{violation.index + 1}")
-    return {
-        "index": violation.index,
-        "problem": violation.problem,
-        "scenario": violation.scenario,
-        "replay": " ".join(words),
-    }
+    return {**msgspec.structs.asdict(violation), "replay": " ".join(words)}
 
 
 def _words(document: dict[str, Any]) -> str:
