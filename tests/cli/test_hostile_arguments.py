@@ -123,8 +123,7 @@ def nothing_starts(files, tmp_path, monkeypatch):
 
 
 STARTS = (
-    "bench.demo.write_testnet",
-    "bench.engine_swaps.write_testnet",
+    "bench.load.cluster.write_testnet",
     "bench.run.datapath_limit",
     "node.process.run_node",
     "testing.campaign.dask_executor.dask_executor",

@@ -11,9 +11,8 @@ from typing import Any
 
 import msgspec
 
-from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.engine_swaps import Swap, Swapper, commit_gap_ms, longest_pause_ms, successor_of
-from bftkit.bench.load.cluster import LocalCluster, process_age_s
+from bftkit.bench.load.cluster import LocalCluster, process_age_s, temporary_testnet
 from bftkit.bench.load.environment import environment, syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
@@ -125,11 +124,7 @@ class Demo:
         self._successor, why_not = chosen_successor(plan)
         if why_not is not None:
             self._log(self._now(), f"- no swap: {why_not}")
-        with tempfile.TemporaryDirectory(prefix="bftkit-demo-") as folder:
-            net = Path(folder) / "net"
-            write_testnet(
-                net, NewCluster(replicas=plan.replicas, engine=plan.engine, base_port=0, application=APPLICATION)
-            )
+        with temporary_testnet("demo", replicas=plan.replicas, engine=plan.engine, application=APPLICATION) as net:
             config = LoadConfig(
                 client=str(net),
                 payload_bytes=plan.payload_bytes,

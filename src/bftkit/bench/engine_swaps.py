@@ -3,7 +3,6 @@
 `run_swaps` is one run of `bftkit bench swap`. The demonstration uses `Swapper` as well.
 """
 
-import tempfile
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
@@ -17,8 +16,7 @@ import msgspec
 from anyio.from_thread import start_blocking_portal
 
 from bftkit.admin.operator import Operator
-from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.bench.load.cluster import LocalCluster
+from bftkit.bench.load.cluster import LocalCluster, temporary_testnet
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.process import LoadProcess
@@ -161,10 +159,9 @@ def run_swaps(plan: SwapPlan, on_swap: Callable[[Swap], None], directory: Path |
 
     NotReady if the cluster does not start, Rejected if it rejects a swap.
     """
-    with tempfile.TemporaryDirectory(prefix="bftkit-swap-", dir=directory) as folder:
-        net = Path(folder) / "net"
-        cluster = NewCluster(replicas=plan.replicas, engine=plan.route[0], base_port=0, application=APPLICATION)
-        write_testnet(net, cluster)
+    with temporary_testnet(
+        "swap", directory, replicas=plan.replicas, engine=plan.route[0], application=APPLICATION
+    ) as net:
         config = load_for(plan, net)
         with LocalCluster(net), LoadProcess(config) as load:
             _wait_for_event(load, time.monotonic() + TIMEOUT_S, "measuring")

@@ -1,19 +1,16 @@
 """The demonstration in a browser: it begins when the page is opened, goes slowly, and then hands over to the viewer."""
 
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import anyio
 import msgspec
 
-from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.demo import DemoPlan, chosen_successor, newest_view, no_kill_reason
 from bftkit.bench.live.owner import ProcessOwner, serving_page
 from bftkit.bench.live.payments import APPLICATION, AT_ONCE, PAYERS, RATE, PaymentLoad
-from bftkit.bench.load.cluster import LocalCluster, process_age_s
+from bftkit.bench.load.cluster import LocalCluster, process_age_s, temporary_testnet
 from bftkit.client.client import Client
 from bftkit.errors import BftkitError
 from bftkit.observability.causes import diagnose
@@ -32,11 +29,9 @@ INVITATION = "Stop members until the quorum is lost, start them again, or change
 @contextmanager
 def demo_cluster(plan: DemoPlan) -> Iterator[LocalCluster]:
     """Run the members in a temporary folder. Enter this outside an event loop: they start as forks."""
-    with tempfile.TemporaryDirectory(prefix="bftkit-demo-") as folder:
-        net = Path(folder) / "net"
-        write_testnet(net, NewCluster(replicas=plan.replicas, engine=plan.engine, base_port=0, application=APPLICATION))
-        with LocalCluster(net) as cluster:
-            yield cluster
+    testnet = temporary_testnet("demo", replicas=plan.replicas, engine=plan.engine, application=APPLICATION)
+    with testnet as net, LocalCluster(net) as cluster:
+        yield cluster
 
 
 class WebDemo(ProcessOwner):

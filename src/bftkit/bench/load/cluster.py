@@ -8,17 +8,20 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import zlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import IO
+from typing import IO, Any
 
 import msgspec
 
 from bftkit.admin.node_folder import data_folder
+from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.load.forked_process import ForkedProcess, can_fork
 from bftkit.config.loader import NODE_FILE, refuse_retired
 from bftkit.config.observer_file import refuse_observer
@@ -267,6 +270,15 @@ class LocalCluster:
     def stop(self) -> None:
         """Stop all nodes."""
         stop_nodes(self.nodes.values())
+
+
+@contextmanager
+def temporary_testnet(purpose: str, directory: Path | None = None, **settings: Any) -> Iterator[Path]:
+    """Yield the folder of a new cluster with free ports, and remove it; `settings` are fields of `NewCluster`."""
+    with tempfile.TemporaryDirectory(prefix=f"bftkit-{purpose}-", dir=directory) as folder:
+        net = Path(folder) / "net"
+        write_testnet(net, NewCluster(base_port=0, **settings))
+        yield net
 
 
 def stop_nodes(nodes: Collection[NodeProcess]) -> None:

@@ -1,6 +1,5 @@
 """What the work of a node costs in processor time, measured on this machine (decision 0086)."""
 
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -10,8 +9,7 @@ from typing import NamedTuple
 import anyio
 import msgspec
 
-from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.bench.load.cluster import cpu_seconds
+from bftkit.bench.load.cluster import cpu_seconds, temporary_testnet
 from bftkit.bench.load.generator import OPEN_S
 from bftkit.bench.load.multi_node import hosted_cluster, long_timeouts
 from bftkit.bench.load.tally import APPLICATION
@@ -78,12 +76,11 @@ def measure_prices() -> Prices:
     signature = key.sign(statement)
     sign_us = _cpu_us(lambda: key.sign(statement))
     verify_us = _cpu_us(lambda: verify(key.public_key, statement, signature))
-    with tempfile.TemporaryDirectory(prefix="bftkit-prices-") as folder:
-        net, options = Path(folder) / "net", long_timeouts(load_engine("pbft"))
-        cluster = NewCluster(replicas=MEMBERS, engine="pbft", base_port=0, application=APPLICATION, options=options)
-        write_testnet(net, cluster)
-        with hosted_cluster(net, MEMBERS) as hosts:
-            return fit_prices(sign_us, verify_us, anyio.run(_apply_loads, net, hosts.pids))
+    testnet = temporary_testnet(
+        "prices", replicas=MEMBERS, engine="pbft", options=long_timeouts(load_engine("pbft")), application=APPLICATION
+    )
+    with testnet as net, hosted_cluster(net, MEMBERS) as hosts:
+        return fit_prices(sign_us, verify_us, anyio.run(_apply_loads, net, hosts.pids))
 
 
 def fit_prices(sign_us: float, verify_us: float, loads: Sequence[Work]) -> Prices:
