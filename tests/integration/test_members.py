@@ -87,7 +87,7 @@ async def test_members_and_keys_change_under_load(tmp_path: Path, capsys: pytest
             assert [one["id"] for one in removed["replicas"]] == ["n1", "n2", "n3", "n4"]
             while cluster.exit_codes()["n0"] is None:
                 await anyio.sleep(0.05)
-            assert cluster.exit_codes()["n0"] == 0
+            assert cluster.exit_codes()["n0"] == 5
             assert "it is no member of epoch 3" in cluster.log("n0")
             await load.progress()
 
