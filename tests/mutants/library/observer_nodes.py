@@ -21,6 +21,13 @@ def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], tes
 
 MUTANTS = (
     _mutant(
+        "a diverged state is served after a restart",
+        "An observer whose state has differed from a certified one does not start from it again.",
+        "node.observing.runtime:ObserverRuntime._run_on_disk",
+        rewriting("parts.storage.exists(DIVERGED_FILE)", "False"),
+        tests.test_an_observer_with_another_program_stops_until_its_data_is_deleted,
+    ),
+    _mutant(
         "a client accepts an older state",
         "Reads through an observer cover the client's own commands, also after a restart.",
         "client.runtime:ClientRuntime._ask_observer",

@@ -250,7 +250,7 @@ async def test_a_running_observer_takes_a_renewed_certificate(tmp_path):
         assert len(certificates_of("o1", tmp_path / "authority")) == 2
 
 
-async def test_an_observer_with_another_program_stops(tmp_path):
+async def test_an_observer_with_another_program_stops_until_its_data_is_deleted(tmp_path):
     async with members(tmp_path) as (node,):
         with pytest.raises(StateDiverged, match="the program of the members"):
             async with observer(tmp_path, "o1", application=OtherNotes) as other:
@@ -258,6 +258,12 @@ async def test_an_observer_with_another_program_stops(tmp_path):
                 for number in range(20):
                     await node.call(Notes.put, str(number), "blue")
                 await other.run_until_stopped()
+        with pytest.raises(StateDiverged, match="an earlier run"):
+            async with observer(tmp_path, "o1", application=OtherNotes):
+                pass
+        shutil.rmtree(tmp_path / "o1" / "data" / "observer")
+        async with observer(tmp_path, "o1") as repaired:
+            await shows(repaired, "0", "blue")
 
 
 async def test_a_new_observer_does_not_show_its_empty_state(tmp_path):

@@ -45,10 +45,13 @@ from bftkit.observer.machine import ObserverMachine
 from bftkit.plugins import load_engine
 from bftkit.replica import reports
 from bftkit.replica.settings import ReplicaTuning
+from bftkit.storage.atomic_write import replace_file
 from bftkit.wire.auth import SignatureVerifier
 
 LOOK_S = 0.5
 """Pause between two looks at the sources and the readiness, for the log and for clients."""
+DIVERGED_FILE = "diverged"
+"""In the data folder of an observer whose state has differed from a certified one. No run starts from that folder."""
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -64,6 +67,8 @@ class ObserverRuntime(NodeTasks):
 
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
         parts, verifier = self.parts, SignatureVerifier()
+        if parts.storage.exists(DIVERGED_FILE):
+            raise self._diverged("an earlier run has found that its state differs from a certified one")
         skip = NodeSection(name=self.name, skip=parts.file.observer.skip).skipped_commands()
         with (
             closing(open_log(parts.storage, LOG_DIRECTORY, identity_of(parts.first, "an observer"), None)) as log,
@@ -198,6 +203,9 @@ class ObserverRuntime(NodeTasks):
         if result.batches or result.events:
             self.driver.done(effects.Applied(result.batches, result.events))
 
+    def _diverged(self, found: str) -> StateDiverged:
+        return StateDiverged(f"{found}: give it the program of the members, and delete {self.parts.file.observer.data}")
+
     def _on_report(self, report: reports.Report) -> None:
         chain = self.machine.chain
         if (event := self._reports.event(report, chain.settings.membership, chain.commits.position)) is not None:
@@ -209,7 +217,7 @@ class ObserverRuntime(NodeTasks):
                 AdminResponse(NOTIFICATION, self.service.epochs_after(chain.newest.config.epoch - 1))
             )
         elif isinstance(report, reports.DivergedReport):
-            advice = f"give it the program of the members, and delete {self.parts.file.observer.data}"
-            self._fail(StateDiverged(f"{report.detail}: {advice}"))
+            self._fail(self._diverged(report.detail))
+            replace_file(self.parts.storage, DIVERGED_FILE, [report.detail.encode()])
         elif isinstance(report, reports.HaltedReport):
             self._fail(ApplicationError(report.detail))
