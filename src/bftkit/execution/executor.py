@@ -507,16 +507,24 @@ def state_root_of(application: StateMachine, height: int) -> bytes:
     own_root = getattr(application, "state_root", None)
     # The snapshot has all of the state, so its digest identifies the state as well, only more slowly.
     if own_root is None:
-        return _digest_of(application, height)
+        return _digest_of(application, checked_parts(_parts_of(application, height)))
     root = call(f"state_root() has failed at height {height}", own_root)
     if not isinstance(root, bytes) or len(root) != DIGEST_BYTES:
         raise ApplicationError("state_root() must return 32 bytes")
     return root
 
 
-def _digest_of(application: StateMachine, height: int) -> bytes:
+def state_root_in(application: StateMachine, stream: Iterable[bytes]) -> bytes | None:
+    """Return the state root of a snapshot without restoring it; None if only the application's `state_root()` can.
+
+    Raise StorageError if the stream is malformed.
+    """
+    return _digest_of(application, open_image(stream)[1]) if getattr(application, "state_root", None) is None else None
+
+
+def _digest_of(application: StateMachine, parts: Iterable[bytes]) -> bytes:
     digest, is_large = sha256(b"bftkit/state\x00"), isinstance(application, LargeStateMachine)
-    for part in checked_parts(_parts_of(application, height)):
+    for part in parts:
         if is_large:
             digest.update(len(part).to_bytes(8, "big"))  # replicas fetch part by part, so the cuts must be equal too
         digest.update(part)

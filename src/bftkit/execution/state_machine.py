@@ -86,10 +86,10 @@ class StateMachine(Protocol):
 
         The node calls this at start, if there is a snapshot on its disk, and whenever it fetched one from a peer.
 
-        A Byzantine peer may send any bytes, and so may an observer's neighbour with any engine: the node verifies a
-        snapshot by the digest of the state that results from it. So decode `data` without executing anything from it
-        (no `pickle`), and raise an exception if it is malformed. The node then calls `restore` again with the state
-        from before.
+        A Byzantine peer may send any bytes, and so may an observer's neighbour with any engine: the node verifies
+        them first, unless the class has its own `state_root`, which needs the restored state. So decode `data` without
+        executing anything from it (no `pickle`), and raise an exception if it is malformed. The node then calls
+        `restore` again with the state from before.
         """
         ...
 

@@ -28,6 +28,7 @@ from bftkit.testing.simulation import finish, seeded_world
 from bftkit.wire.auth import verify
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, SPLIT
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.node.test_apply_loop import test_a_forged_snapshot_does_not_reach_restore
 from tests.replica import test_recovery
 from tests.replica.batching import test_mempool
 
@@ -130,7 +131,7 @@ def _look_at_another_state() -> str | None:
     data = b"".join(given.snapshot())
     head = MerkleTree(len(data), CHUNK_BYTES, [sha256(data).digest()]).head
     snapshots.receive(8, head, 0, data)
-    certified = CheckpointCertificate(Checkpoint(8, 8, ZERO_DIGEST, ZERO_DIGEST, ZERO_DIGEST), None)
+    certified = CheckpointCertificate(Checkpoint(8, 8, ZERO_DIGEST, given.roots()[0], ZERO_DIGEST), None)
     payloads = BodyCache(Log.open(MemoryStorage(), "log", ZERO_DIGEST))
     executor = Executor(Sum(), genesis, verify)
     stage = ApplyLoop(executor, payloads, StateInFiles(executor, snapshots), SystemClock(), lambda outcome: None)
@@ -215,6 +216,13 @@ MUTANTS = (
         "bftkit.node.state.in_files:StateInFiles._try",
         _any_state,
         (DirectCheck(_look_at_another_state),),
+    ),
+    Mutant(
+        "replica: a transferred state is restored before its digest is compared",
+        "The state machine decodes bytes that a peer has made up.",
+        "bftkit.node.state.in_files:StateInFiles._digest_problem",
+        doing_nothing,
+        fails(test_a_forged_snapshot_does_not_reach_restore),
     ),
     Mutant(
         "replica: bodies are never forgotten",

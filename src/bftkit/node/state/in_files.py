@@ -9,7 +9,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
-from bftkit.execution.executor import Executor
+from bftkit.execution.executor import Executor, state_root_in
 from bftkit.execution.snapshot_codec import SnapshotStream, open_image
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
@@ -174,7 +174,10 @@ class StateInFiles:
         executor, checkpoint = self._executor, job.certificate.checkpoint
         before = executor.snapshot()
         chunks = incoming.read()
-        problem = self._try(chunks, checkpoint)
+        problem = self._digest_problem(chunks, checkpoint)
+        if not problem:
+            chunks = incoming.read()
+            problem = self._try(chunks, checkpoint)
         # Read the remaining chunks: only a complete read shows whether our disk or the sender is to blame.
         deque(chunks, maxlen=0)
         is_sound = incoming.is_sound()
@@ -196,6 +199,14 @@ class StateInFiles:
         if executor.durable is not None:
             executor.durable.restored(checkpoint)
         return ""
+
+    def _digest_problem(self, stream: Iterable[bytes], checkpoint: Checkpoint) -> str:
+        """Return why a snapshot must not even reach the state machine's `restore`, or an empty string."""
+        try:
+            root = state_root_in(self._executor.application, stream)
+        except StorageError as error:
+            return str(error)
+        return "" if root in (None, checkpoint.state_root) else "its digest differs from the certified one"
 
     def _try(self, stream: Iterable[bytes], checkpoint: Checkpoint) -> str:
         """Restore a state from another member; return why it does not match its checkpoint, or an empty string."""
