@@ -111,7 +111,7 @@ class Killer:
             if self.total % ALL_ONE_IN == ALL_ONE_IN - 1:
                 await self._kill_all()
             else:
-                await self._kill_one()
+                await self.kill(self._chance.choice(self._cluster.names), self._chance.uniform(*AWAY_S))
         await self._until_busy()
 
     def report(self) -> dict[str, Any]:
@@ -142,12 +142,12 @@ class Killer:
             return
         raise Stuck(f"not ready within {STUCK_S:.0f} s after kill {self.total}: {', '.join(names)}")
 
-    async def _kill_one(self) -> None:
-        name = self._chance.choice(self._cluster.names)
+    async def kill(self, name: str, away_s: float) -> None:
+        """Kill a node, and start it again after some time."""
         await self._until_ready([name])
         self.processes += self._cluster.kill(name)
         self._note(name)
-        await anyio.sleep(self._chance.uniform(*AWAY_S))
+        await anyio.sleep(away_s)
         self._cluster.start(name)
 
     async def _kill_all(self) -> None:
@@ -175,10 +175,14 @@ class Killer:
             due = self.total + SWAP_EVERY
             while self.total < due:
                 await anyio.sleep(0.05)
-            engine = ROUND[(self.swaps + 1) % len(ROUND)]
-            while self.engine != engine:
-                await self._change_engine(engine)
-                await anyio.sleep(0.2)
+            await self.next_engine()
+
+    async def next_engine(self) -> None:
+        """Ask for the next engine of `ROUND` until it runs."""
+        engine = ROUND[(self.swaps + 1) % len(ROUND)]
+        while self.engine != engine:
+            await self._change_engine(engine)
+            await anyio.sleep(0.2)
 
     async def _change_engine(self, engine: str) -> None:
         wish = SwapRequest(engine=engine, allow_downgrade=True, allow_missing=True)

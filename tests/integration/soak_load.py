@@ -1,0 +1,146 @@
+"""The application of `soak_run`, its writers and its watchers."""
+
+import time
+from hashlib import shake_128
+
+import anyio
+import msgspec
+
+from bftkit import Client, NotReady, OutcomeUnknown, Overloaded, Replicated, Table, command, emit, encode_call, query
+from tests.machines import decode, step
+
+ROW_BYTES = 100
+PATIENCE_S = 600.0
+"""How long any single step may take before the run ends as a failure."""
+
+
+def value_of(number: int) -> bytes:
+    """Return what the write with a number puts into its row."""
+    return shake_128(b"%d" % number).digest(ROW_BYTES)
+
+
+def row_of(number: int, rows: int) -> int:
+    """Return the row of a write. Successive writes are far apart."""
+    return number * 2_654_435_761 % rows
+
+
+class Written(msgspec.Struct, frozen=True):
+    """The event of a write."""
+
+    serial: int
+    """Its place among the executed writes, from 1."""
+    number: int
+    """The number that its client has given it."""
+
+
+class Store(Replicated):
+    """A large table of constant size, and the keys of `KeyValue`."""
+
+    rows: Table[int, bytes]
+    entries: Table[bytes, bytes]
+    serial: int = 0
+
+    @command
+    def fill(self, first: int, end: int) -> int:
+        for row in range(first, end):
+            self.rows[row] = value_of(-row)
+        return len(self.rows)
+
+    @command
+    def write(self, number: int, value: bytes) -> int:
+        self.rows[row_of(number, len(self.rows))] = value
+        self.serial += 1
+        emit(Written(self.serial, number))
+        return self.serial
+
+    @query
+    def writes(self) -> int:
+        return self.serial
+
+    @command
+    def change(self, request: bytes) -> tuple[int, bytes | None]:
+        name, key, *arguments = decode(request)
+        value, answer = step(self.entries.get(key), (name, *arguments))
+        if value is None:
+            self.entries.pop(key, None)
+        else:
+            self.entries[key] = value
+        return answer.status, answer.value
+
+    @query
+    def entry(self, request: bytes) -> tuple[int, bytes | None]:
+        _, answer = step(self.entries.get(decode(request)[1]), ("get",))
+        return answer.status, answer.value
+
+
+def as_call(request: bytes, is_query: bool) -> bytes:
+    """Return the call of `Store` for a request of `KeyValue`."""
+    return encode_call(Store.entry if is_query else Store.change, request)
+
+
+class Books:
+    """What the writers were answered, and what each watcher has seen."""
+
+    def __init__(self) -> None:
+        self.sent = 0
+        self.acknowledged: dict[int, int] = {}
+        """The serial of each acknowledged write, by its number."""
+        self.unknown: set[int] = set()
+        self.events: dict[str, list[int]] = {}
+        """For each watcher of events, the numbers of the writes in their order."""
+        self.watched = -1
+        """The last answer to the watched query."""
+        self.stalls_s: dict[str, float] = {}
+        """For each writer and watcher, its longest time without news."""
+        self._news_at: dict[str, float] = {}
+
+    def note(self, who: str) -> None:
+        """Record that a writer or watcher begins, has news, or ends."""
+        now = time.monotonic()
+        self.stalls_s[who] = max(self.stalls_s.get(who, 0.0), round(now - self._news_at.get(who, now), 1))
+        self._news_at[who] = now
+
+    async def write(self, who: str, client: Client, count: int) -> None:
+        """Send some writes together."""
+        numbers = range(self.sent, self.sent + count)
+        self.sent += count
+        commands = [encode_call(Store.write, number, value_of(number)) for number in numbers]
+        try:
+            receipts = await client.submit_many(commands, timeout=PATIENCE_S)
+        except OutcomeUnknown:
+            self.unknown.update(numbers)
+        except (NotReady, Overloaded):
+            return  # `problems` checks that these were not executed
+        else:
+            self.acknowledged.update(zip(numbers, (decode(each.result) for each in receipts), strict=True))
+            self.note(who)
+
+    async def follow(self, who: str, client: Client, after: int) -> None:
+        """Read all events with a single subscription."""
+        seen = self.events[who] = []
+        self.note(who)
+        async for event in client.emitted(Written, after=after):
+            assert event.serial == len(seen) + 1, f"{who}: event {event.serial} after event {len(seen)}"
+            seen.append(event.number)
+            self.note(who)
+
+    async def watch(self, who: str, client: Client) -> None:
+        """Watch the number of writes."""
+        self.note(who)
+        async for writes in client.watch(Store.writes):
+            assert writes > self.watched, f"{who}: {writes} after {self.watched}"
+            self.watched = writes
+            self.note(who)
+            await anyio.sleep(0.5)
+
+    def problems(self) -> list[str]:
+        """Compare the events with the answers, once all watchers have reached the last write."""
+        found = []
+        for who, seen in self.events.items():
+            counts = {
+                "executed twice": len(seen) - len(set(seen)),
+                "lost or out of place": sum(seen[at - 1 : at] != [number] for number, at in self.acknowledged.items()),
+                "refused, but executed": len(set(seen) - self.acknowledged.keys() - self.unknown),
+            }
+            found += [f"{who}: {count} writes were {what}" for what, count in counts.items() if count]
+        return found

@@ -1,0 +1,342 @@
+"""A long run of real processes under a paced load, with kills and engine swaps, that ends in a verdict. Linux only.
+
+``python -m tests.integration.soak_run --minutes 60`` starts four members and two observers with TLS and fsync, fills a
+table, and then begins to count the minutes. Clients rewrite rows all over the table, share registers and counters, and
+follow the events at the members and at each observer. n0, n1, n2 and o2 get `kill -9` in turn; n3 and o1 live through
+all minutes. The first victim stays away for a tenth of the run: in an hour, so long that it has to fetch the state.
+
+Progress goes to stderr, and a JSON report to stdout. The exit code is 0 only if its ``problems`` are empty:
+
+* the history of the registers and counters is linearizable, and no write is lost or executed twice;
+* each watcher got each event once and in order;
+* all members end with equal states, and each observer proves the last write from a certified state;
+* no client but that of o2 went without news for more than ``--stall-s``, and no node ended or logged a defect;
+* the run had kills, all engines, and at least a quarter of ``--rate``;
+* memory, open files and disk of each node are level: see `growth`. Caches fill for minutes, so a run of less than
+  an hour lists its ``growth`` without failing for it.
+
+After a failure the folder stays, with the nodes' logs and data, ``samples.jsonl`` and ``report.json``.
+"""
+
+import argparse
+import json
+import random
+import shutil
+import sys
+import tempfile
+import time
+import traceback
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from itertools import cycle
+from pathlib import Path
+from statistics import median_low
+from typing import Any
+
+import anyio
+import msgspec
+
+from bftkit import Client
+from bftkit.admin.observers import new_observer
+from bftkit.client.config import cluster_of
+from bftkit.node.history import store
+from bftkit.node.runtime import LOG_DIRECTORY
+from bftkit.observability.node_status import NodeStatus
+from bftkit.storage.wal.log import SEGMENT_BYTES
+from bftkit.testing.linearizability import history_problem
+from tests.integration.kill_run import ROUND, Killer
+from tests.integration.proxied_cluster import ProxiedCluster
+from tests.integration.soak_load import PATIENCE_S, Books, Store, as_call, row_of, value_of
+from tests.integration.workload import Group, History, Worker, equal_states, read_back
+
+OBSERVERS = ("o1", "o2")
+VICTIMS = ("n0", "n1", "n2", "o2")
+TICK_S = 0.25
+"""Each client makes one call in this time."""
+WRITERS = 4
+"""One of them writes through o1."""
+CALLERS = 8
+ROWS_PER_COMMAND = 2_000
+SAMPLE_S = 2.0
+PROGRESS_S = 30.0
+LEVEL_MINUTES = 60
+MIB = 1 << 20
+HISTORY_BYTES = 16 * MIB
+SLACK_SHARE, SLACK = 0.05, 8
+"""What a level figure may gain: a share, and so many MiB or files."""
+STATE_SHARE = 0.25
+"""The share for a database: its file keeps the size that the most versions at one time have needed."""
+BOUNDS = {"log_mib": 2 * SEGMENT_BYTES / MIB, "history_mib": (HISTORY_BYTES + 2 * store.SEGMENT_BYTES) / MIB}
+"""These shrink only by whole segments, which can take longer than a third of the run. Below this they are level."""
+
+Samples = dict[tuple[str, str], list[list[float]]]
+"""By node and figure, the samples of each third of the run."""
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of a run."""
+
+    minutes: float = 60.0
+    rows: int = 1_000_000
+    rate: int = 128
+    kill_s: float = 20.0
+    swap_s: float = 45.0
+    stall_s: float = 30.0
+    seed: int = 1
+
+
+def measure(cluster: ProxiedCluster, name: str) -> dict[str, float]:
+    """Return what a running node occupies. Memory is without mapped files, whose pages the kernel can take back."""
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{cluster.pid(name)}/status").read_text().splitlines())
+    sizes = dict.fromkeys(("state_mib", *BOUNDS), 0.0)
+    sizes["memory_mib"] = sum(int(status[key].split()[0]) for key in ("RssAnon", "VmSwap")) / 1024
+    for path in (cluster.folder / name / "data").rglob("*"):
+        kind = {LOG_DIRECTORY: "log_mib", store.DIRECTORY: "history_mib"}.get(path.parent.name, "state_mib")
+        with suppress(FileNotFoundError):  # the node has just deleted it
+            sizes[kind] += path.stat().st_size / MIB
+    return {kind: round(size, 1) for kind, size in sizes.items()} | {"files": cluster.open_files(name)}
+
+
+def growth(samples: Samples) -> list[str]:
+    """Name the figures whose median in the last third exceeds that in the second. The first is for warming up.
+
+    A victim starts with empty caches, and sometimes with a new database: its measure is the peak of the second third.
+    """
+    found = []
+    for (name, kind), (_, second, third) in samples.items():
+        if not (second and third):
+            found.append(f"{name}: {kind} was not sampled in each third")
+            continue
+        before, after = max(second) if name in VICTIMS else median_low(second), median_low(third)
+        share = STATE_SHARE if kind == "state_mib" else SLACK_SHARE
+        if after > max(before * (1 + share) + SLACK, BOUNDS.get(kind, 0)):
+            found.append(f"{name}: {kind} grew from {before} to {after}")
+    return found
+
+
+async def until(happened: Callable[[], bool]) -> None:
+    """Wait for a condition; TimeoutError after `PATIENCE_S`."""
+    with anyio.fail_after(PATIENCE_S):
+        while not happened():
+            await anyio.sleep(0.2)
+
+
+class Soak:
+    """One run in an empty folder."""
+
+    def __init__(self, folder: Path, plan: Plan) -> None:
+        self.folder, self.plan, self.chance = folder, plan, random.Random(plan.seed)
+        self.cluster = ProxiedCluster(folder, engine=ROUND[0], application=f"{Store.__module__}:Store")
+        net = self.cluster.folder
+        seeds = [cluster_of(net).members[0].client_address]
+        self.observers = {name: new_observer(net / name, net, seeds) for name in OBSERVERS}
+        self.cluster.names += OBSERVERS
+        for file in (*net.glob("*/bftkit.toml"), *net.glob("*/observer.toml")):
+            file.write_text(file.read_text().replace("\nmax_bytes = 0", f"\nmax_bytes = {HISTORY_BYTES}"))
+        self.history, self.books, self.groups = History(), Books(), [Group(0, False), Group(1, True)]
+        self.killer = Killer(self.cluster, self.history, self.chance)
+        self.samples: Samples = defaultdict(lambda: [[], [], []])
+        self.began = time.monotonic()
+
+    @property
+    def share(self) -> float:
+        """The part of the minutes that has passed."""
+        return (time.monotonic() - self.began) / (60 * self.plan.minutes)
+
+    def say(self, text: str) -> None:
+        sys.stderr.write(f"{time.strftime('%T')} {(time.monotonic() - self.began) / 60:5.1f} min  {text}\n")
+
+    async def run(self) -> None:
+        """Go through all phases; raise if one of them cannot be completed."""
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self.cluster)
+            clients = {}
+            for name, address in {"members": "", **self.observers}.items():
+                client = Client.open(self.cluster.folder, observer=address, open_timeout_s=PATIENCE_S)
+                clients[name] = await stack.enter_async_context(client)
+            await self._fill(clients)
+            after = await clients["members"].newest_height(timeout=PATIENCE_S)
+            self.began = self.history.last_answer = time.monotonic()
+            async with anyio.create_task_group() as watchers:
+                watchers.start_soon(self._sample)
+                watchers.start_soon(self.books.watch, "query at members", clients["members"])
+                for name, client in clients.items():
+                    watchers.start_soon(self.books.follow, f"events at {name}", client, after)
+                await self._load(clients)
+                await self._compare(clients)
+                watchers.cancel_scope.cancel()
+            self.cluster.ended()
+
+    async def _fill(self, clients: dict[str, Client]) -> None:
+        for first in range(0, self.plan.rows, ROWS_PER_COMMAND):
+            end = min(self.plan.rows, first + ROWS_PER_COMMAND)
+            assert await clients["members"].within(PATIENCE_S).call(Store.fill, first, end) == end
+            if end % 20_000 == 0:
+                self.say(f"{end:,} rows")
+        # New processes, because a leak could hide in the memory that the filling has freed.
+        self.cluster.kill_all()
+        for name in self.cluster.names:
+            self.cluster.start(name)
+        for name in self.cluster.names:
+            await self._until_back(name, clients)
+
+    async def _until_back(self, name: str, clients: dict[str, Client]) -> None:
+        """Wait until a node has executed all that is acknowledged now."""
+        goal = await clients["members"].newest_height(timeout=PATIENCE_S)
+
+        async def is_back() -> bool:
+            if name in OBSERVERS:
+                return await clients[name].newest_height(timeout=PATIENCE_S) >= goal
+            statuses = await clients["members"].admin.status()
+            return any(isinstance(one, NodeStatus) and one.id == name and one.applied >= goal for one in statuses)
+
+        await until(partial(self.cluster.is_ready, name))
+        with anyio.fail_after(PATIENCE_S):
+            while not await is_back():
+                await anyio.sleep(0.5)
+
+    async def _load(self, clients: dict[str, Client]) -> None:
+        async def paced(call: Callable[[], Awaitable[object]]) -> None:
+            while not over.is_set():
+                await call()
+                await anyio.sleep(TICK_S - time.monotonic() % TICK_S)
+
+        async def call(worker: Worker, group: Group) -> None:
+            await worker.call(clients["members"], group.take())
+
+        over, count = anyio.Event(), max(1, round(self.plan.rate * TICK_S / WRITERS))
+        async with anyio.create_task_group() as load:
+            for number in range(WRITERS):
+                name = "members" if number else "o1"
+                self.books.note(who := f"writer {number} at {name}")
+                load.start_soon(paced, partial(self.books.write, who, clients[name], count))
+            for number, group in zip(range(CALLERS), cycle(self.groups)):
+                worker = Worker(number, group, self.history, random.Random(self.chance.random()), as_call)
+                load.start_soon(paced, partial(call, worker, group))
+            async with anyio.create_task_group() as faults:
+                faults.start_soon(self._kill, clients)
+                faults.start_soon(self._swap)
+            over.set()
+        for who in self.books.stalls_s:
+            self.books.note(who)
+        self.books.stalls_s["callers"] = round(self.history.longest_gap_s, 1)
+
+    async def _kill(self, clients: dict[str, Client]) -> None:
+        killer, victims = self.killer, cycle(VICTIMS)
+        while self.share < 1 or killer.total < len(VICTIMS):
+            await anyio.sleep(self.plan.kill_s * self.chance.uniform(0.5, 1.5))
+            name, engine = next(victims), killer.engine
+            away_s = self.chance.uniform(0, self.plan.kill_s / 4) if killer.total else 60 * self.plan.minutes / 10
+            await killer.kill(name, away_s)
+            started = time.monotonic()
+            await self._until_back(name, clients)
+            self.say(f"{name} killed under {engine}: away {away_s:.0f} s, back in {time.monotonic() - started:.0f} s")
+
+    async def _swap(self) -> None:
+        while self.share < 1 or self.killer.swaps < len(set(ROUND)):
+            await anyio.sleep(self.plan.swap_s)
+            with anyio.fail_after(PATIENCE_S):
+                await self.killer.next_engine()
+
+    async def _sample(self) -> None:
+        cluster, said = self.cluster, time.monotonic()
+        while True:
+            assert not cluster.ended(), "a node has ended"
+            nodes = {name: measure(cluster, name) for name in cluster.names if cluster.pid(name)}
+            with (self.folder / "samples.jsonl").open("a") as file:
+                file.write(json.dumps({"s": round(time.monotonic() - self.began), **nodes}) + "\n")
+            third = min(2, int(3 * self.share))
+            for name, figures in nodes.items():
+                for kind, value in figures.items():
+                    self.samples[name, kind][third].append(value)
+            if time.monotonic() > said + PROGRESS_S:
+                said, books = time.monotonic(), self.books
+                done = f"{len(books.acknowledged):,} writes, longest stall {max(books.stalls_s.values())} s"
+                form = "{} {memory_mib:.0f}/{state_mib:.0f}/{log_mib:.0f}"
+                sizes = ", ".join(form.format(name, **figures) for name, figures in nodes.items())
+                self.say(f"{self.killer.engine}, {done}; MiB of memory/state/log: {sizes}")
+            await anyio.sleep(SAMPLE_S)
+
+    async def _compare(self, clients: dict[str, Client]) -> None:
+        self.say("the load has ended; comparing")
+        members, books = clients["members"], self.books
+        writes = await members.within(PATIENCE_S).call(Store.writes)
+        await until(lambda: {books.watched, *map(len, books.events.values())} == {writes})
+        await read_back(members, self.history, self.groups, as_call)
+        last = books.events["events at members"][-1]
+        for name, client in clients.items():
+            proof = await client.prove(Store.rows, row_of(last, self.plan.rows), timeout=PATIENCE_S)
+            assert proof.verify(self.cluster.folder) == value_of(last), f"the last write is missing at {name}"
+        assert await equal_states(members), "the members have different states"
+
+    def report(self, failure: str) -> dict[str, Any]:
+        """Return the figures and the verdict; `failure` is why the run was not completed, if so."""
+        plan, books, history = self.plan, self.books, self.history
+        seconds, verdict, grown = 60 * plan.minutes, history.judge(), growth(self.samples)
+        # The watcher at o2 has to wait while o2 is down.
+        stalls = {who: stall for who, stall in books.stalls_s.items() if not who.endswith(VICTIMS)}
+        problems = [
+            *([failure] if failure else books.problems()),
+            *self.cluster.unexcused,
+            *self.cluster.complaints()[:20],
+            *(f"{who}: no news for {stall} s" for who, stall in stalls.items() if stall > plan.stall_s),
+            *(grown if plan.minutes >= LEVEL_MINUTES else ()),
+            not verdict.ok and f"not linearizable: {verdict.reason}: {verdict.prefix[-3:]}, then {verdict.stuck}",
+            history.unread and f"{history.unread} keys were not read in the end",
+            history_problem(history.load, seconds=seconds, least_per_second=CALLERS / TICK_S / 4),
+            len(books.acknowledged) < plan.rate * seconds / 4 and "less than a quarter of the rate",
+        ]
+        return {
+            **msgspec.structs.asdict(plan),
+            **self.killer.report(),
+            "writes": len(books.acknowledged),
+            "unknown_writes": len(books.unknown),
+            "calls": len(history.load),
+            "linearizable": verdict.linearizable,
+            "events": {who: len(seen) for who, seen in books.events.items()},
+            "stalls_s": books.stalls_s,
+            "median_and_peak_by_third": {
+                f"{name} {kind}": ", ".join(f"{median_low(some)}/{max(some)}" if some else "-" for some in thirds)
+                for (name, kind), thirds in self.samples.items()
+            },
+            "growth": grown,
+            "level": not grown if plan.minutes >= LEVEL_MINUTES and not failure else None,
+            "problems": list(filter(None, problems)),
+        }
+
+
+def main(arguments: list[str]) -> int:
+    """Run the command."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--minutes", type=float)
+    parser.add_argument("--rows", type=int)
+    parser.add_argument("--rate", type=int, help="rows written each second")
+    parser.add_argument("--kill-s", type=float, help="mean time from the return of a victim to the next kill")
+    parser.add_argument("--swap-s", type=float, help="time between two engine swaps")
+    parser.add_argument("--stall-s", type=float, help="longest time that a client may go without news")
+    parser.add_argument("--seed", type=int)
+    parser.add_argument("--folder", type=Path, help="where to keep logs and data, also after a success")
+    parser.set_defaults(**msgspec.structs.asdict(Plan()))
+    given = vars(parser.parse_args(arguments))
+    folder = (kept := given.pop("folder")) or Path(tempfile.mkdtemp(prefix="bftkit-soak-"))
+    soak, failure = Soak(folder, Plan(**given)), ""
+    soak.say(f"running in {folder}")
+    try:
+        anyio.run(soak.run)
+    except Exception as error:  # the report still has the figures up to here
+        traceback.print_exc()
+        failure = f"the run has ended early: {error!r}"
+    report = soak.report(failure)
+    text = json.dumps(report, indent=1) + "\n"
+    (folder / "report.json").write_text(text)
+    sys.stdout.write(text)
+    soak.say(f"FAILED; see {folder}" if report["problems"] else "passed")
+    if not report["problems"] and not kept:
+        shutil.rmtree(folder)
+    return 4 if report["problems"] else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(sys.argv[1:]))
