@@ -4,6 +4,7 @@ import shutil
 import sqlite3
 import threading
 from contextlib import closing
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -77,6 +78,26 @@ async def test_a_database_that_is_ahead_of_its_log_returns_to_a_version(tmp_path
         await disks.check("n0")
         await disks.deposit(2 * INTERVAL)
         await disks.check("n0")
+
+
+async def test_a_commit_may_end_while_the_event_loop_asks_for_upkeep(tmp_path, monkeypatch):
+    def ask() -> bool:
+        state.after_batch()
+        with monkeypatch.context() as patch:
+            patch.setattr(state, "_clock", SimpleNamespace(now_ms=commit_meanwhile))
+            return state.is_commit_due
+
+    def commit_meanwhile() -> int:
+        state.commit()
+        return 0
+
+    monkeypatch.setattr(apply_loop, "UPKEEP_S", 10**9)
+    disks = OnDisk(tmp_path, 1, "raft")
+    async with disks.cluster:
+        await disks.open(1)
+        loop = disks["n0"].runtime.apply_loop
+        state = loop.state
+        assert not await loop.call(ask)
 
 
 def proved_balance(node: Node, number: int) -> int:

@@ -220,11 +220,12 @@ class StateInDatabase:
     @property
     def is_commit_due(self) -> bool:
         """Return whether enough has changed since the last commit, or enough time has passed."""
-        if self._executed_at is None:
+        executed_at = self._executed_at  # read once: the event loop asks while the application's thread commits
+        if executed_at is None:
             return False
         rows = self._rows
         is_much = len(rows.changed) + rows.flushed >= COMMIT_ROWS or rows.changed_bytes >= COMMIT_BYTES
-        return is_much or self._clock.now_ms() - self._executed_at >= COMMIT_AFTER_MS
+        return is_much or self._clock.now_ms() - executed_at >= COMMIT_AFTER_MS
 
     def commit(self, position: int | None = None) -> None:
         """Commit rows, sessions and height together; with a position, as the version of that checkpoint."""
