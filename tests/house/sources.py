@@ -68,7 +68,7 @@ class Source:
         if not self.is_product:
             return False
         top, _, rest = self.package.partition(".")
-        return top != "bftkit" or rest.partition(".")[0] in {"core", "execution", "reconfig", "replica"}
+        return top != "bftkit" or rest.partition(".")[0] in {"core", "execution", "reconfig", "replica", "signer"}
 
     @property
     def code_lines(self) -> int:

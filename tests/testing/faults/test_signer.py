@@ -1,11 +1,13 @@
 """Simulated groups whose members have signers."""
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.member.signing import PROBE_MS, SILENT_MS
 from bftkit.testing import Profile, World, run_schedule
+from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.faults.profile import profile_of
-from bftkit.testing.simulation import _advance, settle
+from bftkit.testing.simulation import _advance, finish, settle
 
 ENGINES = ("pbft", "hotstuff", "raft")
 TWINS = Profile(signers=1, signer_faults=0.02, byzantine=1, twins=True, partitions=2, duration_ms=600, think_ms=20)
@@ -64,3 +66,43 @@ def test_only_their_own_profile_has_signers_also_behind_twins_and_restored_disks
 @pytest.mark.parametrize("seed", [13, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(6))])
 def test_a_group_with_signers_survives_all_faults(engine, seed):
     assert run_schedule(seed, engine=engine, profile="signer").violations == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("seed", range(6))
+def test_votes_that_are_logged_but_not_signed_at_a_crash_stop_no_group(engine, seed):
+    profile = replace(
+        TROUBLED, power_cuts=3, crashes_at_output=4, checkpoint_interval=2, duration_ms=3_000, envelopes=12
+    )
+    assert run_schedule(seed, engine=engine, profile=profile).violations == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("gone", [1, 4])
+def test_a_group_needs_its_member_again_after_a_long_outage_under_load(engine, gone):
+    world = World(2, Profile(signers=4, checkpoint_interval=2, clients=2, envelopes=80, think_ms=5), engine=engine)
+    world.start()
+    _advance(world, 100)
+    for node in world.nodes[:gone]:
+        node.signer.crash(60_000_000)
+    _advance(world, 60_000)
+    world.members.switch_off(world.nodes[3])
+    client = world.add_client("later", 12)
+    assert _advance(world, 60_000, lambda: client.done)
+    status = world.nodes[0].member.signing.status()
+    assert status.refusals == 0
+    assert status.dropped or gone == 4 or engine == "raft"
+    settle(world)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ENGINES)
+def test_signers_follow_their_group_through_a_fallback(engine):
+    for seed in range(20):
+        world = World(seed, replace(TROUBLED, signer_faults=0.01), engine=mute(engine, 10**9))
+        assert finish(world).violations == ()
+        if any(link.fell_back for link in world.nodes[0].replica.transitions):
+            return
+    pytest.fail("no epoch was abandoned")
