@@ -108,9 +108,10 @@ class Health:
         # A member that is stalled sends no status, and so cannot expect any.
         self._check_peers(expects_answers=not stall and not self._replica.halted)
         status = self._replica.engine.status()
+        unsigned = ""
         if self._signing is not None:
             self._signing.probe()
-        unsigned = self._signer_problem()
+            unsigned = self._signing.vote_problem()
         self._leadership.check(
             self.silent_peers, status.leader, can_vote=not (sample.disk_hangs or self._disk.is_full or unsigned)
         )
@@ -130,10 +131,6 @@ class Health:
         is_needed = self._catching_up.is_known and len(heard) < settings.membership.quorum.quorum
         self._egress.delay_votes(is_wanted=is_behind and settings.spec.view_for_each_position and not is_needed)
         self._handover.check(disk_hangs=sample.disk_hangs)
-
-    def _signer_problem(self) -> str:
-        """Return why the signer keeps the engine from voting. An engine that signs nothing, as Raft, goes on."""
-        return self._signing.problem if self._signing is not None and self._replica.settings.spec.signing else ""
 
     def _check_peers(self, *, expects_answers: bool) -> None:
         """Find the members that answer no ping, or send no status although theirs differs and `Peers` asks for it."""
@@ -214,7 +211,7 @@ class Health:
         for code, text in (
             (ActivityCode.STOPPED, self._requests.closed or replica.halted),
             (ActivityCode.STALLED, self._stall and f"it is stalled: {self._stall}"),
-            (ActivityCode.STALLED, self._signer_problem()),
+            (ActivityCode.STALLED, "" if self._signing is None else self._signing.vote_problem()),
             (ActivityCode.DISK_FULL, f"it waits for {DISK_IS_FULL}" if self._disk.is_full else ""),
             (ActivityCode.STATES_DIFFER, replica.checkpoints.divergence),
         ):

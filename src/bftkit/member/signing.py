@@ -212,6 +212,10 @@ class SigningQueue:
             self._context.effects.append(SignerReport(problem or "its signer signs again", state))
         self._state, self.problem = state, problem
 
+    def vote_problem(self) -> str:
+        """Return why the signer keeps the engine from voting. An engine that signs nothing, as Raft, goes on."""
+        return self.problem if self._replica.settings.spec.signing else ""
+
     def status(self) -> SignerStatus:
         """Return the figures for status and metrics."""
         counts = self._refusals, self._dropped, self._answers, self._latency_ms, self._total_latency_ms

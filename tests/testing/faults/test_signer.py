@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from bftkit.member.signing import PROBE_MS, SILENT_MS
 from bftkit.testing import Profile, World, run_schedule
-from bftkit.testing.faults.mute_engine import mute
 from bftkit.testing.faults.profile import profile_of
 from bftkit.testing.simulation import _advance, finish, settle
+from tests.testing.faults.mute_engine import mute
 
 ENGINES = ("pbft", "hotstuff", "raft")
 TWINS = Profile(signers=1, signer_faults=0.02, byzantine=1, twins=True, partitions=2, duration_ms=600, think_ms=20)

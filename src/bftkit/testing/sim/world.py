@@ -162,7 +162,6 @@ class World:
         self.nodes += [self.node_type(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():
             make_byzantine(context, self.members, index, how)
-        self._make_signers(profile)
         self._make_wrong_clocks(profile)
         self._make_clients(workload, profile)
         self._make_faults(workload, engine)
@@ -190,6 +189,7 @@ class World:
 
     def _make_faults(self, workload: Workload, engine: str | EngineSpec) -> None:
         context, choices, profile, members = self.context, self.choices, self.context.drawn, len(self.instances)
+        self._make_signers(profile)
         self.atlas = FaultAtlas(
             members, self.tolerated, choices.random("atlas"), spare=profile.spare, faulty=self.checkers.suspects
         )
