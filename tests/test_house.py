@@ -35,14 +35,14 @@ FULLEST_FOLDER = 22
 USUAL_FOLDER = 17
 CODE_LINES = {
     "bftkit": 450,
-    "bftkit.admin": 5_350,
+    "bftkit.admin": 5_500,
     "bftkit.audit": 700,
     "bftkit.batteries": 500,
     "bftkit.bench": 4_950,
     "bftkit.blocking": 300,
     "bftkit.cli": 5_250,
     "bftkit.client": 3_600,
-    "bftkit.config": 1_850,
+    "bftkit.config": 1_900,
     "bftkit.core": 1_150,
     "bftkit.embedding": 300,
     "bftkit.execution": 2_100,

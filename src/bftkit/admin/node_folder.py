@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from bftkit.admin.deploy import write_unit
+from bftkit.config.environment import apply_environment
 from bftkit.config.hosts import is_loopback
 from bftkit.config.loader import (
     GENESIS_FILE,
@@ -46,10 +47,12 @@ CONSENSUS_KEY_FILE = "consensus.key"
 
 
 def read_node_file(folder: Path) -> NodeFile:
-    """Return a node's file as it is written, without a look at the files that it names; raises ConfigurationError."""
+    """Return a node's settings, without a look at the files that they name; raises ConfigurationError."""
     path = folder / NODE_FILE
     try:
-        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), NodeFile)
+        content = tomllib.loads(path.read_text(encoding="utf-8"))
+        apply_environment(content, NodeFile)
+        return msgspec.convert(content, NodeFile)
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, msgspec.ValidationError) as error:

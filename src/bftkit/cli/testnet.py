@@ -5,7 +5,7 @@ from typing import Any
 
 import rich_click as click
 
-from bftkit.cli.cluster.new import new_cluster_options, write_cluster
+from bftkit.cli.cluster.new import new_cluster_options, print_cluster
 from bftkit.cli.main import VerbGroup
 
 
@@ -26,10 +26,10 @@ def testnet() -> None:
 @new_cluster_options
 def new(directory: Path, base_port: int | None, as_json: bool, **settings: Any) -> None:
     """Write the keys, certificates and configuration files of a new cluster on loopback into DIRECTORY."""
-    from bftkit.admin.testnet import NewCluster, usual_base_port
+    from bftkit.admin.testnet import NewCluster, usual_base_port, write_testnet
 
     cluster = NewCluster(
         base_port=usual_base_port(settings["replicas"] * settings["groups"]) if base_port is None else base_port,
         **settings,
     )
-    write_cluster(directory, cluster, f"bftkit up {directory}", as_json=as_json)
+    print_cluster(directory, write_testnet(directory, cluster), f"bftkit up {directory}", as_json=as_json)

@@ -39,6 +39,8 @@ def check_node(file: ConfigFile, node: NodeSection, groups: int) -> None:
     if not node.skipped_by_group().keys() <= set(range(groups) or [None]):
         form = f"GROUP:HEIGHT/INDEX, with a group from 0 to {groups - 1}" if groups else "HEIGHT/INDEX"
         file.note(("node", "skip"), f"in this cluster, a command is named as {form}")
+    if groups and node.has_run:
+        file.note(("node", "has_run"), "has_run is not for sharded clusters: a group that moves here starts empty")
     if groups and node.chain:
         file.note(
             ("node", "chain"), "each group has a chain of its own", "put it at group-N/chain.json in the data folder"

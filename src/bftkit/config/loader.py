@@ -391,7 +391,7 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
     file = ConfigFile(path, problems)
     if not file.is_readable:
         return None
-    values = file.table((), file.content, NodeFile)
+    values = file.with_environment(NodeFile)
     folder = path.absolute().parent
     node = values.get("node", {})
     genesis = None

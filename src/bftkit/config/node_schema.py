@@ -96,6 +96,9 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = ""
     data: Annotated[str, key("Folder for the log and snapshots.", RESTART, file_rule)] = DATA_FOLDER
+    has_run: Annotated[
+        bool, key("Refuse to start with an empty data folder: this member has run before. Not with groups.", RESTART)
+    ] = False
     failure_domain: Annotated[
         str,
         key(

@@ -94,7 +94,7 @@ def load_observer_file(path: Path) -> ObserverFile:
     path = path / OBSERVER_FILE if path.is_dir() else path
     problems: list[Problem] = []
     file = ConfigFile(path, problems)
-    values = file.table((), file.content, ObserverFile) if file.is_readable else {}
+    values = file.with_environment(ObserverFile) if file.is_readable else {}
     if problems:
         raise ConfigurationError(render(problems), problems)
     found, folder = msgspec.convert(values, ObserverFile), path.absolute().parent

@@ -7,6 +7,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from bftkit.config.environment import apply_environment
 from bftkit.config.errors import Problem, Severity, did_you_mean
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.render import type_in_words
@@ -28,6 +29,7 @@ class ConfigFile:
         self.content: Values = {}
         self.positions: TomlPositions = TomlPositions("")
         self.is_readable: bool = False
+        self._variables: dict[KeyPath, str] = {}
         try:
             text = path.read_bytes().decode("utf-8")
         except (OSError, UnicodeDecodeError) as error:
@@ -53,7 +55,14 @@ class ConfigFile:
     def note(
         self, path: KeyPath, message: str, suggestion: str = "", *, severity: Severity = "error", at_key: bool = False
     ) -> None:
-        """Add a problem whose caret points to a value, or to its key."""
+        """Add a problem whose caret points to a value, or to its key; or that names the variable with the value."""
+        if variable := self._variables.get(path[:2]):
+            self.problems.append(
+                Problem(
+                    file=f"${variable}", key=dotted(path), message=message, suggestion=suggestion, severity=severity
+                )
+            )
+            return
         position = self.positions.key(path) if at_key else self.positions.value(path)
         self.problems.append(
             Problem(
@@ -68,6 +77,11 @@ class ConfigFile:
                 severity=severity,
             )
         )
+
+    def with_environment(self, layout: type[msgspec.Struct]) -> Values:
+        """Return what `table` does for the whole file, with the settings of the environment in place of its own."""
+        self._variables = apply_environment(self.content, layout)
+        return self.table((), self.content, layout)
 
     def table(self, path: KeyPath, raw: Any, layout: type[msgspec.Struct]) -> Values:
         """Return the valid keys of a table with their values, and add a problem for each of the others."""

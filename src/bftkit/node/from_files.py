@@ -163,7 +163,7 @@ def key_listed_in(epoch: EpochConfig, config: NodeConfig) -> PrivateKey | None:
 
 
 def _first_start(config: NodeConfig) -> FirstStart:
-    return FirstStart(Path(config.node.data))
+    return FirstStart(Path(config.node.data), has_run=config.node.has_run)
 
 
 def _require_own_key(config: NodeConfig, settings: ReplicaSettings, key: PrivateKey) -> None:

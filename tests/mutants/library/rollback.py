@@ -5,8 +5,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from bftkit.testing.faults.profile import Profile
+from tests.admin.lost_volume import start_on_an_empty_volume
 from tests.mutants.library.schedules import POWER_CUTS
-from tests.mutants.runner import DirectCheck, Mutant, Schedules
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, rewriting
 from tests.replica.rollback.new_logs import (
     answer_before_the_disk,
     second_log_replaces_the_first,
@@ -138,6 +139,13 @@ MUTANTS = (
         "bftkit.replica.rollback.tracker:IncarnationTracker.begin",
         _with_a_new_identity,
         (Schedules("raft", 3, POWER_CUTS),),
+    ),
+    Mutant(
+        "new log: a member that has run starts on an empty volume",
+        "Members that lose their volumes together witness each other's new logs, and vote again.",
+        "bftkit.node.safety.first_start:FirstStart.is_allowed",
+        rewriting("not self._has_run and ", ""),
+        (DirectCheck(start_on_an_empty_volume),),
     ),
 )
 """All of them."""

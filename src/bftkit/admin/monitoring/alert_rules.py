@@ -72,9 +72,9 @@ def _test(signal: Signal, alert: AlertRule, *, is_bad: bool) -> dict[str, Any]:
     }
 
 
-def as_yaml(document: Mapping[str, Any]) -> str:
-    """Return a file of YAML for mappings, lists and texts."""
-    return "\n".join(["# Written by `bftkit config monitoring`.", *_lines(document), ""])
+def as_yaml(document: Mapping[str, Any], command: str = "bftkit config monitoring") -> str:
+    """Return a file of YAML for mappings, lists, texts and numbers, which names the command that writes it."""
+    return "\n".join([f"# Written by `{command}`.", *_lines(document), ""])
 
 
 def _lines(value: Any) -> Iterator[str]:
@@ -83,7 +83,7 @@ def _lines(value: Any) -> Iterator[str]:
             yield from (f"{'  ' if number else '- '}{line}" for number, line in enumerate(_lines(item)))
     elif isinstance(value, dict):
         for key, item in value.items():
-            if item and not isinstance(item, str):
+            if item and isinstance(item, list | dict):
                 yield f"{key}:"
                 yield from (f"  {line}" for line in _lines(item))
             else:

@@ -13,6 +13,7 @@ class ClusterVerbs(LazyGroup):
 
     verbs: ClassVar[Mapping[str, str]] = {
         "new": "cluster.new:new",
+        "kubernetes": "cluster.new:kubernetes",
         "status": "cluster.status:status",
         "explain": "cluster.status:explain",
         "add": "cluster.members:add",

@@ -265,6 +265,8 @@ class _Joining(EpochChange):
                 "next: give its folder the chain that `bftkit engine history --export` writes, "
                 "set `address` in its bftkit.toml, and start it"
             )
+        elif _remote_host(report["peer_address"]).endswith(".svc"):
+            following = f"next: bftkit cluster kubernetes {self.folder.where}"
         elif host := _remote_host(report["peer_address"]):
             following = f"next: copy {report['folder']} to {host}, and there: bftkit node run {self.name}"
         else:

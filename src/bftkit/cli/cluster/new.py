@@ -1,15 +1,17 @@
-"""`bftkit cluster new`: create the files of a new cluster for several machines."""
+"""`bftkit cluster new` and `kubernetes`: write the files of a cluster for several machines, or for pods."""
 
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import anyio
 import rich_click as click
 
-from bftkit.cli.options import add_options, emit, genesis_argument_option, json_option
+from bftkit.cli.options import add_options, emit, genesis_argument_option, json_option, table, timeout_option
+from bftkit.errors import HandshakeRefused, NotReady
 
 if TYPE_CHECKING:
-    from bftkit.admin.testnet import NewCluster
+    from bftkit.config.loader import GenesisConfig
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -72,11 +74,9 @@ def new_cluster_options(function: F) -> F:
     return add_options(function, options)
 
 
-def write_cluster(directory: Path, cluster: "NewCluster", following: str, *, as_json: bool) -> None:
-    """Write a new cluster, and print its members and the next step."""
-    from bftkit.admin.testnet import write_testnet
-
-    members = write_testnet(directory, cluster).members
+def print_cluster(directory: Path, genesis: "GenesisConfig", following: str, *, as_json: bool) -> None:
+    """Print the members of a new cluster, and the next step."""
+    cluster, members = genesis.cluster, genesis.members
     replicas = [
         {"id": member.name, "peer_address": member.peer_address, "client_address": member.client_address}
         for member in members
@@ -90,19 +90,69 @@ def write_cluster(directory: Path, cluster: "NewCluster", following: str, *, as_
     "--member",
     "members",
     multiple=True,
-    required=True,
     metavar="NAME=HOST[:PORT]",
     help="A member, and where the others reach it; once for each. Clients use the next port. The default is 27100.",
 )
 @click.option("--id", "cluster_id", default="", help="Name of the cluster.", show_default="that of DIRECTORY")
+@click.option(
+    "--kubernetes",
+    "in_pods",
+    is_flag=True,
+    help="Write a Helm chart, its values and secrets too. Each --member is only a NAME; the default is n0 to n3.",
+)
+@click.option("--namespace", default="", help="With --kubernetes: its namespace.", show_default="the cluster's name")
 @new_cluster_options
-def new(directory: Path, members: tuple[str, ...], cluster_id: str, as_json: bool, **settings: Any) -> None:
+def new(
+    *,
+    directory: Path,
+    members: tuple[str, ...],
+    cluster_id: str,
+    in_pods: bool,
+    namespace: str,
+    as_json: bool,
+    **settings: Any,
+) -> None:
     """Write a folder for each machine into DIRECTORY, the operator's files, and a page that says what to copy where."""
     from bftkit.admin.deploy import PAGE_FILE
-    from bftkit.admin.testnet import NewCluster, parse_members
+    from bftkit.admin.testnet import NewCluster, parse_members, write_testnet
     from bftkit.core.membership import name_problem
 
     name = directory.resolve().name.lower()
     cluster_id = cluster_id or ("cluster" if name_problem(name) else name)
-    cluster = NewCluster(machines=parse_members(members), cluster_id=cluster_id, **settings)
-    write_cluster(directory, cluster, f"follow {directory / PAGE_FILE}", as_json=as_json)
+    cluster = NewCluster(machines={} if in_pods else parse_members(members), cluster_id=cluster_id, **settings)
+    if in_pods:
+        from bftkit.admin.kubernetes import new_on_kubernetes
+
+        genesis = new_on_kubernetes(directory, cluster, members, namespace or cluster_id)
+    elif namespace or not members:
+        raise click.UsageError("--namespace needs --kubernetes" if namespace else "Missing option '--member'.")
+    else:
+        genesis = write_testnet(directory, cluster)
+    print_cluster(directory, genesis, f"follow {directory / PAGE_FILE}", as_json=as_json)
+
+
+@click.command("kubernetes")
+@click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option("--offline", is_flag=True, help="Do not ask the members, as before their first start.")
+@timeout_option
+@json_option
+def kubernetes(directory: Path, offline: bool, timeout: float, as_json: bool) -> None:
+    """Write the Helm chart, its values and secrets again, after members, keys or tokens in DIRECTORY have changed.
+
+    A member that answers is recorded as having run: with the new secrets, it never starts on an empty volume.
+    """
+    from bftkit.admin.kubernetes import KUBERNETES_FOLDER, record_running, write_chart_files
+    from bftkit.admin.node_folder import has_run
+
+    try:
+        if not offline:
+            anyio.run(record_running, directory, timeout)
+    except (NotReady, HandshakeRefused) as error:
+        error.add_note("--offline writes the files without asking the members")
+        raise
+    values = write_chart_files(directory)
+    started = [name for name in values["members"].values() if has_run(directory / name)]
+    rows = [(f"{pod}-0", name, "has run" if name in started else "new") for pod, name in values["members"].items()]
+    rows += [(f"{pod}-0", name, "observer") for pod, name in values["observers"].items()]
+    following = f"next: apply the secrets in {directory / KUBERNETES_FOLDER}, and upgrade the release with its values"
+    emit(values | {"have_run": started}, f"{table(('pod', 'node', 'state'), rows)}\n{following}", as_json=as_json)

@@ -1,7 +1,8 @@
 """Create the log at the first start in a data folder, and refuse a data folder that has lost only its log.
 
 The first start creates the log, makes it durable, and only then writes the file `started` beside it. A folder that is
-empty altogether cannot be judged here: the other members do that, see `bftkit.replica.rollback.tracker`.
+empty altogether is refused with the setting `node.has_run`. Without that, the other members judge it: see
+`bftkit.replica.rollback.tracker`.
 """
 
 import os
@@ -31,12 +32,14 @@ def identity_of(genesis: Genesis, name: str) -> bytes:
 class FirstStart:
     """Whether a node has ever started in one data folder."""
 
-    def __init__(self, data: Path) -> None:
+    def __init__(self, data: Path, *, has_run: bool = False) -> None:
+        """`has_run` is the setting of that name: it outlasts the loss of the whole folder."""
         self._data = data
+        self._has_run = has_run
 
     def is_allowed(self) -> bool:
         """Return whether no node has started in this folder."""
-        return not (self._data / STARTED_FILE).is_file()
+        return not self._has_run and not (self._data / STARTED_FILE).is_file()
 
     def refusal(self) -> ConfigurationError:
         """Return the error for a missing log, with what an operator can do."""

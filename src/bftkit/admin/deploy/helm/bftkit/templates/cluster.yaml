@@ -1,0 +1,31 @@
+{{- if not .Values.members }}
+{{- fail "there are no members: pass the values that `bftkit cluster new --kubernetes` writes" }}
+{{- end }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ quote .Values.cluster }}
+  namespace: {{ quote .Values.namespace }}
+  labels: {{- include "bftkit.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  # No member is ready before it has found the others.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "bftkit.labels" . | nindent 4 }}
+    bftkit/runs: node
+  ports:
+    - {name: peers, port: 27100}
+    - {name: clients, port: 27101}
+    - {name: metrics, port: 27102}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ quote .Values.cluster }}
+  namespace: {{ quote .Values.namespace }}
+  labels: {{- include "bftkit.labels" . | nindent 4 }}
+spec:
+  # Not maxUnavailable: that overlooks a StatefulSet while it has no pod.
+  minAvailable: {{ sub (len .Values.members) .Values.faults }}
+  selector: {{- include "bftkit.members" . | nindent 4 }}

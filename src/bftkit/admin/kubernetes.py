@@ -1,0 +1,202 @@
+"""Write the values and secrets of the Helm chart from the folder of a cluster (decision 0092).
+
+The folders of members and observers stay the source of all that a pod gets. The address of each names its pod.
+"""
+
+import re
+import shutil
+from base64 import b64encode
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from string import Template
+from typing import Any, NamedTuple
+
+import msgspec
+
+from bftkit.admin.certificates import newest_configs
+from bftkit.admin.clients import add_client
+from bftkit.admin.cluster_folder import ClusterFolder
+from bftkit.admin.deploy import PAGE_FILE
+from bftkit.admin.monitoring.alert_rules import as_yaml, rules
+from bftkit.admin.node_folder import CONSENSUS_KEY_FILE, KEYS_FOLDER, data_folder, has_run
+from bftkit.admin.operator import Operator
+from bftkit.admin.testnet import (
+    CLIENTS_FOLDER,
+    DEFAULT_BASE_PORT,
+    NewCluster,
+    member_names,
+    parse_members,
+    write_testnet,
+)
+from bftkit.client.config import CLIENT_FILE, CLIENT_FOLDER, cluster_of
+from bftkit.config.addresses import own_addresses
+from bftkit.config.chain_file import CHAIN_FILE
+from bftkit.config.file_format import FORMAT_LINES
+from bftkit.config.loader import GENESIS_FILE, NODE_FILE, GenesisConfig, epoch_config, load_node_config
+from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
+from bftkit.core.epoch import EpochConfig
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.errors import ConfigurationError
+from bftkit.node.backup.start_state import START_FILE
+from bftkit.node.safety.data_folder import prepare_data_folder
+from bftkit.node.safety.first_start import FirstStart
+from bftkit.plugins import load_engine, load_engines
+from bftkit.storage.plain_file import reading_files, replace_file, writing_private_file
+
+KUBERNETES_FOLDER = "kubernetes"
+"""In the folder of a cluster: the chart, its values and the secrets."""
+SECRET_BYTES = 1 << 20
+"""The most that Kubernetes stores in one secret."""
+
+_HELM = Path(__file__).parent / "deploy" / "helm"
+_NAME = "[a-z](?:[a-z0-9-]{0,23}[a-z0-9])?"
+"""Two of these make the name of a StatefulSet, which has at most 52 characters."""
+_NAMESPACE = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+
+
+class _Place(NamedTuple):
+    """Where in Kubernetes a cluster runs."""
+
+    cluster: str
+    namespace: str
+
+    def address(self, name: str, port: int = DEFAULT_BASE_PORT) -> str:
+        """Return the address of the pod that was made for a node."""
+        return f"{self.cluster}-{name}-0.{self.cluster}.{self.namespace}.svc:{port}"
+
+    def stateful_set(self, name: str, address: str, port: int) -> str:
+        """Return the StatefulSet whose pod has the address of a node; raises ConfigurationError if none could."""
+        _check_names([name])
+        found = re.match(rf"{re.escape(self.cluster)}-({_NAME})-0\.", address)
+        if found is None or address != self.address(found[1], port):
+            raise ConfigurationError(f"no pod has {address}: give {name} the address {self.address(name, port)}")
+        return f"{self.cluster}-{found[1]}"
+
+    def secret(self, name: str, files: Iterable[Path], texts: Mapping[str, str]) -> dict[str, Any]:
+        """Return a secret with those of the files that exist, and with further ones that have these texts."""
+        present = [file for file in files if file.is_file()]
+        if sum(file.stat().st_size for file in present) > SECRET_BYTES:
+            largest = max(present, key=lambda file: file.stat().st_size)
+            raise ConfigurationError(f"{largest} is too large: a secret of Kubernetes holds at most 1 MiB")
+        data = {file.name: file.read_bytes() for file in present} | {key: text.encode() for key, text in texts.items()}
+        return {
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "metadata": {"name": f"{self.cluster}-{name}", "namespace": self.namespace},
+            "data": {key: b64encode(content).decode() for key, content in sorted(data.items())},
+        }
+
+
+def _check_names(names: Iterable[str]) -> None:
+    for name in names:
+        if name == KUBERNETES_FOLDER or not re.fullmatch(_NAME, name):
+            raise ConfigurationError(
+                f"{name}: on Kubernetes, a cluster or a member has only a name, and no host: a letter and up to 24 "
+                f"more of a-z, 0-9 and inner hyphens, other than {KUBERNETES_FOLDER}"
+            )
+
+
+def new_on_kubernetes(directory: Path, cluster: NewCluster, names: Sequence[str], namespace: str) -> GenesisConfig:
+    """Write a new cluster whose members are pods, by default `cluster.replicas` of them; raises as `write_testnet`."""
+    if cluster.groups > 1:
+        raise ConfigurationError("the Helm chart does not run sharded clusters: leave out --groups or --kubernetes")
+    _check_names([cluster.cluster_id, *names])
+    if not re.fullmatch(_NAMESPACE, namespace):
+        raise ConfigurationError(f"{namespace}: a namespace has up to 63 characters of a-z, 0-9 and inner hyphens")
+    place = _Place(cluster.cluster_id, namespace)
+    machines = parse_members(f"{name}={place.address(name)}" for name in names or member_names(cluster.replicas))
+    genesis = write_testnet(directory, msgspec.structs.replace(cluster, machines=machines))
+    add_client(directory, "gateway", is_reader=True)
+    add_client(directory, "backup")
+    page = Template((_HELM / "page.md").read_text(encoding="utf-8"))
+    replace_file(directory / PAGE_FILE, page.substitute(place._asdict()).encode())
+    write_chart_files(directory)
+    return genesis
+
+
+async def record_running(directory: Path, timeout: float) -> None:
+    """Record the cluster's epochs in its folder, and that each member that answers has run.
+
+    Raises ConfigurationError if the cluster is not on Kubernetes, and otherwise as `Operator.open`.
+    """
+    _place_of(directory)
+    folder = ClusterFolder(directory)
+    async with Operator.open(directory, timeout=timeout) as operator:
+        answers = await operator.refresh(by_all=True)
+        folder.update(operator)
+    for node in filter(None, map(folder.node_folder, answers)):
+        prepare_data_folder(data_folder(node))
+        FirstStart(data_folder(node)).use_up()
+
+
+def _place_of(directory: Path) -> _Place:
+    genesis = cluster_of(directory)
+    found = re.search(rf"\.({_NAMESPACE})\.svc:", genesis.members[0].peer_address)
+    if found is None or genesis.groups:
+        raise ConfigurationError(f"{directory} was not made by `bftkit cluster new --kubernetes`")
+    return _Place(genesis.cluster.id, found[1])
+
+
+def tolerated_disruptions(fault_model: FaultModel, members: int) -> int:
+    """Return how many members may be evicted at a time: the f of the strictest engine that the group can change to.
+
+    A schedule, a policy or the application changes the engine without an update of the budget.
+    """
+    return Quorum.of(FaultModel.BYZANTINE, members).faults or Quorum.of(fault_model, members).faults
+
+
+@reading_files()
+def write_chart_files(directory: Path) -> dict[str, Any]:
+    """Write the chart, its values and the secrets into the folder of a cluster; return the values but the alerts.
+
+    Raises ConfigurationError, and writes nothing, if the folder of a member is missing or does not fit a pod.
+    """
+    place, genesis = _place_of(directory), cluster_of(directory)
+    (epoch,) = newest_configs(directory, [epoch_config(genesis, load_engine(genesis.cluster.engine), 0)])
+    members, observers = _member_pods(directory, place, epoch), dict[str, str]()
+    secrets = [_client_secret(directory, place, "gateway", "tokens.json"), _client_secret(directory, place, "backup")]
+    for name in members.values():
+        folder = directory / name
+        files = [folder / file for file in (NODE_FILE, GENESIS_FILE, CHAIN_FILE, START_FILE)]
+        texts = {"has-run": str(has_run(folder)).lower()}
+        secrets.append(place.secret(f"node-{name}", [*files, *(folder / KEYS_FOLDER).iterdir()], texts))
+    for folder in filter(is_observer, sorted(directory.iterdir())):
+        own = load_observer_file(folder).observer
+        stateful_set = place.stateful_set(own.name, own.address, DEFAULT_BASE_PORT + 1)
+        if other := (members | observers).get(stateful_set):
+            raise ConfigurationError(f"{own.name} and {other} cannot both run in the pod {stateful_set}-0")
+        observers[stateful_set] = own.name
+        files = [folder / OBSERVER_FILE, Path(own.genesis), Path(own.signing_key), *Path(own.certificates).iterdir()]
+        secrets.append(place.secret(f"node-{own.name}", files, {}))
+    faults = tolerated_disruptions(epoch.fault_model, len(epoch.members))
+    values = {**place._asdict(), "faults": faults, "members": members, "observers": observers}
+    out, command = directory / KUBERNETES_FOLDER, "bftkit cluster kubernetes"
+    shutil.rmtree(out / "bftkit", ignore_errors=True)  # another release may have had other templates
+    shutil.copytree(_HELM, out, dirs_exist_ok=True, ignore=shutil.ignore_patterns("page.md"))
+    replace_file(out / "values.yaml", as_yaml(values | {"alertRules": rules()}, command).encode())
+    with writing_private_file(out / "secrets.yaml") as file:
+        file.write(as_yaml({"apiVersion": "v1", "kind": "List", "items": secrets}, command).encode())
+    return values
+
+
+def _member_pods(directory: Path, place: _Place, epoch: EpochConfig) -> dict[str, str]:
+    """Return the member of each StatefulSet. A learner with the address of a member is replacing it in its pod."""
+    found: dict[str, str] = {}
+    for member in epoch.members + epoch.learners:
+        if not (folder := directory / member.name).is_dir():
+            raise ConfigurationError(f"{folder} is missing, and the chart would remove that member's pod")
+        if not (key := folder / KEYS_FOLDER / CONSENSUS_KEY_FILE).is_file():
+            raise ConfigurationError(f"{key} is missing: the chart gives each pod its key, and runs no signer")
+        config = load_node_config(folder, load_engines())
+        name = place.stateful_set(member.name, own_addresses(config.node, config.genesis).address, DEFAULT_BASE_PORT)
+        if name in found and member not in epoch.learners:
+            raise ConfigurationError(f"{member.name} and {found[name]} cannot both run in the pod {name}-0")
+        found[name] = member.name
+    return dict(sorted(found.items()))
+
+
+def _client_secret(directory: Path, place: _Place, name: str, *further: str) -> dict[str, Any]:
+    """Return the keys of a client, with the files that the operator's commands keep up to date for their own one."""
+    files = [directory / CLIENT_FOLDER / file for file in (GENESIS_FILE, CHAIN_FILE, *further)]
+    files += (directory / CLIENTS_FOLDER / name / KEYS_FOLDER).iterdir()
+    return place.secret(name, files, {CLIENT_FILE: "\n".join([*FORMAT_LINES, f'name = "{name}"', 'keys = "."', ""])})

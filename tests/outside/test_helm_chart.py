@@ -1,0 +1,80 @@
+"""The Helm chart with the real `helm` and `kube-apiserver`. `tests/namespaces/kubernetes_run.py` runs its pods."""
+
+import json
+import re
+from base64 import b64encode
+from contextlib import ExitStack
+from importlib.resources import files
+
+import pytest
+from msgspec import yaml
+
+from bftkit.admin.kubernetes import new_on_kubernetes, write_chart_files
+from bftkit.admin.monitoring.alert_rules import RULES_FILE, rules
+from bftkit.admin.observers import new_observer
+from bftkit.admin.testnet import NewCluster
+from tests.namespaces.control_plane import ControlPlane, missing_programs
+
+SHOP = "/api/v1/namespaces/shop"
+OWN_VALUES = {
+    "backup": {"operatorSecret": "operator"},
+    "gateway": {"tlsSecret": "tls"},
+    "node": {"env": {"BFTKIT_HISTORY__MAX_BYTES": 10**9, "BFTKIT_AUDIT__ENABLED": False}},
+}
+
+
+@pytest.mark.timeout(600)
+def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path):
+    assert not missing_programs(), missing_programs()
+    prod, out = tmp_path / "prod", tmp_path / "prod/kubernetes"
+    new_on_kubernetes(prod, NewCluster(cluster_id="prod", replicas=7), (), "shop")
+    new_observer(prod / "o1", prod, ["prod.shop.svc:27101"], address="prod-o1-0.prod.shop.svc:27101")
+    write_chart_files(prod)
+    (tmp_path / "own.yaml").write_text(json.dumps(OWN_VALUES))
+    chart = (out / "bftkit", "-n", "shop", "-f", out / "values.yaml", "-f", tmp_path / "own.yaml")
+    with ExitStack() as stack:
+        plane = ControlPlane(tmp_path, stack)
+        plane.run("helm", "lint", "--strict", files("bftkit.admin.deploy") / "helm/bftkit")
+        plane.run("helm", "lint", "--strict", *chart, "--set=prometheusOperator.enabled=true")
+        metadata = {"name": "shop", "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+        plane.api.post("/api/v1/namespaces", json={"metadata": metadata}).raise_for_status()
+        plane.api.post(f"{SHOP}/serviceaccounts", json={"metadata": {"name": "default"}}).raise_for_status()
+        apply = ("kubectl", "apply", "--server-side", "--validate=strict", "-o=json", "-f", out / "secrets.yaml", "-f-")
+        applied = json.loads(plane.run(*apply, text=plane.run("helm", "template", *chart)))["items"]
+        objects = {(each["kind"], each["metadata"]["name"]): each for each in applied}
+        pods = {name: pod_of(each) for (kind, name), each in objects.items() if re.search("Set|Deploy|Job", kind)}
+        # The level is enforced on pods, and not on their templates.
+        for pod in pods.values():
+            answer = plane.api.post(f"{SHOP}/pods", json=pod)
+            assert answer.is_success, answer.text
+        as_root = pod | {"spec": pod["spec"] | {"securityContext": {}}}
+        assert "restricted" in plane.api.post(f"{SHOP}/pods", json=as_root).text
+        with_operator = plane.run("helm", "template", *chart, "--set=prometheusOperator.enabled=true")
+
+    assert len(pods) == 10
+    keys = {b64encode(key.read_bytes()).decode(): key for key in prod.rglob("*.key")}
+    for name, pod in pods.items():
+        secrets = [volume["secret"]["secretName"] for volume in pod["spec"]["volumes"] if "secret" in volume]
+        held = [
+            text for each in set(secrets) - {"tls", "operator"} for text in objects["Secret", each]["data"].values()
+        ]
+        assert [name.removeprefix("prod-") in keys[text].parts for text in held if text in keys] == [True, True]
+        assert ("operator" in secrets) == (name == "prod-backup")
+        assert pod["spec"]["containers"][0]["securityContext"]["readOnlyRootFilesystem"]
+        assert pod["spec"]["automountServiceAccountToken"] is False
+    assert objects["PodDisruptionBudget", "prod"]["spec"]["minAvailable"] == 5
+    environment = {each["name"]: each.get("value") for each in pods["prod-n0"]["spec"]["containers"][0]["env"]}
+    assert (environment["BFTKIT_HISTORY__MAX_BYTES"], environment["BFTKIT_AUDIT__ENABLED"]) == ("1000000000", "false")
+    assert yaml.decode(objects["ConfigMap", "prod-monitoring"]["data"][RULES_FILE]) == rules()
+    documents = map(yaml.decode, with_operator.split("\n---\n"))
+    assert [each["spec"] for each in documents if each["kind"] == "PrometheusRule"] == [rules()]
+
+
+def pod_of(workload):
+    """Return the pod that the controller of a workload would make."""
+    spec = workload["spec"].get("jobTemplate", workload)["spec"]
+    pod = spec["template"]
+    pod["metadata"]["name"] = workload["metadata"]["name"]
+    for name in (claim["metadata"]["name"] for claim in spec.get("volumeClaimTemplates", ())):
+        pod["spec"]["volumes"].append({"name": name, "persistentVolumeClaim": {"claimName": name}})
+    return pod
