@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import gc
 import os
-import re
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
-from zlib import crc32
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -56,24 +54,13 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
     return backend
 
 
-WHOLE_CLUSTERS = ("tests/admin/", "tests/client/", "tests/node/")
-"""Folders whose tests run whole clusters, so that each of them uses all that depends on the event loop."""
-
-LOOP_IN_A_NAME = re.compile(r"(?<=[\[-])(?:asyncio(?:\+uvloop)?|trio)(?=[\]-])")
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run a test of a whole cluster on one event loop, chosen by its name; on the other loops it counts as slow."""
-    variants: dict[str, list[pytest.Item]] = {}
-    for item in items:
-        if item.nodeid.startswith(WHOLE_CLUSTERS):
-            variants.setdefault(LOOP_IN_A_NAME.sub("", item.nodeid), []).append(item)
-    for name, same in variants.items():
-        kept = same[crc32(name.encode()) % len(same)]
-        for item in same:
-            if item is not kept:
-                item.add_marker(pytest.mark.slow)
+    """Mark the repetitions of a test as slow."""
+    from tests.portions import other_cases, other_loops
+
+    for item in [*other_loops(items), *other_cases(items)]:
+        item.add_marker(pytest.mark.slow)
 
 
 @pytest.fixture

@@ -2,12 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator
+from fnmatch import fnmatchcase
 from typing import Any
+from zlib import crc32
 
 import pytest
 
 from bftkit.testing.conformance.case import Case
+
+WHOLE_CLUSTERS = tuple(
+    f"tests/{place}/" for place in ("admin", "batteries", "bench", "client", "history", "integration", "node", "typed")
+)
+"""Where tests run whole clusters, so that each of them uses all that depends on the event loop."""
+
+LOOP_IN_A_NAME = re.compile(r"(?<=[\[-])(?:asyncio(?:\+uvloop)?|trio)(?=[\]-])")
+
+
+def other_loops(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
+    """Yield each test of a whole cluster on all event loops but one, which its name chooses."""
+    variants: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if item.nodeid.startswith(WHOLE_CLUSTERS) and not item.get_closest_marker("slow"):
+            variants.setdefault(LOOP_IN_A_NAME.sub("", item.nodeid), []).append(item)
+    for name, same in variants.items():
+        kept = same[crc32(name.encode()) % len(same)]
+        yield from (item for item in same if item is not kept)
+
+
+def other_cases(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
+    """Yield the cases that the mark `quick` of their test does not name. A mark that names none has no effect."""
+    represented, others = set(), []
+    for item in items:
+        if (mark := item.get_closest_marker("quick")) and not item.get_closest_marker("slow"):
+            test, _, case = LOOP_IN_A_NAME.sub("", item.nodeid).removesuffix("]").partition("[")
+            if any(fnmatchcase(case.strip("-"), pattern) for pattern in mark.args):
+                represented.add(test)
+            else:
+                others.append((test, item))
+    return (item for test, item in others if test in represented)
 
 
 def one_in(step: int, cases: Iterable[Any]) -> list[Any]:

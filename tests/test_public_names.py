@@ -93,6 +93,7 @@ def printed_by(program: str, folder: Path = ROOT) -> str:
 
 
 @pytest.mark.parametrize("name", PUBLIC)
+@pytest.mark.quick("bftkit")
 def test_help_shows_every_public_name(name):
     text = printed_by(f"import pydoc; print(pydoc.render_doc({name!r}, renderer=pydoc.plaintext))")
     entries = set(re.findall(r"^    (?:class |async )?(\w+)(?:\(| = )", text, re.MULTILINE))

@@ -102,6 +102,7 @@ async def test_every_node_takes_commands_and_all_agree(engine):
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+@pytest.mark.quick("pbft")
 async def test_a_node_restarts_from_its_storage(engine):
     async with four(limits=Limits(checkpoint_interval=4), engine=engine) as cluster:
         for _ in range(6):

@@ -118,6 +118,7 @@ def sums_of(seed: int, told: list[list[bytes]]) -> list[bytes]:
     "hurt", [pytest.param(False, marks=pytest.mark.slow), True], ids=["calm", "with a member that stops"]
 )
 @pytest.mark.parametrize("seed", one_in(2, [1, 2]))
+@pytest.mark.slow
 async def test_every_engine_gives_each_client_the_same_results(seed: int, hurt: bool) -> None:
     expected, root = await play("solo", seed, hurt=False)
     sums = sums_of(seed, expected)

@@ -9,6 +9,7 @@ from tests.batteries.schedules.run import run_seed
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+@pytest.mark.quick("raft")
 def test_no_bodies_overlap_tokens_rise_and_no_job_or_event_is_lost(engine):
     total = Counter[str]()
     for seed in (1, 4, 5):

@@ -35,6 +35,7 @@ def with_faults(*faults, seconds=4.0, **settings):
 
 @pytest.mark.parametrize("replicas", [4, pytest.param(7, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("engine", DELAYS)
+@pytest.mark.quick("pbft-4")
 def test_a_call_takes_the_message_delays_of_its_engine(engine, replicas):
     alone = replace(LIGHT, network=even_network(1, 50), callers=1, outstanding=1, rate=None, seconds=20.0)
     found = simulate_run(replace(alone, engine=engine, replicas=replicas), MACHINE)
@@ -43,6 +44,7 @@ def test_a_call_takes_the_message_delays_of_its_engine(engine, replicas):
 
 @pytest.mark.parametrize("replicas", [4, 7, pytest.param(16, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("engine", "per_peer"), [("raft", 6), ("pbft", None), ("hotstuff", 5)])
+@pytest.mark.quick("*-4")
 def test_only_pbft_orders_with_a_square_of_messages_but_all_pairs_exchange_their_status(engine, per_peer, replicas):
     simulated, kinds = SimulatedRun(replace(LIGHT, engine=engine, replicas=replicas), MACHINE), Counter()
     simulated.warm_up()
@@ -85,6 +87,7 @@ def test_bandwidth_limits_throughput():
         ("raft", ["slow:n0+n1+n2:700@1-2"], ["slow", "heal"]),
     ],
 )
+@pytest.mark.quick("raft-faults0-kinds0", "pbft-faults2-kinds2", "pbft-faults3-kinds3")
 def test_a_fault_shows_as_a_pause_and_loses_nothing(engine, faults, kinds):
     found = with_faults(*faults, engine=engine)
     assert [event.kind for event in found.events] == kinds

@@ -31,6 +31,7 @@ TIMERS = 1.2
 
 
 @pytest.mark.parametrize(("engine", "members", "bulk"), BUDGETS)
+@pytest.mark.quick("*-1", "raft-3-100")
 def test_a_command_stays_within_its_budget(engine, members, bulk):
     counts, budget = count_command(engine, members, calls=32, bulk=bulk), BUDGETS[engine, members, bulk]
     spent = {name: getattr(counts, name) for name in budget} | {"calls": counts.calls_in(*PURE_LAYERS)}

@@ -105,6 +105,7 @@ def may_stop(weights, faults: int, successive: int) -> bool:
 
 
 @pytest.mark.parametrize("successive", [1, 2, 3])
+@pytest.mark.quick("1", "2")
 def test_all_weights_of_four_are_judged_as_if_each_set_of_silent_members_was_tried(successive):
     for weights in product(range(1, MAX_WEIGHT + 1), repeat=4):
         assert (weights_problem(weights, 1, successive) is not None) is may_stop(weights, 1, successive), weights

@@ -32,6 +32,7 @@ assert found == {(3, 48)}, found
 
 
 @pytest.mark.page("docs/start/own-engine.md")
+@pytest.mark.slow
 def test_the_tutorial_with_nodes_that_run_before_the_engine_exists(page: Page):
     start = [step for step in page.steps if isinstance(step, Command) and re.search("testnet new|up net ", step.line)]
     assert len(start) == 2

@@ -61,6 +61,7 @@ class WithHangingDisk(ProcessCluster):
         return [sys.executable, "-c", HANGING_DISK, str(self.folder / name)]
 
 
+@pytest.mark.slow
 def test_a_node_says_that_its_disk_hangs_although_its_event_loop_is_blocked(tmp_path: Path) -> None:
     with WithHangingDisk(tmp_path, replicas=3, engine="raft", application="") as cluster:
         assert bftkit(tmp_path, "submit", "--timeout", "60", "put", "a", "1").returncode == 0

@@ -134,6 +134,7 @@ def test_an_upgrade_needs_no_pause_and_the_emptied_table_can_be_dropped_later(pa
 
 @pytest.mark.processes
 @pytest.mark.page("docs/operate/damaged-database.md")
+@pytest.mark.slow
 def test_a_node_without_its_database_gets_the_state_again(page: Page) -> None:
     page.replacements["bftkit submit "] = "bftkit submit --timeout 60 "
     page.run()

@@ -94,6 +94,7 @@ def run_lasting(monkeypatch, first: int, count: int, **how) -> tuple[Counter[str
 
 
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
+@pytest.mark.quick("raft")
 def test_whenever_a_member_crashes_it_goes_on_from_its_last_commit(engine, monkeypatch):
     done, faults = run_lasting(monkeypatch, 0, 1, engine=engine, profile=CRASHES)
     assert done["recalled"] > 5

@@ -204,6 +204,7 @@ OF_REAL_NODES += ["audit.after_write", "wal.before_read", "node.after_listen"]
 @pytest.mark.processes
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("part", one_in(2, range(2)))
+@pytest.mark.slow
 def test_the_other_failpoints_kill_real_nodes_which_recover(tmp_path, part):
     async def submit_something() -> None:
         async with Client.open(cluster.folder) as client:

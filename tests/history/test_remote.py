@@ -61,6 +61,7 @@ async def running(members: int, engine: str):
 
 
 @pytest.mark.timeout(280)
+@pytest.mark.slow
 async def test_a_reader_misses_nothing_across_a_state_transfer_three_engines_and_a_restart_of_all():
     async def follow() -> None:
         async for event in reader.emitted(Noted):

@@ -106,6 +106,7 @@ def test_an_operators_morning(net):
     assert bftkit("up", net, "--detach").returncode == 2
 
 
+@pytest.mark.slow
 def test_one_node_may_be_killed_and_comes_back(net):
     record = running(net / "n1")
     record.signal(signal.SIGKILL)
@@ -169,6 +170,7 @@ def test_up_with_the_page_outlives_a_member_that_the_page_stops_and_ends_the_one
     assert not list(directory.rglob("tokens.json"))
 
 
+@pytest.mark.slow
 def test_an_engine_that_is_written_into_the_genesis_is_proposed(tmp_path):
     directory = tmp_path / "net"
     assert bftkit("testnet", "new", directory, "--base-port", "0").returncode == 0
@@ -208,6 +210,7 @@ def test_up_says_why_a_node_does_not_start_and_leaves_the_others_running(tmp_pat
         pytest.param("hotstuff", "pbft", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_the_demo_ends_in_a_verdict(tmp_path, engine, following):
     words = () if engine == "pbft" else ("--engine", engine)
     done = bftkit("demo", "--json", "--seconds", "8", *words, env={**os.environ, "TMPDIR": str(tmp_path)})
@@ -275,6 +278,7 @@ def test_a_killed_demo_leaves_no_process(tmp_path):
 @pytest.mark.parametrize(
     "more", [["--submit", "single", "--outstanding", "200"], ["--engine", "raft", "--rate", "2000"]]
 )
+@pytest.mark.quick("more1")
 def test_bench_run_reports_and_judges(tmp_path, more):
     done = bftkit("bench", "run", "--seconds", "1", "--json", "--dir", tmp_path, *more)
     document = document_of(done)

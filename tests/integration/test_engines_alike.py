@@ -177,6 +177,7 @@ async def observe(net: LoopbackNet, client: Client, engine: str) -> None:
 
 
 @pytest.mark.parametrize("engines", [("raft", "pbft"), ("pbft", "hotstuff"), ("hotstuff", "raft")], ids="-".join)
+@pytest.mark.quick("raft-pbft")
 async def test_a_program_observes_the_same_before_and_after_a_swap(tmp_path, engines):
     async with shop(tmp_path, engines[0]) as (net, client):
         await observe(net, client, engines[0])

@@ -23,6 +23,7 @@ def anyio_backend():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux accepts a connection with its first bytes")
+@pytest.mark.slow
 async def test_two_hundred_workers_and_an_operator_get_in_while_others_at_their_address_fail(tmp_path):
     opened: list[Client] = []
 

@@ -110,6 +110,7 @@ async def test_any_one_replica_is_killed(tmp_path: Path) -> None:
     [STORE, pytest.param("tests.machines:DurableNumbers", marks=pytest.mark.slow)],
     ids=["state in memory", "own database"],
 )
+@pytest.mark.slow
 async def test_all_replicas_are_killed_at_once(application: str, tmp_path: Path) -> None:
     ledger = Ledger()
     cluster = ProcessCluster(tmp_path, application=application, view_timeout_ms=400)

@@ -64,6 +64,7 @@ def encoded(method: Any, *arguments: Any) -> bytes:
 
 
 @ENGINES
+@pytest.mark.quick("raft")
 async def test_results_arrive_whatever_was_sent_with_them(tmp_path: Path, engine: str) -> None:
     write_testnet(tmp_path, NewCluster(engine=engine, base_port=0, limits=LIMITS))
     async with running(tmp_path) as node, Client.open(tmp_path, open_timeout_s=60) as client:

@@ -35,6 +35,7 @@ async def origin(tmp_path_factory, anyio_backend) -> BankNet:
 
 
 @pytest.mark.parametrize(("source", "deposits"), [("members", 3), ("folder", 3), ("replay", 5)])
+@pytest.mark.quick("members-3")
 async def test_a_restored_cluster_continues_and_proves_its_rows(origin, tmp_path, source, deposits):
     file = origin.folder.with_name("backup") if source == "members" else tmp_path / "backup"
     if source != "members":

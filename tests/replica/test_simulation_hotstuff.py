@@ -29,6 +29,9 @@ def test_a_seed_that_was_red_stays_green(seed, replicas, profile, settings, why)
 
 @pytest.mark.parametrize("settings", [(), (("leaders", "round_robin"),), THREE_CHAIN], ids=str)
 @pytest.mark.parametrize("silent", [(2,), (1, 2), (1, 4)], ids=str)
+@pytest.mark.quick(
+    "(2,)-()", "(2,)-(('leaders', 'round_robin'), ('rules', 'three_chain'))", "(1, 2)-(('leaders', 'round_robin'),)"
+)
 def test_a_group_survives_as_many_silent_leaders_as_may_be_faulty(silent, settings):
     """They never speak, also when all else has healed: the others answer within the bound for healed groups."""
     faulty = dict.fromkeys(silent, "silent")

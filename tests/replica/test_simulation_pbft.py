@@ -17,9 +17,9 @@ from tests.replica.schedules import run_range, total, unchanged
 SEEDS = 40
 
 
-@pytest.mark.parametrize("first", one_in(6, range(0, 120, 20)))
+@pytest.mark.parametrize("first", one_in(24, range(0, 120, 5)))
 def test_four_members(first):
-    run_range(first, 20, engine="pbft", replicas=4)
+    run_range(first, 5, engine="pbft", replicas=4)
 
 
 @pytest.mark.parametrize("first", range(0, 60, 20))
@@ -34,9 +34,9 @@ def test_six_members(first):
     run_range(first, 10, engine="pbft", replicas=6)
 
 
-@pytest.mark.parametrize("first", one_in(4, range(0, 40, 10)))
+@pytest.mark.parametrize("first", one_in(20, range(0, 40, 2)))
 def test_seven_members(first):
-    run_range(first, 10, engine="pbft", replicas=7)
+    run_range(first, 2, engine="pbft", replicas=7)
 
 
 @pytest.mark.slow
@@ -75,6 +75,7 @@ def world_of(seed: int, members: int = 4, faulty=None, **profile) -> World:
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("members", [4, 7])
+@pytest.mark.quick("*-0")
 def test_a_group_survives_as_many_silent_members_as_it_tolerates(seed, members):
     faults = Quorum.of(load_engine("pbft").fault_model, members).faults
     world = world_of(seed, members, dict.fromkeys(range(faults), "silent"), loss=0.05)
@@ -84,6 +85,7 @@ def test_a_group_survives_as_many_silent_members_as_it_tolerates(seed, members):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.quick("0")
 def test_a_primary_that_equivocates_does_not_divide_the_group(seed):
     world = world_of(seed, faulty={0: "contradicting itself"}, duplication=0.1, link_us=(200, 20_000))
     run(world)
@@ -94,6 +96,7 @@ def test_a_primary_that_equivocates_does_not_divide_the_group(seed):
 @pytest.mark.parametrize("behaviour", ["boasting", "bodies for one"])
 @pytest.mark.parametrize("member", [0, 3])
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.quick("0-0-boasting", "0-3-bodies for one")
 def test_a_group_survives_a_member_that_misstates_what_it_has(seed, member, behaviour):
     world = world_of(
         seed, faulty={member: behaviour}, loss=0.05, crashes=1, checkpoint_interval=2, snapshot_positions=4
@@ -103,6 +106,7 @@ def test_a_group_survives_a_member_that_misstates_what_it_has(seed, member, beha
 
 
 @pytest.mark.parametrize("seed", [7013, 7051])
+@pytest.mark.quick("7051")
 def test_a_member_that_hears_of_later_checkpoints_only_keeps_its_log_short(seed):
     """One member is away and one votes for a false state, so that the others hear of certificates by and by."""
     world = world_of(

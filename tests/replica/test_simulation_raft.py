@@ -28,14 +28,15 @@ AWAY = Profile(
 """One member is down for long while the others take checkpoints and snapshots in quick succession."""
 
 
-@pytest.mark.parametrize("first", one_in(3, range(0, 120, SEEDS)))
+@pytest.mark.parametrize("first", one_in(15, range(0, 120, 8)))
 def test_three_members(first):
-    run_range(first, SEEDS, engine="raft", replicas=3)
+    run_range(first, 8, engine="raft", replicas=3)
 
 
 @pytest.mark.parametrize("members", [1, 2])
-def test_groups_that_tolerate_no_fault(members):
-    run_range(0, 40, engine="raft", replicas=members)
+@pytest.mark.parametrize("first", one_in(8, range(0, 40, 5)))
+def test_groups_that_tolerate_no_fault(members, first):
+    run_range(first, 5, engine="raft", replicas=members)
 
 
 @pytest.mark.parametrize("members", one_in(3, [5, 4, 7]))
@@ -79,9 +80,10 @@ def test_nor_where_each_batch_takes_a_position():
     assert outcome.violations == ()
 
 
-def test_leases_change_nothing_about_what_is_decided():
+@pytest.mark.parametrize("first", one_in(6, range(0, 12, 2)))
+def test_leases_change_nothing_about_what_is_decided(first):
     spec = load_engine("raft")
-    for seed in range(12):
+    for seed in range(first, first + 2):
         options = spec.options_type(election_timeout_ms=200, heartbeat_ms=20, lease_reads=True)
         world = make_world(seed, spec, 3, Profile(crashes=4, partitions=2, loss=0.05), options=options)
         run(world)

@@ -10,9 +10,9 @@ from tests.replica.schedules import run_range, total
 SEEDS = 60
 
 
-@pytest.mark.parametrize("first", one_in(4, range(0, 240, SEEDS)))
+@pytest.mark.parametrize("first", one_in(16, range(0, 240, 15)))
 def test_schedules_of_all_faults(first):
-    run_range(first, SEEDS, engine="solo", replicas=1)
+    run_range(first, 15, engine="solo", replicas=1)
 
 
 def test_schedules_of_crashes_exercise_what_they_are_for():

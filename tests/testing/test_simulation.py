@@ -28,6 +28,7 @@ def test_one_seed_is_one_run(engine, replicas):
 
 
 @pytest.mark.parametrize(("engine", "replicas"), [("solo", 1), ("pbft", 4)])
+@pytest.mark.quick("solo-1")
 def test_a_run_does_not_depend_on_the_hash_seed(engine, replicas):
     code = (
         "from bftkit.testing.simulation import run_schedule\n"

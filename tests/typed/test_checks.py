@@ -186,6 +186,7 @@ async def test_the_event_loop_goes_on_while_a_check_waits_for_a_slow_command():
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+@pytest.mark.quick("hotstuff")
 def test_no_refused_command_runs_in_simulated_clusters_with_faults(engine):
     outcomes = [simulate(Purse, seed=seed, engine=engine) for seed in range(4)]
     assert [outcome.violations for outcome in outcomes] == [()] * 4

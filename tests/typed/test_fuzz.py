@@ -28,6 +28,7 @@ def any_command(random):
 
 
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
+@pytest.mark.quick("pbft")
 def test_random_commands_never_stop_a_member_or_split_the_state(engine):
     executed = 0
     for seed in range(12):

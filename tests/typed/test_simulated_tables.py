@@ -41,5 +41,6 @@ def test_tables_survive(engine, wanted, least):
 
 @pytest.mark.parametrize("engine", MEMBERS)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+@pytest.mark.quick("0-raft")
 def test_tables_survive_drawn_faults(engine, seed):
     assert simulate(Registry, seed=seed, engine=engine, replicas=MEMBERS[engine]).violations == ()

@@ -157,6 +157,7 @@ def test_a_query_cannot_schedule():
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+@pytest.mark.quick("hotstuff")
 def test_members_agree_on_timers_and_hooks_under_faults(engine):
     for seed in range(2):
         assert simulate(Agenda, seed=seed, engine=engine).violations == ()

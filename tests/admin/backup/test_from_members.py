@@ -42,6 +42,7 @@ def anyio_backend():
 
 
 @pytest.mark.parametrize(("engine", "replicas"), [("raft", 3), ("pbft", 4), ("hotstuff", 4)])
+@pytest.mark.quick("raft-3", "pbft-4")
 async def test_an_idle_cluster_without_a_snapshot_is_saved_with_every_command(tmp_path, engine, replicas):
     file = tmp_path / "backup"
     async with running(new_net(tmp_path / "net", engine, replicas)) as net:

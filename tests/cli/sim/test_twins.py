@@ -32,6 +32,7 @@ def test_all_scenarios_of_one_view_as_one_document(capsys):
     assert "20 of 20 scenarios, 0 violations" in err
 
 
+@pytest.mark.slow
 def test_a_range_is_half_open_and_workers_change_nothing(capsys):
     documents = []
     for jobs in ("1", "2"):

@@ -86,6 +86,7 @@ async def test_a_group_whose_next_engine_decides_nothing_returns_to_the_previous
 
 
 @pytest.mark.parametrize(("before", "after"), [("pbft", "hotstuff"), ("hotstuff", "raft"), ("raft", "pbft")])
+@pytest.mark.quick("raft-pbft", "pbft-hotstuff")
 async def test_a_group_changes_its_engine_under_load_and_loses_and_repeats_nothing(before, after):
     results: list[int] = []
     changed = anyio.Event()

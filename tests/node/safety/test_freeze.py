@@ -76,6 +76,7 @@ NUMBERS = [f"{number}=x" for number in range(18)]
     [("asyncio", "pbft"), ("asyncio", "raft"), ("trio", "pbft")],
     indirect=["anyio_backend"],
 )
+@pytest.mark.quick("pbft")
 async def test_the_bundle_names_the_first_differing_key_and_height(engine):
     async with group(KeyValue, KeyValue, KeyValue, Colourblind, engine=engine) as cluster:
         good, odd = cluster.nodes[0], cluster.nodes[3]

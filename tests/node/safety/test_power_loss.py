@@ -71,6 +71,7 @@ def lose_power_everywhere(engine: str, every: int) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("engine", ["pbft", "raft"])
+@pytest.mark.quick("raft")
 def test_no_promise_is_lost_in_a_power_failure(engine):
     assert all(lose_power_everywhere(engine, every=90).values())
 
@@ -83,6 +84,7 @@ def test_no_promise_is_lost_at_any_boundary(engine):
 
 
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
+@pytest.mark.quick("hotstuff")
 def test_a_start_interrupted_twenty_times_recovers_the_same_state(engine):
     world, random = World(0, BUSY, engine=engine), Random(engine)
     member, left = WatchedMember(world), []

@@ -91,6 +91,7 @@ def mend(cluster: Cluster, machine: list[type[Clock]]) -> None:
     [("asyncio", "pbft"), ("asyncio", "raft"), ("asyncio", "hotstuff"), ("trio", "pbft")],
     indirect=["anyio_backend"],
 )
+@pytest.mark.quick("pbft")
 async def test_members_with_different_states_say_so_until_the_program_is_corrected(engine, caplog):
     machine = [Clock]
     async with group(machine, engine) as cluster:

@@ -15,6 +15,7 @@ CAP_MS = 8_000
 
 @pytest.mark.parametrize("members", one_in(3, [4, 5, 6, 7]))
 @pytest.mark.parametrize("settings", [(), (("rules", "three_chain"),), (("leaders", "round_robin"),)], ids=str)
+@pytest.mark.quick("*-4")
 def test_whole_replicas_come_through(members, settings):
     for seed in range(4):
         outcome = run_schedule(seed + members, engine="hotstuff", replicas=members, settings=settings)

@@ -238,6 +238,7 @@ def loaded(group: EngineGroup, duration: int) -> list[int]:
     ("rules", "leaders"),
     [("jolteon", "reputation"), pytest.param("three_chain", "round_robin", marks=pytest.mark.slow)],
 )
+@pytest.mark.slow
 def test_a_member_that_votes_and_never_proposes_costs_a_small_part_of_the_time(rules, leaders):
     group = group_of(4, 1, interval=64, rules=rules, leaders=leaders)
     group.deliverable = lambda sender, receiver, what: sender != 2 or not isinstance(what, Proposal)

@@ -27,6 +27,7 @@ def gaps_in(group: EngineGroup, length: int, rounds: int) -> None:
 
 @pytest.mark.parametrize(("interval", "rounds"), [(1, 14), (1, 60), (4, 40), (16, 80)])
 @pytest.mark.parametrize(("rules", "length"), [("jolteon", 2), ("three_chain", 3)])
+@pytest.mark.quick("*-14", "*-40")
 def test_a_group_decides_again_however_many_blocks_wait(interval, rounds, rules, length):
     group = group_of(4, 1, interval=interval, rules=rules)
     gaps_in(group, length, rounds)

@@ -89,6 +89,7 @@ def run_schedule(members: int, seed: int) -> EngineGroup:
 
 @pytest.mark.parametrize("first", one_in(2, [0, 30]))
 @pytest.mark.parametrize("members", one_in(2, [4, 5, 6, 7]))
+@pytest.mark.quick("4-0")
 def test_members_agree_and_go_on_after_loss_cuts_and_crashes(members, first):
     for seed in range(first, first + 30):
         run_schedule(members, seed)
@@ -117,6 +118,7 @@ def run_with_byzantine_members(members: int, seed: int) -> None:
 
 @pytest.mark.parametrize("first", one_in(2, [0, 20]))
 @pytest.mark.parametrize("members", [4, 5, 6, 7])
+@pytest.mark.quick("4-0")
 def test_byzantine_members_neither_divide_nor_stop_the_others(members, first):
     for seed in range(first, first + 20):
         run_with_byzantine_members(members, seed)

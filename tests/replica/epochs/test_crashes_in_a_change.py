@@ -116,6 +116,7 @@ def crash(victims: tuple[int, ...], phase: str, before: str, after: str) -> None
         pytest.param("hotstuff", "hotstuff", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.quick("raft-pbft-*")
 def test_a_group_survives_crashes_in_every_phase_of_a_reconfiguration(before, after, phase):
     for victim in range(MEMBERS):
         crash((victim,), phase, before, after)
@@ -138,6 +139,7 @@ GIVING_UP: dict[str, Callable[[Course, SimulatedNode], bool]] = {
     "engine",
     ["pbft", pytest.param("raft", marks=pytest.mark.slow), pytest.param("hotstuff", marks=pytest.mark.slow)],
 )
+@pytest.mark.quick("pbft-the engine is held still", "pbft-the next epoch has begun")
 def test_a_group_that_falls_back_survives_crashes_in_every_phase(engine, phase):
     for victims in (*((victim,) for victim in range(MEMBERS)), tuple(range(MEMBERS))):
         course = Course(mute(engine), mute(engine))

@@ -123,6 +123,7 @@ def council(seed: int, engine: str, behaviour: str, first: bytes, profile: Profi
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+@pytest.mark.quick("pbft")
 def test_the_application_removes_a_member_that_equivocates(engine):
     world = council(1, engine, "contradicting itself", encode_call(Council.count))
     assert finish(world).violations == ()
@@ -139,6 +140,7 @@ def test_a_silent_member_cannot_veto_a_change():
 
 
 @pytest.mark.parametrize(("engine", "seed"), [("raft", 3), ("pbft", 4), ("hotstuff", 3)])
+@pytest.mark.quick("hotstuff-3")
 def test_an_application_governs_under_faults(engine, seed):
     outcome = run_schedule(seed, engine=engine, replicas=5, profile="governed")
     assert outcome.violations == ()

@@ -65,6 +65,7 @@ def let_the_last_one_learn(world: World) -> None:
 
 
 @pytest.mark.parametrize(("engine", "replicas"), [("raft", 2), ("raft", 4), ("pbft", 5), ("hotstuff", 5)])
+@pytest.mark.quick("raft-2", "pbft-5")
 def test_a_learner_holds_the_state_when_it_becomes_a_member(engine, replicas):
     world = World(3, PROFILE, engine=engine, replicas=replicas)
     world.start()

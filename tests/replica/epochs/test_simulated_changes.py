@@ -82,6 +82,7 @@ def test_a_schedule_aimed_at_changes_that_once_went_wrong_goes_right(engine, see
         ),  # one had abandoned it, a Byzantine member was silent, and the two others were too few
     ],
 )
+@pytest.mark.quick("25-*", "27-*", "*-1500")
 def test_a_group_whose_next_engine_is_mute_continues(seed, engine, silent_ms):
     profile = replace(profile_of("all", seed), swaps=3)
     outcome = run_schedule(seed, engine=mute(engine, silent_ms), replicas=4, profile=profile)

@@ -215,6 +215,7 @@ def test_a_replica_that_missed_several_epochs_skips_to_one_with_a_snapshot():
 
 
 @pytest.mark.parametrize("members", [4, 7])
+@pytest.mark.quick("4")
 def test_a_replica_may_miss_any_number_of_epochs(members):
     """There are more handoffs than one message holds, and nothing is left of what was decided behind the first ones."""
     net = Journey(members, tuning=ReplicaTuning(snapshot_positions=4))

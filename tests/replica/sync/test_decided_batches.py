@@ -9,6 +9,7 @@ PROFILE = Profile(clients=3, envelopes=60, think_ms=5, checkpoint_interval=4, sn
 
 
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
+@pytest.mark.quick("raft")
 def test_no_decided_batch_is_ordered_again_after_a_state_transfer_and_a_restart(engine):
     world = World(2, PROFILE, engine=engine, replicas=4)
     ordered: list[bytes] = []

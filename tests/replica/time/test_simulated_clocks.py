@@ -10,6 +10,7 @@ LYING = Profile(duration_ms=1_000, clock_ms=50, byzantine=1, false_times=True, c
 
 @pytest.mark.parametrize("seed", [1, 3, 5])
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+@pytest.mark.quick("*-3")
 def test_time_is_never_early_and_timers_run_under_all_faults(engine, seed):
     outcome = run_schedule(seed, engine=engine, profile="clocks")
     assert outcome.ok, outcome.violations

@@ -31,6 +31,7 @@ def cases(names):
 
 
 @pytest.mark.parametrize(("engine", "replicas", "name"), cases(ATTACKS))
+@pytest.mark.quick("*just in time")
 def test_correct_members_with_a_backlog_get_two_thirds_of_their_fair_share(engine, replicas, name):
     assert fair_share(engine, replicas, alone(name, replicas)) >= 2 / 3
 
@@ -42,6 +43,7 @@ def test_they_do_so_under_combined_attacks_too(engine, replicas, seed):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.quick("pbft")
 def test_a_member_with_nearly_all_of_the_load_gets_the_whole_group(engine):
     run = Run(engine, 4, {})
     run.load([2])
@@ -68,6 +70,7 @@ def test_under_a_correct_leader_a_lone_caller_waits_for_a_window_and_the_savings
 
 
 @pytest.mark.parametrize(("engine", "replicas", "name"), cases(ATTACKS))
+@pytest.mark.quick("*just in time", "hotstuff-*")
 def test_a_faulty_leader_costs_a_lone_caller_a_bounded_time_and_nothing_lasts(engine, replicas, name):
     attacks = alone(name, replicas)
     run, faults = Run(engine, replicas, attacks), len(attacks)

@@ -113,6 +113,7 @@ def test_one_byzantine_member_of_four_is_tolerated(name):
 
 
 @pytest.mark.parametrize("seed", one_in(4, range(12)))
+@pytest.mark.quick("0")
 def test_two_byzantine_members_of_seven_are_tolerated(seed):
     chance = Random(f"two behaviours {seed}")
     one, other = chance.sample(range(7), 2)

@@ -61,6 +61,7 @@ def test_the_atlas_counts_byzantine_members():
         assert seed % 7 not in world.atlas.victims
 
 
+@pytest.mark.slow
 def test_a_byzantine_member_beside_disk_damage_is_tolerated():
     for seed in range(12):
         outcome = run_schedule(seed, profile=ROTTING, byzantine={seed % 4: "silent"})

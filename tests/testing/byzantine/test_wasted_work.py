@@ -48,6 +48,7 @@ def test_other_waste_does_not_delay_clients(engine, behaviour):
 
 
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+@pytest.mark.quick("pbft")
 def test_clients_whose_requests_a_member_puts_into_invalid_batches_are_served_by_others(monkeypatch, engine):
     forged, spoiled = canonical(OpenSession(CLIENT.public_key, bytes(16), bytes(64))), list[bytes]()
 

@@ -242,6 +242,7 @@ OWN = {
 }
 
 
+@pytest.mark.slow
 def test_an_own_engine_machine_and_profile_run_in_any_executor():
     single = [run_schedule(seed, **OWN) for seed in range(12)]
     red = [outcome for outcome in single if not outcome.ok]

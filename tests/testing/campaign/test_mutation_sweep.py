@@ -38,9 +38,8 @@ def test_every_type_of_message_is_changed_in_every_way(engine, replicas):
     assert all(len(numbers) > 1 for numbers in named.values())
 
 
-@pytest.mark.parametrize(
-    ("engine", "replicas"), [ENGINES[0], *(pytest.param(*one, marks=pytest.mark.slow) for one in ENGINES[1:])]
-)
+@pytest.mark.parametrize(("engine", "replicas"), ENGINES)
+@pytest.mark.slow
 def test_no_small_change_breaks_a_rule(engine, replicas):
     told: list[MutationCase] = []
     result = sweep_mutations(

@@ -41,6 +41,7 @@ def test_the_smallest_engine_keeps_its_promises(case):
 
 
 @pytest.mark.parametrize("case", conformance_cases(CRASH_TOLERANT, members=[2, 3, 5], seeds=[1]), ids=str)
+@pytest.mark.slow
 def test_an_engine_that_tolerates_crashes_keeps_its_promises(case):
     """PBFT with majorities for quorums: no member is Byzantine, and all other promises hold."""
     case.run()

@@ -14,6 +14,7 @@ from tests.typed.council import Council
 
 
 @pytest.mark.parametrize("machine", [Counter, Dict, pytest.param(wrong.Words, marks=pytest.mark.slow)])
+@pytest.mark.quick("Counter")
 def test_what_is_a_function_of_its_log_passes(machine):
     verdict = check_application(machine)
     assert (verdict.ok, verdict.finding, verdict.commands) == (True, None, 300)

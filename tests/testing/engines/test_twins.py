@@ -68,6 +68,7 @@ def test_losses_and_restarts_on_top_do_no_harm():
     ],
     ids=["eight views", "five members", "seven members", "no twins", "narrow pipeline"],
 )
+@pytest.mark.quick("five members", "no twins", "narrow pipeline")
 def test_other_groups_survive_too(plan):
     harmless(plan, range(15))
 

@@ -28,6 +28,7 @@ leader n1, blocks n0 n3 | n1 n2 n0'
     ],
     ids=["pbft", "pbft with losses and restarts", "hotstuff", "raft without twins"],
 )
+@pytest.mark.quick("pbft with*", "raft*")
 def test_an_epoch_has_one_end_even_if_twins_sign_for_both_sides(plan, count):
     assert plan.problem() is None
     result = run_twins(plan, range(count))

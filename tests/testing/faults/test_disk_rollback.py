@@ -13,6 +13,7 @@ PROMISED = "set back, to be recognised"
 
 
 @pytest.mark.parametrize(("engine", "replicas", "seed"), [("raft", 3, 0), ("pbft", 4, 0), ("hotstuff", 4, 3)])
+@pytest.mark.quick("pbft-*")
 def test_a_rollback_is_detected_if_enough_peers_hold_a_mark(engine, replicas, seed):
     world = seeded_world(seed, engine=engine, replicas=replicas, profile=SET_BACK)
     outcome = finish(world)
@@ -30,6 +31,7 @@ def test_a_rollback_is_detected_if_enough_peers_hold_a_mark(engine, replicas, se
         *(pytest.param(*more, marks=pytest.mark.slow) for more in [("raft", 5), ("hotstuff", 4)]),
     ],
 )
+@pytest.mark.quick("raft-3")
 def test_a_member_with_an_empty_disk_never_votes_again(engine, replicas):
     for seed in range(20):
         world = seeded_world(seed, engine=engine, replicas=replicas, profile=WIPED)

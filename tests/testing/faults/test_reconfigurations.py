@@ -18,6 +18,7 @@ def played(seed: int, profile: Profile, engine: str) -> World:
     return world
 
 
+@pytest.mark.slow
 def test_groups_change_to_every_engine():
     engines: set[str] = set()
     for seed in range(9):

@@ -222,6 +222,7 @@ def test_after_healing_no_message_is_later_than_a_calm_network_makes_it():
 
 
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
+@pytest.mark.quick("pbft")
 def test_a_recorded_run_is_played_back_and_one_without_these_decisions_keeps_time(engine):
     case, outcome = record_case(5, engine=engine, profile=ADVERSARIAL)
     assert outcome.faults_hit["adversarial order"] > 50

@@ -143,6 +143,7 @@ def test_a_session_unknown_to_a_quorum_is_replaced():
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+@pytest.mark.quick("raft")
 def test_commands_move_between_sessions_and_are_executed_once(engine):
     profile = Profile(clients=4, envelopes=6, think_ms=20, max_sessions=2, repeat=0.5, loss=0.05)
     world = seeded_world(1, engine=engine, replicas=4, profile=profile)

@@ -82,6 +82,7 @@ def test_many_rolling_restarts_wait_for_no_timer(engine):
 
 @pytest.mark.parametrize("stopped", range(4))
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff", "three chains in turn"])
+@pytest.mark.quick("*-0")
 def test_members_that_connect_late_while_another_one_is_stopped_wait_for_no_timer(engine, stopped):
     name, settings = ENGINES[engine]
     world = World(stopped, Profile(duration_ms=10**7, clients=0, think_ms=5), engine=name, settings=settings)
@@ -102,6 +103,7 @@ def test_members_that_connect_late_while_another_one_is_stopped_wait_for_no_time
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+@pytest.mark.quick("raft")
 def test_planned_stops_are_safe_among_faults_and_feigned_ones(engine):
     profile = Profile(planned_stops=6, crashes=1, cuts=2, loss=0.02, replay=0.02, duration_ms=1_500, checks_health=True)
     liars = {} if engine == "raft" else {1: "feigning stops"}

@@ -33,6 +33,7 @@ def number_or_bad(random) -> bytes:
 
 
 @ENGINES
+@pytest.mark.quick("pbft-4")
 def test_custom_queries_are_sent_and_answered_correctly(engine, replicas):
     asked: list[bytes] = []
 
@@ -92,6 +93,7 @@ class Checked(Sum):
 
 
 @ENGINES
+@pytest.mark.quick("raft-3")
 def test_commands_are_checked_before_they_are_ordered(engine, replicas):
     outcome = simulate(Checked, faults=READS, engine=engine, replicas=replicas, commands=number_or_bad)
     assert outcome.ok, outcome.violations
