@@ -31,6 +31,7 @@ from typing import NamedTuple
 
 from bftkit.bench.load.cluster import stop_recorded
 from bftkit.errors import ConfigurationError
+from tests.ports import base_port
 
 ROOT = Path(__file__).resolve().parents[2]
 BLOCK = re.compile(r"^( *)```(.*)\n((?s:.*?))^\1```$", re.MULTILINE)
@@ -176,8 +177,10 @@ class Page:
         """Run a command in the reader's shell, check its exit code, and return its output."""
         for old, new in self.replacements.items():
             line = line.replace(old, new)
-        if "--base-port" not in line:  # pages run side by side
-            line = line.replace("bftkit testnet new ", "bftkit testnet new --base-port 0 ")
+        if "bftkit testnet new " in line and "--base-port" not in line:  # pages run side by side
+            groups = re.search(r"--groups[ =](\d+)", line)
+            port = base_port(int(groups[1]) if groups else 1)
+            line = line.replace("bftkit testnet new ", f"bftkit testnet new --base-port {port} ")
         if line.startswith("unshare "):
             # It opens the reader's next shell. If that fails, no shell is left to run commands outside the namespaces.
             self._shell.stdin.write(f"exec {line} -o pipefail\n")

@@ -28,13 +28,14 @@ from bftkit.bench.load.cluster import read_record
 from tests.docs.pages import ROOT, Page, text_of
 from tests.house.sources import Source
 from tests.integration import equivocator
+from tests.ports import base_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]
 
 EXAMPLES = ROOT / "examples"
 MOST_LINES = 80
 MOST_CODE_LINES_OF_CHAIN = 100
-ONE_COUNTER = ("--replicas=1", "--engine=raft", "--base-port=0", "--application=bftkit.batteries.counter:Counter")
+ONE_COUNTER = ("--replicas=1", "--engine=raft", "--application=bftkit.batteries.counter:Counter")
 HANGS_S = 60
 UNAVAILABLE = {503, 504}
 
@@ -168,7 +169,7 @@ def test_the_page_about_clients_gives_the_statuses_of_the_examples() -> None:
 
 def test_the_member_keeps_its_state_and_stops_on_a_signal(tmp_path: Path) -> None:
     command = [program("python"), str(example("member.py", tmp_path)), "net/n0"]
-    run(tmp_path, "bftkit", "testnet", "new", "net", *ONE_COUNTER)
+    run(tmp_path, "bftkit", "testnet", "new", "net", "--base-port", base_port(), *ONE_COUNTER)
     for starts, number in enumerate([signal.SIGTERM, signal.SIGINT], 1):
         with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as member:
             assert member.stdout is not None
@@ -195,7 +196,7 @@ def test_the_client_executes_each_command_once_though_the_cluster_pauses(tmp_pat
                 node.signal(signal.SIGCONT)
             return await client.within(HANGS_S).call(Counter.value)
 
-    run(tmp_path, "bftkit", "testnet", "new", "net", *ONE_COUNTER)
+    run(tmp_path, "bftkit", "testnet", "new", "net", "--base-port", base_port(), *ONE_COUNTER)
     try:
         run(tmp_path, "bftkit", "up", "net", "--detach")
         assert run(tmp_path, "python", "client.py") == "100\n"
@@ -219,7 +220,7 @@ def test_the_hash_chain_has_the_documents_in_order(tmp_path: Path) -> None:
 
 def test_the_poll_counts_votes_from_many_threads(tmp_path: Path) -> None:
     example("poll.py", tmp_path)
-    run(tmp_path, "bftkit", "testnet", "new", "net", "--base-port", "0", "--application", "poll:Poll")
+    run(tmp_path, "bftkit", "testnet", "new", "net", "--base-port", base_port(), "--application", "poll:Poll")
     run(tmp_path, "bftkit", "up", "net", "--detach")
     try:
         with web_server(tmp_path, "flask", "--app", "poll", "run") as url, ThreadPoolExecutor(8) as threads:

@@ -14,6 +14,7 @@ import pytest
 
 from bftkit.bench.load.cluster import read_record
 from bftkit.bench.load.environment import syncs_to_disk
+from tests.ports import base_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.network, pytest.mark.timeout(120)]
 
@@ -72,7 +73,7 @@ def wait_until(condition, seconds=60.0):
 def net(tmp_path):
     """Four nodes that answer; each test may do to them what it likes."""
     directory = tmp_path / "net"
-    assert bftkit("testnet", "new", directory, "--base-port", "0").returncode == 0
+    assert bftkit("testnet", "new", directory, "--base-port", base_port()).returncode == 0
     up = document_of(bftkit("up", directory, "--detach", "--json"))
     assert up["answering"] == 4
     yield directory
@@ -139,7 +140,7 @@ def test_a_node_that_is_missing_is_started_beside_those_that_run(net):
 
 def test_up_in_the_foreground_leaves_nothing_behind(tmp_path):
     directory = tmp_path / "net"
-    assert bftkit("testnet", "new", directory, "--base-port", "0").returncode == 0
+    assert bftkit("testnet", "new", directory, "--base-port", base_port()).returncode == 0
     with started("up", directory) as up:
         assert up.stdout.readline() == "4 of 4 nodes are ready\n"
         nodes = [running(directory / f"n{index}") for index in range(4)]
@@ -152,7 +153,7 @@ def test_up_in_the_foreground_leaves_nothing_behind(tmp_path):
 
 def test_up_with_the_page_outlives_a_member_that_the_page_stops_and_ends_the_one_that_it_starts(tmp_path):
     directory = tmp_path / "net"
-    new = bftkit("testnet", "new", directory, "--base-port", "0", "--engine", "raft", "--replicas", "1")
+    new = bftkit("testnet", "new", directory, "--base-port", base_port(), "--engine", "raft", "--replicas", "1")
     assert new.returncode == 0
     with started("up", directory, "--web", "--port", "0") as up:
         assert up.stdout.readline() == "1 of 1 nodes are ready\n"
@@ -173,7 +174,7 @@ def test_up_with_the_page_outlives_a_member_that_the_page_stops_and_ends_the_one
 @pytest.mark.slow
 def test_an_engine_that_is_written_into_the_genesis_is_proposed(tmp_path):
     directory = tmp_path / "net"
-    assert bftkit("testnet", "new", directory, "--base-port", "0").returncode == 0
+    assert bftkit("testnet", "new", directory, "--base-port", base_port()).returncode == 0
     with started("up", directory, stderr=subprocess.PIPE) as up:
         assert up.stdout.readline() == "4 of 4 nodes are ready\n"
         genesis = directory / "genesis.toml"
@@ -189,7 +190,7 @@ def test_an_engine_that_is_written_into_the_genesis_is_proposed(tmp_path):
 @pytest.mark.slow
 def test_up_says_why_a_node_does_not_start_and_leaves_the_others_running(tmp_path):
     directory = tmp_path / "net"
-    assert bftkit("testnet", "new", directory, "--base-port", "0").returncode == 0
+    assert bftkit("testnet", "new", directory, "--base-port", base_port()).returncode == 0
     assert document_of(bftkit("up", directory, "--detach", "--json"))["answering"] == 4
     assert len(document_of(bftkit("down", directory, "--json"))["stopped"]) == 4
     (directory / "n1" / "data" / "log").rename(tmp_path / "lost")

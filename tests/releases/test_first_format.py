@@ -13,6 +13,7 @@ from bftkit import Node
 from bftkit.batteries.counter import Counter
 from bftkit.bench.load.cluster import stop_recorded
 from bftkit.errors import UnsupportedFormat
+from tests.ports import base_port
 from tests.releases.installation import Installation, install
 from tests.storage.folder_tree import tree
 
@@ -31,7 +32,7 @@ def old(tmp_path) -> Iterator[Installation]:
         pytest.skip("the sdist contains no wheels")
     install(WHEEL, tmp_path / "old")
     installation = Installation(tmp_path / "old", tmp_path)
-    installation("testnet new net --base-port 0 --engine raft --replicas 3")
+    installation(f"testnet new net --base-port {base_port()} --engine raft --replicas 3")
     yield installation
     for net in filter(Path.exists, (tmp_path / "net", tmp_path / "twin")):
         stop_recorded(net)
@@ -48,7 +49,7 @@ def test_its_folders_and_backups_are_refused_and_untouched(old, new, tmp_path):
     old("submit put colour blue")
     old("snapshot save old.backup")
     old("down net")
-    new("testnet new fresh --base-port 0")
+    new(f"testnet new fresh --base-port {base_port()}")
     net = tmp_path / "net"
     before = tree(net), tree(tmp_path / "fresh")
 

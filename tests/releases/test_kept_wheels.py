@@ -10,6 +10,7 @@ from hatchling.builders.wheel import WheelBuilder
 
 from bftkit.bench.load.cluster import stop_recorded
 from tests.house.sources import ROOT
+from tests.ports import base_port
 from tests.releases.installation import Installation, install
 
 KEPT = sorted(wheel for wheel in Path(__file__).parent.glob("*.whl") if "-0.1.0-" not in wheel.name)
@@ -63,7 +64,7 @@ def test_a_release_is_upgraded_one_member_at_a_time(wheel, tmp_path):
         new(f"up net/{node} --detach")
         agreed(new)
 
-    old("testnet new net --base-port 0 --engine raft --application ledger:Ledger")
+    old(f"testnet new net --base-port {base_port()} --engine raft --application ledger:Ledger")
     try:
         old("up net --detach")
         append(old)
