@@ -94,6 +94,7 @@ def test_a_client_can_have_a_key_that_is_older_than_its_cluster(capsys):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("engine", "replicas", "insecure"), [("pbft", 4, False), ("raft", 3, True)])
+@pytest.mark.quick("raft-*")
 async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_that_was_away(
     bftkit, engine, replicas, insecure
 ):

@@ -91,6 +91,7 @@ async def test_beside_running_nodes_the_commands_pass_and_leave_no_trace(net, ca
 
 @pytest.mark.processes
 @pytest.mark.page("docs/operate/doctor.md")
+@pytest.mark.slow
 def test_the_page_for_operators_runs_however_slow_the_disk_is(page):
     (page.folder / "patient.py").write_text(
         "import sys\n"

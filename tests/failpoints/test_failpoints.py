@@ -229,6 +229,7 @@ OF_THE_DATABASE = [name for name in NOT_SIMULATED if name.startswith("database."
 @pytest.mark.processes
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("part", one_in(2, range(2)))
+@pytest.mark.slow
 def test_the_failpoints_of_the_database_kill_real_nodes_which_recover(tmp_path, part):
     async def put(key: str) -> int:
         async with Client.open(cluster.folder) as client:

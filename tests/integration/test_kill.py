@@ -110,15 +110,15 @@ async def test_any_one_replica_is_killed(tmp_path: Path) -> None:
     [STORE, pytest.param("tests.machines:DurableNumbers", marks=pytest.mark.slow)],
     ids=["state in memory", "own database"],
 )
-@pytest.mark.slow
-async def test_all_replicas_are_killed_at_once(application: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kills", [1, pytest.param(KILLS, marks=pytest.mark.slow)])
+async def test_all_replicas_are_killed_at_once(application: str, kills: int, tmp_path: Path) -> None:
     ledger = Ledger()
     cluster = ProcessCluster(tmp_path, application=application, view_timeout_ms=400)
     with cluster:
         async with Client.open(cluster.folder, open_timeout_s=60) as client, anyio.create_task_group() as tasks:
             for worker in range(WORKERS):
                 tasks.start_soon(ledger.work, client, worker)
-            for _ in range(KILLS):
+            for _ in range(kills):
                 await _progress(ledger, 60)
                 cluster.kill_all()
                 for name in cluster.names:

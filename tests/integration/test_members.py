@@ -69,6 +69,7 @@ async def all_equal(folder: Path, members: set[str], epoch: int) -> None:
             await anyio.sleep(0.05)
 
 
+@pytest.mark.slow
 async def test_members_and_keys_change_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     cluster = ProcessCluster(tmp_path)
     shell, load = Shell(cluster.folder, capsys), Load(cluster.folder)

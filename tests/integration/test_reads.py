@@ -13,7 +13,6 @@ from bftkit.core.quorum import FaultModel
 from bftkit.plugins import load_engines
 from tests.integration.proxied_cluster import ProxiedCluster
 from tests.machines import add, get, result
-from tests.portions import one_in
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(280)]
 
@@ -99,7 +98,8 @@ ENGINES = {
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("engine", one_in(3, ENGINES))
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.slow
 async def test_reads_are_recent_while_nodes_are_killed_and_stand_still(tmp_path: Path, engine: str) -> None:
     ledger, chance = Ledger(), random.Random(5)
     replicas, has_timeout = ENGINES[engine]

@@ -47,7 +47,7 @@ async def until_all_take_part(client: Client) -> None:
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
-@pytest.mark.quick("pbft")
+@pytest.mark.slow
 async def test_no_call_fails_and_none_waits_for_a_timeout(tmp_path, engine):
     done, is_over = [], False
 

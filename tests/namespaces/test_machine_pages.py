@@ -51,6 +51,7 @@ def start_three_members(page: Page) -> None:
 
 
 @pytest.mark.page("docs/start/four-machines.md")
+@pytest.mark.slow
 def test_four_machines(page: Page) -> None:
     page.replacements |= PATIENT
     page.run(before="cluster status")

@@ -222,6 +222,7 @@ def troubled(engine: str, profile: str, seed: int) -> None:
 @pytest.mark.parametrize("seeds", [range(1), slow(range(1, 4))], ids=["one", "more"])
 @pytest.mark.parametrize("profile", ["changes", slow("all")])
 @pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.quick("pbft-*")
 def test_observers_follow_members_with_faults(engine, profile, seeds):
     for seed in seeds:
         troubled(engine, profile, seed)

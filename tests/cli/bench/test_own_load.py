@@ -123,6 +123,7 @@ def test_commands_without_an_effect_are_reported(capsys):
 
 @pytest.mark.processes
 @pytest.mark.network
+@pytest.mark.slow
 def test_a_running_cluster_keeps_its_state(capsys, monkeypatch):
     def interrupt(event):
         if event["event"] == "measuring":

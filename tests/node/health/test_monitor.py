@@ -42,6 +42,7 @@ async def leader_of(cluster):
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+@pytest.mark.quick("raft")
 async def test_a_leader_whose_disk_hangs_is_replaced_and_all_say_why(engine):
     hanging, released = set[str](), threading.Event()
 

@@ -105,6 +105,7 @@ async def revoke(net, name):
 @pytest.mark.parametrize(
     ("engine", "replicas"), [("raft", 1), ("pbft", 4), pytest.param("hotstuff", 4, marks=pytest.mark.slow)]
 )
+@pytest.mark.quick("pbft-4")
 async def test_a_client_at_the_end_of_a_chain_writes_reads_follows_and_proves(tmp_path, engine, replicas):
     async with (
         members(tmp_path, engine, replicas) as nodes,

@@ -7,5 +7,6 @@ from tests.portions import one_seed
 
 
 @pytest.mark.parametrize("case", one_seed(conformance_cases("hotstuff")), ids=str)
+@pytest.mark.quick("*-4-1")
 def test_it_keeps_its_promises(case):
     case.run()

@@ -115,6 +115,7 @@ def rounds_until_well(host: Host, sources: dict[int, Answers], loses: Callable[[
 
 
 @pytest.mark.parametrize("seed", range(150))
+@pytest.mark.quick("?", "1?")
 def test_with_f_byzantine_members_a_replica_gets_its_snapshot_in_bounded_time_after_the_network_has_healed(seed):
     chance = Random(seed)
     ahead = Host(settings_of(1, MEMBERS, tuning=ReplicaTuning(snapshot_positions=8)))

@@ -39,6 +39,7 @@ def test_a_rule_is_known_without_its_numbers():
 
 
 @pytest.mark.parametrize("seed", [1, 5, 9])
+@pytest.mark.quick("1")
 def test_a_recorded_case_replays_event_by_event_also_from_its_file(tmp_path, seed):
     case, outcome = record_case(seed, engine="pbft")
     assert outcome.trace_hash == run_schedule(seed, engine="pbft").trace_hash, "recording changes nothing"

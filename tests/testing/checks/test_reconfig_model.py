@@ -188,6 +188,7 @@ def test_the_model_finds_by_itself_what_checkers_find(broken, reason, monkeypatc
 
 
 @pytest.mark.parametrize(("engine", "seed"), [("pbft", 100), ("raft", 200), ("hotstuff", 300)])
+@pytest.mark.quick("pbft-*")
 def test_an_epoch_without_decisions_may_be_abandoned(engine, seed):
     world = seeded_world(seed, engine=mute(engine), profile=replace(CHANGING, swaps=3))
     run(world)

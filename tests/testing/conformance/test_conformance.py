@@ -36,6 +36,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.mark.parametrize("case", conformance_cases("solo"), ids=str)
+@pytest.mark.quick("*-1")
 def test_the_smallest_engine_keeps_its_promises(case):
     case.run()
 

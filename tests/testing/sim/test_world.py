@@ -24,6 +24,7 @@ BRIEF = Profile(clients=1, envelopes=2, duration_ms=500)
 
 
 @pytest.mark.parametrize("members", [4, 5, 6, 7, 10, 13, 16, 22, 31])
+@pytest.mark.quick("?", "10")
 def test_groups_of_all_sizes_work(members):
     outcome = finish(make_world(1, PBFT, members, BRIEF))
     assert outcome.violations == ()
@@ -69,6 +70,7 @@ def test_an_impossible_world_is_rejected(arguments, error, says):
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.quick("0")
 def test_twins_share_a_key_and_do_not_split_the_group(seed):
     world = make_world(seed, PBFT, 4, Profile(byzantine=1, twins=True, partitions=2, loss=0.05, clients=2))
     (twin,) = [index for index, places in enumerate(world.instances) if len(places) == 2]
