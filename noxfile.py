@@ -21,7 +21,7 @@ nox.needs_version = ">=2024.10"
 nox.options.default_venv_backend = "uv"
 nox.options.download_python = "never"
 nox.options.error_on_missing_interpreters = False
-nox.options.sessions = ["lint", "side_by_side", "tests"]
+nox.options.sessions = ["lint", "side_by_side"]
 
 ROOT = Path(__file__).parent
 SITE = ROOT / "build" / "docs"
@@ -31,8 +31,8 @@ THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The interpreter that runs nox. It runs every test, whatever its version."""
 PURE = ["core", "execution", "reconfig", "state", "typed", "wire"]
 """The test folders that the other installed interpreters run: quick ones, which depend most on the interpreter."""
-LANES = [("typing", "examples"), ("docs", "package"), ("pure",)]
-"""Sessions that would each leave a core idle. Those of one lane run in turn: `examples` uses the cache of `typing`."""
+LANES = [("tests",), ("typing", "examples"), ("docs", "package", "pure")]
+"""Lanes run at the same time, the sessions of one lane in turn: `examples` uses the cache of `typing`."""
 HUNT = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
 """The test that does what the session `mutants` does."""
 
@@ -112,17 +112,19 @@ def typing(session: nox.Session) -> None:
 
 @nox.session(venv_backend="none")
 def side_by_side(session: nox.Session) -> None:
-    """Run typing, examples, docs, package and pure at the same time; print the output of each lane when it ends."""
+    """Run tests, and meanwhile typing, examples, docs, package and pure, whose output is printed when they end."""
 
     def passes(lane: tuple[str, ...]) -> bool:
         command = [sys.executable, "-m", "nox", "--sessions", *lane]
-        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
-        sys.stderr.write(done.stdout)
+        output = None if lane == LANES[0] else subprocess.PIPE
+        done = subprocess.run(command, stdout=output, stderr=subprocess.STDOUT, text=True, check=False)
+        sys.stderr.write(done.stdout or "")
         return done.returncode == 0
 
     with ThreadPoolExecutor(len(LANES)) as threads:
-        if not all(list(threads.map(passes, LANES))):
-            session.error("a session has failed: see its output above")
+        passed = dict(zip(LANES, threads.map(passes, LANES), strict=True))
+    if red := [" or ".join(lane) for lane in LANES if not passed[lane]]:
+        session.error(f"failed: {'; '.join(red)}")
 
 
 def run_tests(session: nox.Session, processes: int, *arguments: str) -> None:

@@ -23,7 +23,7 @@ def test_the_readme_runs(page: Page) -> None:
         "--seeds 0:400": "--seeds 0:5",
     }
     printed = page.run()
-    for result in ("verdict ok", "* tests", "pbft -> hotstuff: live", "5 schedules of pbft"):
+    for result in ("verdict ok", "* side_by_side -> Run tests", "pbft -> hotstuff: live", "5 schedules of pbft"):
         assert result in printed
 
 
