@@ -13,6 +13,7 @@ from bftkit.config.node_schema import NodeFile
 from bftkit.config.observer_file import ObserverFile
 from bftkit.config.render import toml_value, type_in_words
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
+from bftkit.config.signer_file import SignerFile
 from docs.generators.markdown import definition, escaped
 from docs.generators.source import attribute_docstrings
 
@@ -20,6 +21,7 @@ FILES: dict[str, type[msgspec.Struct]] = {
     "genesis.toml": GenesisConfig,
     "bftkit.toml": NodeFile,
     "observer.toml": ObserverFile,
+    "signer.toml": SignerFile,
     "client.toml": ClientFile,
 }
 

@@ -19,7 +19,7 @@ from bftkit.config.genesis_schema import (
     SlotsSection,
     StartSection,
 )
-from bftkit.config.node_schema import NodeFile, NodeSection
+from bftkit.config.node_schema import NodeFile, NodeSection, SignerSection
 from bftkit.config.render import (
     consensus_settings,
     render_genesis,
@@ -81,7 +81,9 @@ def test_a_written_node_file_is_the_same_settings():
 
 def test_written_files_explain_every_key_and_when_a_change_applies():
     restored = msgspec.structs.replace(GENESIS, start=StartSection(height=7))
-    text = render_genesis(restored) + render_node(NodeFile(node=NodeSection(name="n0")))
+    text = render_genesis(restored) + render_node(
+        NodeFile(node=NodeSection(name="n0"), signer=SignerSection(address="unix:s"))
+    )
     joined = text.replace("\n# ", " ")
     tables = [table.type for file in (GenesisConfig, NodeFile) for table in msgspec.structs.fields(file)]
     sections = [table for table in tables if isinstance(table, type) and issubclass(table, msgspec.Struct)]

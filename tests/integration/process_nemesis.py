@@ -172,7 +172,7 @@ class ProcessNemesis:
     async def _at_failpoint(self, action: str) -> bool:
         """Restart a member that does this where it passes a place, and see to it that it goes on afterwards."""
         places = [each.name for each in registered() if each.may_be_full or action != "full"]
-        place = self._chance.choice(places)
+        place = self._chance.choice([name for name in places if not name.startswith("signer.")])
         most = 60 if OFTEN.match(place) else 2
         name, ran = self._restart_with(f"{place}={action}@{self._chance.randint(1, most)}")
         await self._for_a_while(2.0, 5.0)

@@ -18,6 +18,7 @@ from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.batteries.dictionary import Dict
 from bftkit.blocking import Client
 from bftkit.cli.main import FINE, run
+from tests.integration.signer_cluster import BFTKIT, write_signer
 
 NAMES = ("n0", "n1", "n2", "n3")
 PATIENCE_S = 180
@@ -63,7 +64,7 @@ def until(find: Callable[[], Any], what: str) -> Any:
 
 
 class Watched:
-    """Four members in their own processes, and a Prometheus with the shipped rules."""
+    """Four members in their own processes, one with a signer, and a Prometheus with the shipped rules."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         server = program("prometheus")
@@ -86,6 +87,8 @@ class Watched:
             file = self.net / name / "bftkit.toml"
             head, tail = file.read_text().split("[metrics]")
             file.write_text(f"{head}[metrics]" + tail.replace('address = ""', f'address = "{address}"', 1))
+        write_signer(folder / "s1", self.net / "n1", "tls")
+        stack.enter_context(process(folder / "s1.log", *BFTKIT, "signer", "run", folder / "s1"))
         self.began = time.time()
         self.members = {name: self.start(name) for name in NAMES}
 

@@ -4,7 +4,15 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
 
-from bftkit.admin.node_folder import consensus_key, has_run, keys_folder, listen_for, write_identity, write_node
+from bftkit.admin.node_folder import (
+    consensus_key,
+    has_run,
+    keys_folder,
+    listen_for,
+    read_node_file,
+    write_identity,
+    write_node,
+)
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_folders, retire
 from bftkit.admin.testnet import AUTHORITY_FOLDER, HOST, are_free, choose_ports
@@ -66,7 +74,7 @@ class ClusterFolder:
         ports of this machine, if all others are here, too. `others` are the addresses that the group has announced.
         Raises Rejected if it has joined, or if an address is taken or differs from the one in its folder.
         """
-        member = Member(name, public_key or self._key_of(name).public_key)
+        member = Member(name, public_key or self._public_key_of(name))
         if member in config.members and self.node_folder(name) is not None:
             raise Rejected(f"{name} is a member or a learner already")
         here = self._addresses_here(config)
@@ -106,7 +114,7 @@ class ClusterFolder:
                 own = group_address(pair[0], group), group_address(pair[1], group)
                 check_addresses(name, *own, taken)
                 taken += own
-        return public_key or self._key_of(name).public_key
+        return public_key or self._public_key_of(name)
 
     def _addresses_here(self, config: EpochConfig) -> dict[str, tuple[str, str]]:
         """Return the addresses in the files of the learners that have a folder here: they may not have started yet."""
@@ -115,6 +123,11 @@ class ClusterFolder:
             if (folder := self.node_folder(learner.name)) is not None:
                 found[learner.name] = _addresses_in(folder)
         return found
+
+    def _public_key_of(self, name: str) -> bytes:
+        if (folder := self.node_folder(name)) is not None and read_node_file(folder).signer.address:
+            return bytes.fromhex(load_node_config(folder, load_engines()).signer.public_key)
+        return self._key_of(name).public_key
 
     def _key_of(self, name: str) -> SigningKey:
         return self._keys.setdefault(name, consensus_key(self.where / name))

@@ -21,8 +21,8 @@ from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observe
 from bftkit.config.toml_file import ConfigFile
 from bftkit.errors import ConfigurationError
 from bftkit.network.certificate_watch import has_issued
-from bftkit.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials, read_signing_key
-from bftkit.node.from_files import checked_credentials, checked_start
+from bftkit.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials
+from bftkit.node.from_files import checked_credentials, checked_start, own_keys
 
 _REFUSED = "members with different settings refuse each other"
 
@@ -60,7 +60,7 @@ def checked_machine(node: NodeConfig) -> GenesisConfig:
     """Do as `checked_start`, on a machine of a sharded cluster for each of its groups."""
     if not node.genesis.groups:
         return checked_start(node)
-    read_signing_key(Path(node.keys.consensus))  # a new machine has no group yet
+    own_keys(node)  # a new machine has no group yet
     started = [(config, checked_start(config)) for config in hosted_groups(node).values()]
     first = next((genesis for config, genesis in started if not config.node.chain), node.genesis)
     cluster = msgspec.structs.replace(node.genesis.cluster, engine=first.cluster.engine)

@@ -25,6 +25,7 @@ from bftkit.config.loader import (
     render_node,
 )
 from bftkit.config.schema import split_address
+from bftkit.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import (
     AUTHORITY_FILE,
@@ -68,8 +69,16 @@ def data_folder(folder: Path) -> Path:
 
 
 def keys_folder(folder: Path) -> Path:
-    """Return the folder with a node's keys, as its file names it; raises ConfigurationError if there is no node."""
-    return Path(load_node_config(folder / NODE_FILE, load_engines()).keys.consensus).parent
+    """Return the folder with the keys of a node or a signer; raises ConfigurationError if it is neither's."""
+    if (folder / SIGNER_FILE).is_file():
+        return (folder / FIRST_KEY_FILE).parent
+    config = load_node_config(folder / NODE_FILE, load_engines())
+    if config.signer.address:
+        raise ConfigurationError(
+            f"the keys of {config.node.name} are with its signer: run `bftkit keys new` on the signer's folder, and "
+            "pass what it prints to `keys rotate --public-key`"
+        )
+    return Path(config.keys.consensus).parent
 
 
 def consensus_key(folder: Path) -> SigningKey:

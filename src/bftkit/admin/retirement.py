@@ -13,7 +13,7 @@ from bftkit.config.chain_file import read_chain
 from bftkit.config.loader import NODE_FILE, RETIRED_FILE, load_node_config
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import ConfigurationError
-from bftkit.network.credentials import read_signing_key
+from bftkit.node.from_files import own_keys
 from bftkit.plugins import load_engines
 from bftkit.reconfig.change import keys_of
 
@@ -32,7 +32,7 @@ def _has_left(folder: Path, epochs: Sequence[dict[str, bytes]]) -> bool:
     """Judge a folder by its key, too: a later member may have the name of one that has left."""
     try:
         config = load_node_config(folder, load_engines())
-        key = read_signing_key(Path(config.keys.consensus)).public_key
+        key = own_keys(config).first.public_key
         if config.node.chain and len(read_chain(Path(config.node.chain)).links) >= len(epochs):
             return False  # its own chain has epochs that are not known here
     except ConfigurationError:

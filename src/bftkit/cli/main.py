@@ -105,6 +105,7 @@ TASKS: Mapping[str, Mapping[str, str]] = {
     "Run it in production": {
         "node": "node:node",
         "observer": "observer:observer",
+        "signer": "signer:signer",
         "gateway": "gateway:gateway",
         "config": "config:config",
     },

@@ -3,6 +3,7 @@
 All errors are reported together, each with file, line, caret and a suggestion.
 """
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -42,7 +43,9 @@ from bftkit.config.node_schema import (
     NodeSection,
     PolicySection,
     RuntimeSection,
+    SignerSection,
     StorageSection,
+    signer_address_in,
 )
 from bftkit.config.render import consensus_settings, render_genesis, render_node
 from bftkit.config.schema import split_address
@@ -414,8 +417,12 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
         check_node(file, msgspec.convert(node, NodeSection), len(genesis.groups))
     written = msgspec.structs.asdict(msgspec.convert(values.get("keys", {}), KeysSection))
     keys = {name: str(folder / value) if value else "" for name, value in written.items()}
+    signer = msgspec.convert(values.get("signer", {}), SignerSection)
+    if signer.address and not re.fullmatch("[0-9a-fA-F]{64}", signer.public_key):
+        file.note(("signer", "public_key"), "a node with a signer needs signer.public_key, as 64 hex digits")
     if check_keys:
-        _check_key_files(file, keys, insecure=values.get("runtime", {}).get("insecure", False))
+        needed = keys | {"consensus": ""} if signer.address else keys
+        _check_key_files(file, needed, insecure=values.get("runtime", {}).get("insecure", False))
     check_policy(file, values.get("policy", {}), has_key=bool(keys["operator"]))
     if genesis is None or _errors(problems) > before:
         # The keys of another release only look like mistakes, and correcting them would not let the node start.
@@ -426,6 +433,9 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
     sections = {field: getattr(settings, field) for field in NodeFile.__struct_fields__}
     sections["node"] = msgspec.structs.replace(settings.node, genesis=str(genesis_path), chain=chain, data=data)
     sections["keys"] = KeysSection(**keys)
+    sections["signer"] = msgspec.structs.replace(
+        signer, address=signer_address_in(folder, signer.address), certificates=str(folder / signer.certificates)
+    )
     return NodeConfig(path=str(path.absolute()), genesis=genesis, **sections)
 
 
@@ -441,7 +451,7 @@ def _check_key_files(file: ConfigFile, keys: Mapping[str, str], *, insecure: boo
         target = Path(value)
         place: KeyPath = ("keys", name)
         if not value:
-            continue  # only `operator` may be empty
+            continue  # `operator`, or a key that is with a signer
         if not target.is_file():
             if name in ("consensus", "operator") or not insecure:
                 file.note(place, f"keys.{name}: there is no file {value}")

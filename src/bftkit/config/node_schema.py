@@ -1,15 +1,18 @@
 """The keys of `bftkit.toml`, the file of one node."""
 
 import re
+from pathlib import Path
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from bftkit.config.schema import RELOAD, RESTART, key, optional_address_rule, reachable_address_rule
+from bftkit.config.schema import RELOAD, RESTART, address_rule, key, optional_address_rule, reachable_address_rule
 from bftkit.core.log import LEAST_LOG_BYTES
 from bftkit.core.membership import name_problem
 
 DATA_FOLDER: Final = "data"
+UNIX: Final = "unix:"
+"""Begins the address of a Unix socket."""
 MOST_WORKERS: Final = 256
 """Worker processes of one machine: one for each group. A single group can keep about four of them busy."""
 MAX_CLIENTS: Final = 2_000
@@ -170,6 +173,33 @@ class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
 
 
+def signer_address_rule(value: str) -> str | None:
+    """Return why a text is neither unix:PATH nor host:port, or None."""
+    return file_rule(value.removeprefix(UNIX)) if value.startswith(UNIX) else address_rule(value)
+
+
+def dialled_signer_rule(value: str) -> str | None:
+    """Return the same as `signer_address_rule`, but accept an empty text, and refuse all interfaces."""
+    return signer_address_rule(value) if value.startswith(UNIX) else reachable_address_rule(value)
+
+
+def signer_address_in(folder: Path, address: str) -> str:
+    """Return an address with the absolute path of its socket, if it has one."""
+    return f"{UNIX}{folder.absolute() / address.removeprefix(UNIX)}" if address.startswith(UNIX) else address
+
+
+class SignerSection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[signer]`: the signer that holds this member's keys; `bftkit signer init` fills it in."""
+
+    address: Annotated[
+        str, key("unix:PATH, or host:port. Empty: the node signs with keys.consensus.", RESTART, dialled_signer_rule)
+    ] = ""
+    public_key: Annotated[str, key("Public half of the member's first key, as 64 hex digits.", RESTART)] = ""
+    certificates: Annotated[str, key("Folder with the files for TLS to the signer.", RESTART, file_rule)] = (
+        "keys/signer"
+    )
+
+
 class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[runtime]`: processes, queues and connections of this node."""
 
@@ -288,6 +318,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = {}
     keys: KeysSection = KeysSection()
+    signer: SignerSection = SignerSection()
     runtime: RuntimeSection = RuntimeSection()
     metrics: MetricsSection = MetricsSection()
     audit: AuditSection = AuditSection()

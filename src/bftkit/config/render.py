@@ -3,7 +3,9 @@
 import json
 import re
 import textwrap
+import tomllib
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import date, datetime, time
 from typing import Any, get_args, get_origin
 
@@ -15,6 +17,7 @@ from bftkit.config.groups import GroupGenesis
 from bftkit.config.schema import CLUSTER_CHANGE, meta_of
 from bftkit.core.genesis_arguments import decode_arguments, encode_arguments
 from bftkit.core.ids import digest_of
+from bftkit.errors import ConfigurationError
 
 WIDTH = 100
 """Longest line of a comment in written files."""
@@ -98,11 +101,23 @@ def render_start(start: StartSection) -> str:
     return "" if start == StartSection() else "\n".join(["", *_section("[start]", start), ""])
 
 
+def with_table(text: str, name: str, table: msgspec.Struct) -> str:
+    """Return a TOML text with this table in place of the one that it may have; raises ConfigurationError."""
+    rest = re.sub(rf"^\[{name}\].*(\n(?![ \t]*\[).*)*\n?", "", text, flags=re.MULTILINE)
+    new = "\n".join([rest.rstrip(), "", *_section(f"[{name}]", table), ""])
+    with suppress(tomllib.TOMLDecodeError):
+        if tomllib.loads(new) == tomllib.loads(text) | {name: msgspec.to_builtins(table)}:
+            return new
+    raise ConfigurationError(f"the table [{name}] cannot be replaced as it is written: remove it from the file")
+
+
 def render_node(node: msgspec.Struct) -> str:
     """Return a commented `bftkit.toml` or `observer.toml` that loads as the same settings."""
     lines = [*_comment("This node's own settings; paths are relative to this file."), "", *FORMAT_LINES]
     for field in msgspec.structs.fields(node):
         table, meta = getattr(node, field.name), meta_of(field.type)
+        if field.name == "signer" and table == field.default:
+            continue  # only `bftkit signer init` can fill it in
         if meta is None:
             lines += ["", *_section(f"[{field.name}]", table)]
         else:

@@ -70,6 +70,8 @@ _OF_THE_RUNTIME = {
     "application.before_commit": "An application with a database, its own or the node's, has not committed a batch.",
     "application.after_commit": "The database of the application has committed; the replica does not know yet.",
     "application.before_reply": "Commands were executed; the clients that wait for them were not answered.",
+    "signer.before_sign": "In a signer, whose guard has the failpoints of the log: it is durable; nothing is signed.",
+    "signer.before_answer": "A signer has signed; its node does not have the signatures.",
 }
 
 _OF_THE_DISK = {

@@ -461,7 +461,8 @@ async def accept_all(
 async def stream_of(accepted: socket.socket) -> SocketStream:
     """Return a stream that owns an accepted socket; raises `NoHandshake` if the other side has reset it."""
     try:
-        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if accepted.family != socket.AF_UNIX:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # A cancellation would leave open whether the event loop or the caller has to close the socket.
         with anyio.CancelScope(shield=True):
             stream = await SocketStream.from_socket(accepted)

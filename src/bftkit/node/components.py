@@ -10,7 +10,7 @@ from bftkit.clock import Clock, SystemClock
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, NotReady
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.certificate_watch import CertificateWatch
@@ -19,6 +19,7 @@ from bftkit.network.tcp import TcpTransport
 from bftkit.network.transport import Transport
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.safety.first_start import FirstStart
+from bftkit.node.signing.link import SignerLink
 from bftkit.plugins import load_engine
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.settings import ReplicaSettings
@@ -52,7 +53,9 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     chain: tuple[EpochTransition, ...] = ()
     """All transitions in the chain file that an operator has given to the node, from the first epoch on."""
     key: PrivateKey
-    """Signs the votes."""
+    """Signs the votes; with a `signer`, everything but those."""
+    signer: SignerLink | None = None
+    """The link to the signer that holds the member's keys, if there is one."""
     later_keys: Callable[[], Sequence[PrivateKey]] = tuple
     """Returns the keys for epochs after a key rotation, the newest last."""
     addresses: AddressExchange | None = None
@@ -110,10 +113,14 @@ class NodeComponents(msgspec.Struct, kw_only=True):
         return self.first or self.settings.genesis
 
     def key_in(self, settings: ReplicaSettings) -> PrivateKey:
-        """Return the key that an epoch lists for this node; raises ConfigurationError if the node does not have it."""
+        """Return the key that an epoch lists for this node; raises ConfigurationError or NotReady if it has none."""
         registered = settings.membership.public_key(settings.own)
         own_keys = (self.key,) if self.key.public_key == registered else self.later_keys()
         key = next((key for key in own_keys if key.public_key == registered), None)
+        if key is None and self.signer is not None:  # the next start waits for the signer
+            raise NotReady(
+                f"its signer has not certified this run with {registered.hex()}, its key in epoch {settings.epoch}"
+            )
         if key is None:
             raise ConfigurationError(
                 f"epoch {settings.epoch} knows {settings.name} by the key {registered.hex()}, which is not here"

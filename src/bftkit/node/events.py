@@ -178,6 +178,23 @@ class SignatureWithheld(_Event, frozen=True):
         return f"did not sign a message: {self.reason}"
 
 
+class SignerLost(_Event, frozen=True):
+    """The node's signer is gone, slow, or cannot sign; the member casts no signed vote until `SignerBack`."""
+
+    level: ClassVar[int] = logging.WARNING
+    reason: str
+
+    def __str__(self) -> str:
+        return f"gets no signatures: {self.reason}"
+
+
+class SignerBack(_Event, frozen=True):
+    """The node's signer signs again."""
+
+    def __str__(self) -> str:
+        return "gets signatures again"
+
+
 class DiskScarce(_Event, frozen=True):
     """The disk is too small for the limit of the log, so the node has lowered that."""
 
@@ -340,6 +357,8 @@ NodeEvent = (
     | FellBehind
     | ReachedOthers
     | SignatureWithheld
+    | SignerLost
+    | SignerBack
     | DiskFull
     | DiskHasSpace
     | Stalled

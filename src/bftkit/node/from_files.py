@@ -1,7 +1,7 @@
 """Assemble the components of a node from its configuration, genesis, chain and key files."""
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from hashlib import sha256
@@ -51,10 +51,11 @@ from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.cores import cores
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.lane_workers import workers_for
-from bftkit.node.reconfig.rotated_keys import read_rotated_keys
+from bftkit.node.reconfig.rotated_keys import KeyFiles, read_rotated_keys
 from bftkit.node.safety.data_folder import open_data_folder, prepare_data_folder
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.safety.first_start import FirstStart
+from bftkit.node.signing.link import SignerLink
 from bftkit.observability.log_lines import log_event
 from bftkit.plugins import load_engine, load_engines
 from bftkit.reconfig.change import keys_of
@@ -75,6 +76,8 @@ ABSENT_FILE = "absent.json"
 _APPLICATION_NAME, _MIN_FAULTS = "cluster.application_name", "cluster.min_faults"
 _LASTING = (_APPLICATION_NAME, _MIN_FAULTS)
 """Settings of the genesis file that no reconfiguration changes."""
+
+_LaterKeys = Callable[[], Sequence[PrivateKey]]
 
 
 class EditedGenesis(ConfigurationError):
@@ -99,13 +102,14 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         raise ConfigurationError(f"group {config.genesis.cluster.group} is on other machines than {config.node.name}")
     prepare_data_folder(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
-    key: PrivateKey = read_signing_key(Path(config.keys.consensus))
+    keys = own_keys(config)
+    key: PrivateKey = keys.first
     chain = own_chain(config) if config.node.chain else None
-    links = links_until_joined(chain, config, key) if chain else ()
+    links = links_until_joined(chain, config) if chain else ()
     # This node joined a running group. Its settings are those of the epoch that it joined, not of the first one.
     if chain and links:
         first, settings = chain.genesis, _settings_in(links[-1].genesis(), config)
-        key = key_listed_in(links[-1].config, config) or key
+        key = key_listed_in(links[-1].config, config.node.name, keys) or key
     else:
         config = msgspec.structs.replace(config, genesis=_first_genesis(config, first_start))
         settings = _first_settings(config)
@@ -113,11 +117,11 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         if chain and chain.genesis != first:
             raise ConfigurationError(f"{config.node.chain} begins with another epoch than {config.node.genesis}")
     _require_own_key(config, settings, key)
-    parts = connected_parts(
-        config, settings, first, key, _credentials(config, clock), clock, chain.addresses if chain else None
-    )
+    hints = chain.addresses if chain else None
+    parts = connected_parts(config, settings, first, key, _credentials(config, clock), clock, hints, keys.later)
     return msgspec.structs.replace(
         parts,
+        signer=keys if isinstance(keys, SignerLink) else None,
         links=links,
         chain=chain.links if chain else (),
         first_start=first_start,
@@ -132,8 +136,8 @@ def checked_start(config: NodeConfig) -> GenesisConfig:
 
     Raises ConfigurationError as `node_parts` does for its key, its chain, and settings that were edited since it ran.
     """
-    key = read_signing_key(Path(config.keys.consensus))
-    if config.node.chain and links_until_joined(own_chain(config), config, key):
+    key = own_keys(config).first
+    if config.node.chain and links_until_joined(own_chain(config), config):
         return config.genesis
     _require_own_key(config, _first_settings(config), key)
     return config.genesis if _first_start(config).is_allowed() else _genesis_in_force(config)
@@ -150,16 +154,21 @@ def own_chain(config: NodeConfig) -> ChainFile:
     return read_proved_chain(Path(config.node.chain), Path(config.node.genesis), config.genesis.cluster.group)
 
 
-def own_keys(config: NodeConfig) -> tuple[PrivateKey, ...]:
-    """Return the keys of a node, the oldest first."""
+def own_keys(config: NodeConfig) -> KeyFiles | SignerLink:
+    """Return the keys of a node, without connecting to its signer; raises ConfigurationError."""
     first = Path(config.keys.consensus)
-    return read_signing_key(first), *read_rotated_keys(first.parent)
+    if config.signer.address and first.exists():
+        raise ConfigurationError(
+            f"{config.node.name} has a signer, and yet its key is in {first}: delete that copy if the signer has run, "
+            "or else delete the signer's folder and repeat `bftkit signer init`"
+        )
+    return SignerLink(config) if config.signer.address else KeyFiles(first)
 
 
-def key_listed_in(epoch: EpochConfig, config: NodeConfig) -> PrivateKey | None:
+def key_listed_in(epoch: EpochConfig, name: str, keys: KeyFiles | SignerLink) -> PrivateKey | None:
     """Return the key that an epoch lists for a node; None if it lists none that the node has."""
-    listed = keys_of(epoch.members + epoch.learners).get(config.node.name)
-    return next((key for key in own_keys(config) if key.public_key == listed), None) if listed else None
+    listed = keys_of(epoch.members + epoch.learners).get(name)
+    return keys.find(listed) if listed else None
 
 
 def _first_start(config: NodeConfig) -> FirstStart:
@@ -169,8 +178,9 @@ def _first_start(config: NodeConfig) -> FirstStart:
 def _require_own_key(config: NodeConfig, settings: ReplicaSettings, key: PrivateKey) -> None:
     named = settings.membership.public_key(settings.own)
     if key.public_key != named:
+        place = "signer.public_key" if config.signer.address else config.keys.consensus
         raise ConfigurationError(
-            f"{config.keys.consensus} is not the key that the genesis names for {config.node.name}: "
+            f"{place} is not the key that the genesis names for {config.node.name}: "
             f"its public key begins with {key.public_key.hex()[:16]}, and not with {named.hex()[:16]}"
         )
 
@@ -183,6 +193,7 @@ def connected_parts(
     credentials: CredentialFiles | None,
     clock: Clock,
     hints: Hints | None = None,
+    later_keys: _LaterKeys | None = None,
 ) -> NodeComponents:
     """Return components with a disk, and with connections to members and clients; `first` is the first epoch's genesis.
 
@@ -191,7 +202,7 @@ def connected_parts(
     own = own_addresses(config.node, config.genesis)
     if not (own.listen and own.client_listen):
         raise ConfigurationError(f"{config.node.name} has no address: set `address` in [node] of {config.path}")
-    hello = hello_of(config, first, key)
+    hello = hello_of(config, first, key, later_keys)
     members = {member.name: member.public_key for member in settings.membership.replicas}
     storage = open_data_folder(Path(config.node.data))
     book = AddressBook(first.cluster_digest(), peers=config.peers, hints=(hints or {}, address_hints(config.genesis)))
@@ -281,19 +292,20 @@ def _settings_in(genesis: Genesis, config: NodeConfig) -> ReplicaSettings:
         raise ConfigurationError(f"{config.path}: {error}") from error
 
 
-def links_until_joined(chain: ChainFile, config: NodeConfig, key: PrivateKey) -> tuple[EpochTransition, ...]:
+def links_until_joined(chain: ChainFile, config: NodeConfig) -> tuple[EpochTransition, ...]:
     """Return the transitions up to the epoch that a node has joined; none for a member of the first one.
 
     It has joined the first epoch that lists its name with its key, so a longer chain gives the same result. A machine
     of a sharded cluster may have been in the group before, with another log, and joins with any of its keys.
     """
     name, epochs = config.node.name, (chain.genesis.config, *(link.config for link in chain.links))
+    keys = own_keys(config)
     if isinstance(config.genesis, GroupGenesis):
         arrivals = [new for old, new in pairwise(epochs) if name in new.names() and name not in old.names()]
-        if arrivals and key_listed_in(arrivals[-1], config):
+        if arrivals and key_listed_in(arrivals[-1], name, keys):
             return chain.links[: arrivals[-1].epoch]
     for number, epoch in enumerate(epochs):
-        if keys_of(epoch.members + epoch.learners).get(name) == key.public_key:
+        if keys_of(epoch.members + epoch.learners).get(name) == keys.first.public_key:
             return chain.links[:number]
     raise ConfigurationError(
         f"{config.node.chain} ends with epoch {len(chain.links)}, and no epoch up to there has a member {name} with "
@@ -374,7 +386,9 @@ def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, 
     return entries
 
 
-def hello_of(config: NodeConfig, genesis: Genesis, key: PrivateKey) -> HelloFactory:
+def hello_of(
+    config: NodeConfig, genesis: Genesis, key: PrivateKey, later_keys: _LaterKeys | None = None
+) -> HelloFactory:
     """Return what a node presents in handshakes, beginning with the first epoch's `genesis`."""
     settings = {name: value.encode() for name, value in consensus_settings(config.genesis)}
     # Signatures name the version of the engine, so members with different ones would reject all of each other's votes.
@@ -392,5 +406,5 @@ def hello_of(config: NodeConfig, genesis: Genesis, key: PrivateKey) -> HelloFact
         config_digest=sha256(canonical(sorted(settings.items()))).digest(),
         config=shown_settings({**_by_key(settings, config.genesis), **skip}),
     )
-    later_keys = partial(read_rotated_keys, Path(config.keys.consensus).parent)
+    later_keys = later_keys or partial(read_rotated_keys, Path(config.keys.consensus).parent)
     return HelloFactory(first, {**{name: settings[name] for name in _LASTING}, **skip}, later_keys)

@@ -195,9 +195,15 @@ def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeCompo
     runtime, port = node.runtime, parts.port
 
     async def why_not_ready() -> Activity | str:
-        return (runtime.member.health.activity() or runtime.why_not_ready()) if runtime.is_running else ""
+        return (
+            (runtime.member.health.activity() or runtime.why_not_ready())
+            if runtime.is_running
+            else runtime.awaited_signer
+        )
 
     async def begin(tasks: anyio.abc.TaskGroup) -> None:
+        if runtime.awaited_signer:  # a signal has ended the wait
+            return
         propose_changes(tasks, node, config)
         text = "takes the calls of its own program"
         if port is not None:

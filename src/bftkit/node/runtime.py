@@ -57,6 +57,7 @@ from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
 from bftkit.node.monitoring.failure_log import FailureLog
 from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.monitoring.machine import machine_report
+from bftkit.node.monitoring.metrics import WITHOUT_SIGNER
 from bftkit.node.monitoring.metrics_source import MetricsSource
 from bftkit.node.monitoring.report_events import ReportEvents
 from bftkit.node.monitoring.traces import MemberTraces
@@ -67,6 +68,7 @@ from bftkit.node.safety.data_folder import damage_found
 from bftkit.node.safety.disk_space import measure_disk
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
+from bftkit.node.signing.link import SignerLink
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.view import NodeView
 from bftkit.observability.node_status import NodeStatus
@@ -78,6 +80,7 @@ from bftkit.replica.replica import Replica
 from bftkit.replica.rollback.incarnation import RUN_BYTES
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.replica.sync.read_index import TOKEN_BITS
+from bftkit.signer.messages import SignRequest
 from bftkit.storage.formats import check_formats
 from bftkit.storage.wal.log import Log
 from bftkit.typed.machine import typed_machine_in
@@ -202,7 +205,7 @@ class NodeRuntime(NodeTasks):
         self.metrics: MetricsSource = MetricsSource(parts.settings)
         self._state: StateKeeper | None = None
         self._handed_over = anyio.Event()
-        self._has_begun = False
+        self._has_begun = self._is_built = False
 
     # -- start and stop ---------------------------------------------------------------------------
 
@@ -221,6 +224,9 @@ class NodeRuntime(NodeTasks):
         parts = self._parts
         with closing(self._open_log()) as log, closing(BlockStore(parts.storage, parts.history_bytes)) as self._history:
             try:
+                if parts.signer is not None and not await self._wait_for_signer(parts.signer):
+                    task_status.started()
+                    return
                 self._build(log)
                 try:
                     await self._guarded(self._live, task_status)
@@ -233,6 +239,27 @@ class NodeRuntime(NodeTasks):
             finally:
                 if self._state is not None:
                     self._state.close(self.failure)
+
+    async def _wait_for_signer(self, signer: SignerLink) -> bool:
+        """Answer only probes until the run key, which every handshake needs, is certified; False after `stop`."""
+        self.metrics.before_start = WITHOUT_SIGNER
+        async with anyio.create_task_group() as tasks:
+
+            async def certify() -> None:
+                await signer.certify()
+                tasks.cancel_scope.cancel()
+
+            if self._parts.metrics_address:
+                await tasks.start(self._monitoring_server().run)
+            tasks.start_soon(certify)
+            await self._stopped.wait()
+            tasks.cancel_scope.cancel()
+        return not signer.awaited
+
+    @property
+    def awaited_signer(self) -> str:
+        """Say why the node waits for its signer, or was waiting at its stop, and so has no parts; else empty."""
+        return "" if self._parts.signer is None else self._parts.signer.awaited
 
     async def _live(self, task_status: TaskStatus[None]) -> None:
         async with anyio.create_task_group() as tasks:
@@ -347,6 +374,7 @@ class NodeRuntime(NodeTasks):
         self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view)
         self.metrics.open(self._view)
+        self._is_built = True
         if settings.epoch:
             self.changes.follow(settings)
         self._announce(AVAILABILITY, CATCHING_UP)
@@ -406,6 +434,9 @@ class NodeRuntime(NodeTasks):
         tasks.start_soon(self._guarded, watch_certificate, parts.certificate, self._events.publish)
         if self.traces is not None:
             tasks.start_soon(self._guarded, self.traces.run)
+        if parts.signer is not None:
+            self.driver.performers[SignRequest] = parts.signer.send
+            tasks.start_soon(self._guarded, parts.signer.run, self.driver.done)
         self.member.start(secrets.token_bytes(RUN_BYTES))
         self.driver.turn()
         tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.driver, parts.clock)
@@ -440,6 +471,8 @@ class NodeRuntime(NodeTasks):
 
     def why_not_ready(self) -> str:
         """Return why the node cannot serve now; empty if it can."""
+        if not self._is_built:
+            return self.awaited_signer or "it is starting"
         activity, port = self.member.health.activity(), self._parts.port
         if activity is None and self.is_running and port is not None and not port.is_open:
             return f"it waits for its address, {port.address}"
@@ -602,6 +635,7 @@ def _environment(parts: NodeComponents, verifier: SignatureVerifier) -> Environm
     jitter = random.Random(secrets.randbits(64)).randint
     return Environment(
         verifier=verifier,
+        has_signer=parts.signer is not None,
         signer_in=lambda settings: parts.key_in(settings).sign,
         draw_delay=lambda delay_ms, jitter_ms: delay_ms + jitter(0, jitter_ms) if jitter_ms else delay_ms,
         first_read_token=secrets.randbits(TOKEN_BITS),

@@ -5,6 +5,7 @@ from statistics import mode
 from typing import NamedTuple, TypeVar
 
 from bftkit.core.quorum import FaultModel
+from bftkit.errors import ActivityCode
 from bftkit.observability.node_status import NodeStatus, Silence, SilentNode
 
 K = TypeVar("K")
@@ -153,6 +154,14 @@ def _full_disks(survey: Survey) -> Iterator[Cause]:
         yield Cause(f"{full[0]}'s disk is full" if len(full) == 1 else f"the disks of {listed(full)} are full", full)
 
 
+def _without_signer(survey: Survey) -> Iterator[Cause]:
+    for name, status in survey.running.items():
+        if status.signer_problem:
+            # Under an engine that signs no votes, the member stays ready.
+            is_silent = status.activity is not None and status.activity.code is ActivityCode.STALLED
+            yield Cause(f"{name} gets no signatures ({status.signer_problem})", (name,) if is_silent else ())
+
+
 def _stalled(survey: Survey) -> Iterator[Cause]:
     """A disk hangs, an event loop is blocked, or a command does not return: then no leader could help."""
     statuses: list[NodeStatus | SilentNode] = [*survey.answering, *survey.silent]
@@ -222,6 +231,7 @@ FINDERS: tuple[Callable[[Survey], Iterator[Cause]], ...] = (
     _different_states,
     _frozen,
     _full_disks,
+    _without_signer,
     _stalled,
     _cut_off,
     _unheard,

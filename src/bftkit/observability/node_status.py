@@ -197,6 +197,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How many batches that this node has made were decided since its start."""
     deciding_ms: int = 0
     """The sum of their times from the making to the decision."""
+    signer: str | None = None
+    """The state of its signer: "ready", "silent" or "refusing"; None if the node holds its key itself."""
+    signer_problem: str | None = None
+    """Why the signer is not ready."""
+    signer_refusals: int = 0
+    """Statements that the signer's guard has refused since the node's start."""
 
 
 class Silence(StrEnum):

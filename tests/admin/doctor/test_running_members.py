@@ -69,6 +69,8 @@ def site_of(net, changes: dict[str, dict | None]) -> Site:
         ("failure-domains", {name: {"failure_domain": "a"} for name in NAMES[2:]}, "WARN", "n2 and n3 are in a"),
         ("member-disks", {"n1": {"disk": replace(DISK, free_bytes=1 << 28)}}, "WARN", "n1: 256 MiB free"),
         ("member-disks", {"n1": {"disk_full": True}}, "FAIL", "n1: its disk is full"),
+        ("member-signers", {"n1": {"signer": "silent", "signer_problem": "it is gone"}}, "FAIL", "n1: it is gone"),
+        ("member-signers", {"n1": {"signer": "ready", "signer_refusals": 2}}, "WARN", "refused 2 votes"),
         ("member-tls", {"n1": {"certificate_days": None}}, "WARN", "without TLS"),
         ("member-tls", {"n1": {"certificate_days": -1}}, "FAIL", "n1: it has expired"),
     ],

@@ -18,7 +18,6 @@ from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.execution.executor import Executor
 from bftkit.execution.state_machine import application_name
-from bftkit.network.credentials import read_signing_key
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.start_state import START_FILE
@@ -222,7 +221,7 @@ def _survivor(folder: Path, config: NodeConfig | None, group: int | None) -> _Su
         raise ConfigurationError(f"{folder} is neither the folder nor the data folder of a node that has run")
     if config is not None and config.node.chain:
         chain = own_chain(config)
-        links = links_until_joined(chain, config, read_signing_key(Path(config.keys.consensus)))
+        links = links_until_joined(chain, config)
         return _Survivor(storage, data, chain.genesis, config.genesis.cluster.application, links)
     # Operators may have written the next engine into the genesis file, so the copy from the first start comes first.
     if (data / FIRST_GENESIS_FILE).is_file():

@@ -9,6 +9,7 @@ from bftkit.config.loader import GenesisConfig, split_address
 from bftkit.storage.plain_file import replace_file
 
 UNIT_FILE = "bftkit@.service"
+SIGNER_UNIT_FILE = "bftkit-signer@.service"
 CONTAINER_FOLDER = "container"
 """A folder without keys, because a build sends all files of its folder to the container engine."""
 PAGE_FILE = "README.md"
@@ -19,9 +20,9 @@ are added or removed. One service runs all groups of its machine. `cluster statu
 """
 
 
-def write_unit(node_folder: Path) -> None:
-    """Write the systemd unit into the folder of a node."""
-    replace_file(node_folder / UNIT_FILE, _text(UNIT_FILE).encode())
+def write_unit(folder: Path, unit: str = UNIT_FILE) -> None:
+    """Write the systemd unit into the folder of a node or a signer."""
+    replace_file(folder / unit, _text(unit).encode())
 
 
 def write_instructions(directory: Path, genesis: GenesisConfig) -> None:

@@ -53,6 +53,7 @@ CHECKS = (
     DoctorCheck("application", of_node=application.application),
     DoctorCheck("file-modes", files.file_modes),
     DoctorCheck("keys", of_node=files.keys),
+    DoctorCheck("signer", of_node=files.signer),
     DoctorCheck("tls", of_node=files.tls),
     DoctorCheck("certificate", of_node=files.certificate),
     DoctorCheck("authority", of_node=files.authority),
@@ -78,6 +79,7 @@ CHECKS = (
     DoctorCheck("failure-domains", members.failure_domains, per_group=True),
     DoctorCheck("member-disks", members.member_disks),
     DoctorCheck("member-tls", members.member_tls),
+    DoctorCheck("member-signers", members.member_signers, per_group=True),
     DoctorCheck("backup", files.backup),
 )
 

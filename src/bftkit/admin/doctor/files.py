@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import anyio
 import msgspec
 from cryptography import x509
 
@@ -14,16 +15,19 @@ from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judg
 from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.config.errors import Problem
 from bftkit.config.loader import NODE_FILE, load_genesis
+from bftkit.config.node_schema import UNIX
 from bftkit.errors import ConfigurationError
 from bftkit.network.certificate_watch import has_issued
 from bftkit.network.credentials import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
+    certificate_expiry,
     client_context,
     credential_files,
     read_signing_key,
 )
 from bftkit.node.from_files import EditedGenesis
+from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.plugins import load_engines
 from bftkit.storage.plain_file import private_file_problem
 
@@ -31,6 +35,7 @@ OLD_BACKUP = timedelta(hours=26)
 """A daily backup may be two hours late."""
 STALE_BACKUP = timedelta(days=8)
 
+START_SIGNER = "Start the signer, or read its log. The member goes on when it is back."
 RENEW = "Issue a new one: `bftkit certs renew`."
 
 
@@ -80,7 +85,8 @@ def file_modes(site: Site) -> Iterator[Observation]:
 def keys(node: LocalNode) -> Iterator[Observation]:
     """The node's key is the one that its group has for it, and the genesis is the one that it has started with."""
     settings = node.config
-    paths = [Path(path) for path in (settings.keys.consensus, settings.keys.operator) if path]
+    own = "" if settings.signer.address else settings.keys.consensus
+    paths = [Path(path) for path in (own, settings.keys.operator) if path]
     try:
         for path in paths:
             _require_private(path)
@@ -92,6 +98,28 @@ def keys(node: LocalNode) -> Iterator[Observation]:
         yield _failure(error, "Restore the member's own keys and genesis file.")
     else:
         yield Observation("PASS", "key and genesis fit")
+
+
+def signer(node: LocalNode) -> Iterator[Observation]:
+    """The node's signer answers, and the certificate for it has days left."""
+    own = node.config.signer
+
+    async def greet() -> None:
+        async with dial_signer(own, SignerHello(node.name, node.config.genesis.cluster.group)):
+            return
+
+    if not own.address:
+        yield Observation("PASS", "the node needs none: it holds its key")
+        return
+    try:
+        anyio.run(greet)
+    except (ChannelLost, ConfigurationError) as error:
+        yield Observation("FAIL", f"{own.address}: {error}", START_SIGNER)
+        return
+    yield Observation("PASS", f"it answers at {own.address}")
+    if not own.address.startswith(UNIX):
+        days = _days_until(certificate_expiry(Path(own.certificates, CERTIFICATE_FILE)))
+        yield judge_expiry(days, "Issue new ones: `bftkit signer certs`.")
 
 
 def _failure(error: ConfigurationError, way_out: str) -> Observation:

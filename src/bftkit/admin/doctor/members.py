@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median_high, median_low
 
 from bftkit.admin.config_check import check_cluster_files
-from bftkit.admin.doctor.files import RENEW
+from bftkit.admin.doctor.files import RENEW, START_SIGNER
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry, judge_space, size
 from bftkit.admin.doctor.site import Site
 from bftkit.config.comparison import KEPT_SETTINGS
@@ -238,6 +238,18 @@ def member_tls(site: Site) -> Iterator[Observation]:
             yield Observation("WARN", "it runs without TLS", "Set insecure = false in [runtime].", name)
         else:
             yield judge_expiry(machine.certificate_days, RENEW)._replace(subject=name)
+
+
+def member_signers(site: Site) -> Iterator[Observation]:
+    """Every running member that has a signer gets signatures from it."""
+    statuses = [status for status in site.running().answering if status.signer]
+    for status in statuses:
+        if status.signer_problem:
+            yield Observation("FAIL", status.signer_problem, START_SIGNER, status.id)
+        if status.signer_refusals:
+            way_out = "The signer's log shows whether a second node uses it."
+            yield Observation("WARN", f"its signer has refused {status.signer_refusals:,} votes", way_out, status.id)
+    yield Observation("PASS", f"{len(statuses)} members have a signer")
 
 
 def _running(site: Site) -> list[Site]:

@@ -136,6 +136,37 @@ _HEALTH = (
             ),
         ),
     ),
+    Signal(
+        "Signer signs",
+        "bftkit_signer_up",
+        alerts=(
+            AlertRule(
+                "BftkitSignerSilent",
+                "== 0",
+                60,
+                "warning",
+                "{member} gets no signatures from its signer.",
+                "`bftkit doctor` has the reason. The member goes on when its signer is back.",
+                {"bftkit_signer_up": ("1+0", "0+0")},
+            ),
+        ),
+    ),
+    Signal(
+        "Votes that the signer refuses",
+        _rate("bftkit_signer_refusals_total"),
+        "ops",
+        alerts=(
+            AlertRule(
+                "BftkitSignerRefuses",
+                "> 0",
+                60,
+                "critical",
+                "The signer of {member} refuses votes.",
+                "Its log shows whether a second node uses it. Else the node's data may have been restored.",
+                {"bftkit_signer_refusals_total": ("3+0", "3+1")},
+            ),
+        ),
+    ),
 )
 
 _CONSENSUS = (

@@ -250,4 +250,9 @@ async def status_of(node: NodeView) -> NodeStatus:
         decided_batches=node.driver.finality_delays_ms.count,
         deciding_ms=node.driver.finality_delays_ms.total,
     )
+    if node.member.signing is not None:
+        signer = node.member.signing.status()
+        working = msgspec.structs.replace(
+            working, signer=signer.state.value, signer_problem=signer.problem or None, signer_refusals=signer.refusals
+        )
     return node.freezer.status(working)

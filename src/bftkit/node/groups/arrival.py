@@ -44,7 +44,9 @@ from bftkit.node.from_files import (
 from bftkit.node.frontend.client_listener import ClientConnection, ClientListener, reply_frame
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.reconfig.epoch_history import links_after
+from bftkit.node.reconfig.rotated_keys import KeyFiles
 from bftkit.node.safety.data_folder import open_data_folder
+from bftkit.node.signing.link import SignerLink
 from bftkit.observability.log_lines import log_event
 from bftkit.plugins import load_engine
 from bftkit.reconfig.change import keys_of
@@ -77,16 +79,22 @@ class GroupPlace:
             else ChainFile(first_genesis(genesis, load_engine(genesis.cluster.engine)), ())
         )
         """The longest verified chain."""
+        self.keys: KeyFiles | SignerLink = own_keys(config)
 
     async def wait_until_placed(self, on_standby: Callable[[], object] = lambda: None) -> None:
         """Stand by until this machine can start a node in the group; call `on_standby` if it has to wait."""
         if not is_placed(self._config):
             self._put_away()
-            await _Standby(self._config, self).run(on_standby)
+            await self._stand_by(on_standby, has_failed=False)
 
     async def wait_until_dismissed(self) -> None:
         """Listen in place of a node that has failed, until an offer shows that the group has moved away."""
-        await _Standby(self._config, self, has_failed=True).run(lambda: None)
+        await self._stand_by(lambda: None, has_failed=True)
+
+    async def _stand_by(self, on_standby: Callable[[], object], *, has_failed: bool) -> None:
+        if isinstance(self.keys, SignerLink):
+            await self.keys.certify()
+        await _Standby(self._config, self, has_failed=has_failed).run(on_standby)
 
     def dismisses_failed(self, offer: OfferEpochs) -> bool:
         """Do as `dismisses` and `on_stopped` for a node that has failed, whose log may be unreadable."""
@@ -107,7 +115,8 @@ class GroupPlace:
             return False
         if name in keys_of(config.members):
             raise Rejected(f"{name} is a member, but has lost the group's data: move the group to another machine")
-        if key_listed_in(config, self._config) is None:
+        # A signer may have got further keys since this port began to listen.
+        if key_listed_in(config, name, own_keys(self._config)) is None:
             raise Rejected(f"the group knows {name} by a key that this machine does not have")
         write_json(self._data / CHAIN_FILE, self.chain)
         (self._data / ABSENT_FILE).unlink(missing_ok=True)
@@ -171,14 +180,14 @@ def _newest(chain: ChainFile) -> Genesis:
 class _Standby:
     """The port for clients of a group that is on other machines, or whose node has failed; a `ClientHandler`."""
 
-    def __init__(self, config: NodeConfig, place: GroupPlace, *, has_failed: bool = False) -> None:
+    def __init__(self, config: NodeConfig, place: GroupPlace, *, has_failed: bool) -> None:
         self._name, self._place, self._has_failed = config.node.name, place, has_failed
         self._refusal = "its node has failed, and its log says why" if has_failed else ABSENT
         first, own, clock = place.chain.genesis, own_addresses(config.node, config.genesis), SystemClock()
         # Clients with old files expect the key that this machine had last.
-        listed = (key_listed_in(link.config, config) for link in reversed(place.chain.links))
-        self._key = next(filter(None, listed), own_keys(config)[0])
-        self._hello = hello_of(config, first, self._key)
+        listed = (key_listed_in(link.config, self._name, place.keys) for link in reversed(place.chain.links))
+        self._key = next(filter(None, listed), place.keys.first)
+        self._hello = hello_of(config, first, self._key, place.keys.later)
         book, storage = AddressBook(first.cluster_digest()), open_data_folder(Path(config.node.data))
         self._addresses = AddressExchange(book, self._name, self._key, (own.address, own.client_address), storage)
         tls = None if config.runtime.insecure else checked_credentials(config, clock.wall_time())

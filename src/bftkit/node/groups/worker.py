@@ -160,6 +160,8 @@ class _Worker:
         self._nodes[group], has_run = node, False
         try:
             async with node, anyio.create_task_group() as tasks:
+                if node.runtime.awaited_signer:  # `run` has ended the wait
+                    return
                 self._failures.pop(group, None)
                 has_run = True
                 # Without an operator's key these tasks only warn of edits in a file that all groups share.
@@ -197,7 +199,7 @@ class _Worker:
             return self._failures[group]
         runtime = self._nodes[group].runtime
         if not runtime.is_running:
-            return GroupState("starting", "it is starting", os.getpid())
+            return GroupState("starting", runtime.awaited_signer or "it is starting", os.getpid())
         frozen = runtime.why_not_live()
         return GroupState("frozen" if frozen else "running", frozen or runtime.why_not_ready(), os.getpid())
 

@@ -17,6 +17,7 @@ from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.node.view import NodeView
 from bftkit.observability.histograms import Histogram
+from bftkit.signer.messages import SignerStatus
 
 NODE_LABELS = ("cluster_id", "group", "member")
 """The labels of every metric."""
@@ -87,6 +88,12 @@ def _histogram(name: str, text: str, find: Callable[[NodeView], Histogram], per_
 
 def _of_disk(name: str, text: str, field: str) -> NodeMetric:
     return _gauge(name, text, lambda node: getattr(node.replica.log_budget.disk, field, None))
+
+
+def _of_signer(name: str, text: str, value: Callable[[SignerStatus], float]) -> NodeMetric:
+    """Return a metric that only a node with a signer has."""
+    gauge = _gauge(name, text, lambda node: None if (queue := node.member.signing) is None else value(queue.status()))
+    return gauge._replace(kind="counter") if name.endswith("_total") else gauge
 
 
 def _of_stages(name: str, kind: Literal["counter", "gauge"], text: str, field: str, per_unit: int = 1) -> NodeMetric:
@@ -320,5 +327,16 @@ _WORK = (
     _of_stages("bftkit_stage_worked_seconds_total", "counter", "Time for which a stage was at work.", "worked_us", _US),
 )
 
-METRICS = (*_HEALTH, *_CONSENSUS, *_CLIENTS, *_PEERS, *_DISK, *_WORK)
+_SIGNER = (
+    _of_signer("bftkit_signer_up", "1 if the signer signs in time; absent without one.", lambda it: not it.problem),
+    _of_signer("bftkit_signer_waiting", "Statements that wait for the signer.", lambda it: it.waiting),
+    _of_signer("bftkit_signer_refusals_total", "Statements that its guard has refused.", lambda it: it.refusals),
+    _of_signer("bftkit_signer_answers_total", "Its answers to requests with statements.", lambda it: it.answers),
+    _of_signer("bftkit_signer_seconds_total", "Time that those answers took.", lambda it: it.total_latency_ms / _MS),
+)
+
+WITHOUT_SIGNER: dict[str, Series] = {LIVE.name: {(): 1}, "bftkit_ready": {(): 0}, "bftkit_signer_up": {(): 0}}
+"""All values of a node whose start waits for its signer."""
+
+METRICS = (*_HEALTH, *_CONSENSUS, *_CLIENTS, *_PEERS, *_DISK, *_SIGNER, *_WORK)
 """All metrics of a node, in the order of the page and of the reference."""

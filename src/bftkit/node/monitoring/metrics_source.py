@@ -23,6 +23,8 @@ class MetricsSource:
         config = settings.genesis.config
         self.labels: tuple[str, str, str] = config.cluster, str(config.group), settings.name
         """The values of `NODE_LABELS`."""
+        self.before_start: MetricValues = {}
+        """The values until `open`."""
         self._node: NodeView | None = None
         self._has_stopped = False
         self._forks = fork_count()
@@ -48,7 +50,7 @@ class MetricsSource:
         """Begin to read the values, from any thread; in that of the event loop they are there at once."""
         future = Future[MetricValues]()
         if self._node is None:
-            future.set_result({})
+            future.set_result({} if self._has_stopped else self.before_start)
         elif threading.get_ident() == self._thread:
             self._read(future)
         else:

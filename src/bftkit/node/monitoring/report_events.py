@@ -5,8 +5,10 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.member.health import PeerSilentReport, QuorumLostReport
 from bftkit.member.leadership import LeaderReport
+from bftkit.member.signing import SignerRefusedReport, SignerReport
 from bftkit.node import events
 from bftkit.replica import reports
+from bftkit.signer.messages import SignerState
 
 QUIET_MS = 60_000
 """For how long a repeated report becomes no event: a member could send any number of bad messages."""
@@ -56,7 +58,9 @@ class ReportEvents:
                 return events.PeerSilent(report.peer)
             case QuorumLostReport():
                 return events.QuorumLost(report.detail)
-            case reports.UnsignedReport():
+            case SignerReport():
+                return events.SignerBack() if report.state is SignerState.READY else events.SignerLost(report.detail)
+            case reports.UnsignedReport() | SignerRefusedReport():
                 return events.SignatureWithheld(report.detail)
             case reports.RejectedReport():
                 return self.misbehaviour(_name(membership, report.sender), report.detail)

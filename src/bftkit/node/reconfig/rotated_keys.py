@@ -15,7 +15,7 @@ from bftkit.wire.auth import SigningKey
 _NAME = re.compile(r"consensus-([1-9][0-9]{0,8})\.key")
 
 
-def _rotated_key_files(keys: Path) -> dict[int, Path]:
+def rotated_key_files(keys: Path) -> dict[int, Path]:
     """Return the files by number, ascending."""
     found = {int(name[1]): path for path in keys.glob("*.key") if (name := _NAME.fullmatch(path.name))}
     return dict(sorted(found.items()))
@@ -24,7 +24,7 @@ def _rotated_key_files(keys: Path) -> dict[int, Path]:
 def read_rotated_keys(keys: Path) -> tuple[SigningKey, ...]:
     """Return the further keys in a folder, the oldest first; files that cannot be used are skipped."""
     found: list[SigningKey] = []
-    for path in _rotated_key_files(keys).values():
+    for path in rotated_key_files(keys).values():
         try:
             found.append(read_signing_key(path))
         except ConfigurationError:
@@ -32,8 +32,25 @@ def read_rotated_keys(keys: Path) -> tuple[SigningKey, ...]:
     return tuple(found)
 
 
+class KeyFiles:
+    """The keys of a node that has no signer; `SignerLink` has the same methods."""
+
+    def __init__(self, first: Path) -> None:
+        """Read the first key; raises ConfigurationError."""
+        self.first: SigningKey = read_signing_key(first)
+        self._folder = first.parent
+
+    def later(self) -> tuple[SigningKey, ...]:
+        """Return the rotated keys, the newest last."""
+        return read_rotated_keys(self._folder)
+
+    def find(self, public_key: bytes) -> SigningKey | None:
+        """Return the key with this public half, or None."""
+        return next((key for key in (self.first, *self.later()) if key.public_key == public_key), None)
+
+
 def write_rotated_key(keys: Path, key: SigningKey | TokenKey, out: Path | None = None) -> Path:
     """Write a further key for a key folder, there or in `out`; return its file."""
-    path = (out or keys) / f"consensus-{max(_rotated_key_files(keys), default=0) + 1}.key"
+    path = (out or keys) / f"consensus-{max(rotated_key_files(keys), default=0) + 1}.key"
     write_signing_key(path, key)
     return path

@@ -24,7 +24,7 @@ NOT_SIMULATED = (
     "audit.after_fsync",
     "application.before_commit",
     "application.after_commit",
-    *(point.name for point in registered() if point.name.startswith("database.")),
+    *(point.name for point in registered() if point.name.startswith(("database.", "signer."))),
 )
 """Failpoints in parts that a simulated member lacks: data folder, outboxes, audit log; or that only some
 applications reach. Crashes within disk operations hit the database of a typed one."""

@@ -1,0 +1,50 @@
+"""What a signer adds to the latency of a command: four PBFT members, each with its own, and one command at a time.
+
+    python -m benchmarks.signer [COMMANDS [VARIANT...]]
+
+The variant softhsm needs SoftHSM2 and the extra `hsm`. Set TMPDIR to a folder on the disk that is meant.
+"""
+
+import os
+import sys
+import tempfile
+import time
+from pathlib import Path
+from statistics import quantiles
+
+import anyio
+
+from bftkit import Client
+from tests.integration.signer_cluster import SignerCluster
+from tests.machines import add
+
+VARIANTS = ("none", "socket", "tls", "softhsm")
+WARM_UP = 50
+
+
+async def latencies_ms(net: Path, commands: int) -> list[float]:
+    """Return the time from each call to its receipt."""
+    times = []
+    async with Client.open(net, open_timeout_s=120) as client:
+        for _ in range(WARM_UP + commands):
+            began = time.perf_counter()
+            await client.submit(add(b"count", 1), timeout=120)
+            times.append(1_000 * (time.perf_counter() - began))
+    return times[WARM_UP:]
+
+
+def main(commands: str = "500", *variants: str) -> None:
+    """Print a line for each variant."""
+    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\nsigner    p50 ms  p99 ms")
+    for variant in variants or VARIANTS:
+        with tempfile.TemporaryDirectory() as folder:
+            cluster = SignerCluster(Path(folder))
+            for name in cluster.names[: 0 if variant == "none" else None]:
+                cluster.add_signer(name, variant)
+            with cluster:
+                cuts = quantiles(anyio.run(latencies_ms, cluster.folder, int(commands)), n=100)
+        print(f"{variant:8}{cuts[49]:8.1f}{cuts[98]:8.1f}", flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,154 @@
+"""Make the folder of a signer from that of a node, and the certificates with which the two connect."""
+
+import os
+import shutil
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+from bftkit.admin.config_check import checked_machine
+from bftkit.admin.deploy import SIGNER_UNIT_FILE, write_unit
+from bftkit.admin.node_folder import listen_for
+from bftkit.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.config.node_schema import DATA_FOLDER, UNIX, SignerSection, dialled_signer_rule, signer_address_in
+from bftkit.config.observer_file import refuse_observer
+from bftkit.config.render import render_node, with_table
+from bftkit.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE, TLS_FOLDER, ServiceSection, SignerFile
+from bftkit.errors import ConfigurationError, CorruptLog, StorageLocked
+from bftkit.network.credentials import (
+    AUTHORITY_DAYS,
+    AUTHORITY_FILE,
+    CERTIFICATE_FILE,
+    CERTIFICATE_KEY_FILE,
+    certificate_owner,
+    create_authority,
+    issue,
+    read_private_key,
+    write_credentials,
+    write_private_file,
+)
+from bftkit.node.from_files import is_placed, links_until_joined, own_chain
+from bftkit.node.groups.arrival import GroupPlace
+from bftkit.node.reconfig.rotated_keys import rotated_key_files
+from bftkit.node.runtime import LOG_DIRECTORY
+from bftkit.node.safety.first_start import FirstStart, identity_of, open_log
+from bftkit.node.signing.guard_log import create_guards
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
+from bftkit.plugins import load_engines
+from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.replica.records import RecordKind, SnapshotManifest, StepRecord
+from bftkit.signer.machine import SignerRecord, first_record
+from bftkit.storage.files import FileStorage, sync_directory
+from bftkit.storage.plain_file import read_private_file, reading_files, replace_file
+from bftkit.storage.snapshots.file import CHUNK_BYTES, read_snapshot
+from bftkit.storage.snapshots.store import SUFFIX
+from bftkit.storage.wal.log import LOCK_NAME
+
+DEFAULT_ADDRESS = f"{UNIX}socket"
+_LONGEST_SOCKET_PATH = 103
+_PAIR = "signer-link"
+
+
+@reading_files()
+def new_signer(folder: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
+    """Move the keys of a stopped node into a new folder, with a guard that has its votes so far.
+
+    Returns where the node now expects its signer. Raises ConfigurationError, or StorageError for a damaged log. The
+    node's keys are deleted last, and it uses no signer while it has them: so an interrupted call can be repeated.
+    """
+    refuse_observer(node)
+    config = msgspec.structs.replace(load_node_config(node, load_engines()), signer=SignerSection())
+    first, dialled, name = Path(config.keys.consensus), signer_address_in(folder, address), config.node.name
+    if problem := dialled_signer_rule(address or UNIX):
+        raise ConfigurationError(f"{address}: {problem}")
+    if address.startswith(UNIX) and len(dialled.removeprefix(UNIX).encode()) > _LONGEST_SOCKET_PATH:
+        raise ConfigurationError(f"{dialled} is too long for a socket: pass another --address")
+    if not first.is_file():
+        raise ConfigurationError(f"{name} has a signer already")
+    if folder.exists() and any(folder.iterdir()):
+        raise ConfigurationError(f"{folder} exists and is not empty")
+    if not os.access(first.parent, os.W_OK):
+        raise ConfigurationError(f"the keys cannot be removed from {first.parent}: it is read-only")
+    section = SignerSection(address=dialled, public_key=read_private_key(first).public_key.hex())
+    settings = with_table(Path(config.path).read_text(encoding="utf-8"), "signer", section)
+    config = msgspec.structs.replace(config, genesis=checked_machine(config))
+    moves = {path: (folder / FIRST_KEY_FILE).with_name(path.name) for path in rotated_key_files(first.parent).values()}
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with ExitStack() as locks:
+        groups = range(len(config.genesis.groups)) or [config.genesis.cluster.group]
+        records = {group: _votes_so_far(group_config(config, group), folder, locks) for group in groups}
+        create_guards(FileStorage(folder / DATA_FOLDER), name, records)
+        for source, target in (moves | {first: folder / FIRST_KEY_FILE}).items():
+            write_private_file(target, read_private_file(source))
+        if not address.startswith(UNIX):
+            write_certificates(folder, Path(config.path).parent / section.certificates)
+        write_unit(folder, SIGNER_UNIT_FILE)
+        replace_file(Path(config.path), settings.encode())
+        listen = address if address.startswith(UNIX) else listen_for(address) or address
+        file = SignerFile(service=ServiceSection(member=name, groups=tuple(groups), listen=listen))
+        replace_file(folder / SIGNER_FILE, render_node(file).encode())
+        sync_directory(str(folder.absolute().parent))
+        for path in (first, *moves):
+            path.unlink()
+        sync_directory(str(first.parent))
+    return dialled
+
+
+@reading_files()
+def write_certificates(folder: Path, out: Path) -> None:
+    """Give the signer in a folder a new authority and certificate, and write those of its node into `out`.
+
+    The authority's key is not kept, so no third certificate can ever exist. Raises ConfigurationError.
+    """
+    if any(out.glob("*")) and certificate_owner(out / CERTIFICATE_FILE) != ("client", _PAIR):
+        raise ConfigurationError(f"{out} holds other files than those for a signer")
+    authority = create_authority(_PAIR)
+    for target, credentials in (
+        (out, issue(authority, "client", _PAIR, valid_days=AUTHORITY_DAYS)),
+        (folder / TLS_FOLDER, issue(authority, "node", _PAIR, valid_days=AUTHORITY_DAYS)),
+    ):
+        if not (target / CERTIFICATE_FILE).exists():
+            write_credentials(credentials, target)
+            continue
+        replace_file(target / CERTIFICATE_KEY_FILE, credentials.key_pem)
+        replace_file(target / CERTIFICATE_FILE, credentials.certificate_pem)
+        replace_file(target / AUTHORITY_FILE, credentials.authority_pem)
+
+
+def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> SignerRecord:
+    """Return the guard of a node in its newest epoch, and keep the node from starting while `locks` is open."""
+    data, chain = Path(config.node.data), GroupPlace(config).chain
+    links = list(chain.links)
+    if config.node.chain and is_placed(config):
+        chain = own_chain(config)
+        links = list(links_until_joined(chain, config))
+    genesis = links[-1].genesis() if links else chain.genesis
+    start = FirstStart(data, has_run=config.node.has_run)
+    if not is_placed(config) or (start.is_allowed() and not (data / LOG_DIRECTORY).is_dir()):
+        return first_record(genesis)
+    if not (data / LOG_DIRECTORY).is_dir():
+        raise start.refusal()
+    storage, steps = FileStorage(data), dict[int, list[StepRecord]]()
+    try:
+        locks.callback(storage.lock(f"{LOG_DIRECTORY}/{LOCK_NAME}").release)
+    except StorageLocked:
+        raise ConfigurationError(f"{config.node.name} is running: stop it first") from None
+    for path in (data / SNAPSHOT_DIRECTORY).glob(f"[0-9]*{SUFFIX}"):
+        info = read_snapshot(storage, f"{SNAPSHOT_DIRECTORY}/{path.name}", int(path.stem), CHUNK_BYTES)
+        links += () if isinstance(info, str) else msgspec.msgpack.decode(info.manifest, type=SnapshotManifest).links
+    # On a copy: opening a log repairs it, and the new files would belong to the user of this command.
+    with TemporaryDirectory(dir=scratch) as copy:
+        shutil.copytree(data / LOG_DIRECTORY, Path(copy, LOG_DIRECTORY))
+        identity = identity_of(genesis, config.node.name)
+        with open_log(FileStorage(copy), LOG_DIRECTORY, identity, None if start.is_allowed() else start) as log:
+            for record in log.records():
+                if record.kind == RecordKind.STEP:
+                    steps.setdefault(record.epoch, []).append(msgspec.msgpack.decode(record.payload, type=StepRecord))
+                elif record.kind == RecordKind.EPOCH_TRANSITION:
+                    links.append(msgspec.msgpack.decode(record.payload, type=EpochTransition))
+    genesis = max([genesis, *(link.genesis() for link in links)], key=lambda each: each.config.epoch)
+    if max(steps, default=0) > genesis.config.epoch:
+        raise CorruptLog(f"{data} has votes of epoch {max(steps)}, but no transition to it")
+    return first_record(genesis, steps.get(genesis.config.epoch, ()))

@@ -1,0 +1,74 @@
+"""`bftkit signer`: keep a member's key outside its node."""
+
+import logging
+import sys
+from pathlib import Path
+
+import rich_click as click
+
+from bftkit.cli.main import VerbGroup
+from bftkit.cli.options import emit, json_option
+
+_EXISTING = click.Path(path_type=Path, exists=True, file_okay=False)
+_NEW = click.Path(path_type=Path, file_okay=False)
+
+
+@click.group(cls=VerbGroup)
+def signer() -> None:
+    """Keep a member's key outside its node."""
+
+
+@signer.command()
+@click.argument("folder", metavar="DIR", type=_NEW)
+@click.option("--node", type=_EXISTING, required=True, help="The folder of the node, which must not run.")
+@click.option(
+    "--address",
+    default="unix:socket",
+    show_default=True,
+    help="Where the node reaches the signer: unix:PATH, relative to DIR, or HOST:PORT with mutual TLS.",
+)
+@json_option
+def init(folder: Path, node: Path, address: str, as_json: bool) -> None:
+    """Move the keys of a node into the new folder DIR of a signer, which takes over its votes so far."""
+    from bftkit.admin.signers import new_signer
+
+    address = new_signer(folder, node, address)
+    text = (
+        f"the keys of {node} are now in {folder}; it expects its signer at {address}\nnext: bftkit signer run {folder}"
+    )
+    emit({"folder": str(folder), "address": address}, text, as_json=as_json)
+
+
+@signer.command()
+@click.argument("folder", metavar="DIR", type=_EXISTING)
+@click.option("--log-format", type=click.Choice(["auto", "console", "json"]), default="auto", show_default=True)
+@click.option(
+    "--forget-checkpoints",
+    is_flag=True,
+    help="Allow other votes for checkpoints than before: for one start, after the members have got different states.",
+)
+def run(folder: Path, log_format: str, forget_checkpoints: bool) -> None:
+    """Run the signer in DIR until SIGTERM or Ctrl-C."""
+    from bftkit.node.signing.service import run_signer
+    from bftkit.observability.log_lines import READABLE, JsonLines, log_to_stderr
+
+    readable = log_format == "console" or (log_format == "auto" and sys.stderr.isatty())
+    with log_to_stderr(READABLE if readable else JsonLines()):
+        logging.getLogger("bftkit.signer").setLevel(logging.INFO)
+        run_signer(folder, forget_checkpoints=forget_checkpoints)
+
+
+@signer.command()
+@click.argument("folder", metavar="DIR", type=_EXISTING)
+@click.option(
+    "--out", type=_NEW, required=True, help="Where to write the node's files: they belong in its keys/signer."
+)
+@json_option
+def certs(folder: Path, out: Path, as_json: bool) -> None:
+    """Make new certificates for the signer in DIR and its node; from its next start it refuses the old ones."""
+    from bftkit.admin.signers import write_certificates
+    from bftkit.config.signer_file import load_signer_file
+
+    load_signer_file(folder)
+    write_certificates(folder, out)
+    emit({"out": str(out)}, f"{out} has the node's files\nnext: restart the signer", as_json=as_json)

@@ -1,0 +1,126 @@
+"""The connection between a node and its signer: msgpack messages with a length before each.
+
+The node sends `SignerHello` and gets `SignerGreeting`. Then each `SignRequest` gets a `SignAnswer`, after another
+greeting if the signer has a new key. TLS uses an authority that has issued only these two certificates (decision 0091).
+"""
+
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Annotated, Any
+
+import anyio
+import msgspec
+from anyio.abc import ByteStream
+from anyio.streams.buffered import BufferedByteReceiveStream
+from anyio.streams.tls import TLSStream
+
+from bftkit.config.node_schema import UNIX, SignerSection
+from bftkit.errors import HandshakeRefused
+from bftkit.network.credentials import client_context, read_credentials, tls_refusal
+from bftkit.network.listener import host_and_port, stream_of
+from bftkit.node.lane_process import LENGTH_BYTES, with_length
+from bftkit.wire.run_key import RunCertificate
+from bftkit.wire.sanitize import printable
+
+MESSAGE_BYTES = 4 * 1024 * 1024
+PATIENCE_S = 10.0
+"""Longest wait for a handshake or an answer. After it the node connects again: the other machine may have restarted."""
+
+
+class SignerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello 1"):
+    """The first message of a node; its tag has the version of this protocol."""
+
+    member: str
+    group: int
+    run_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    """The public key to certify; empty to learn only whether the signer serves this member."""
+
+
+class SignerGreeting(msgspec.Struct, frozen=True, array_like=True, tag="greeting"):
+    """The run key's certificate from each key of the member, the oldest key first; or why there are none."""
+
+    certificates: tuple[RunCertificate, ...] = ()
+    problem: str = ""
+
+
+class ChannelLost(Exception):
+    """The connection cannot be made or has ended; the text says why."""
+
+
+class SignerChannel:
+    """One end of the connection."""
+
+    def __init__(self, stream: ByteStream) -> None:
+        self._stream = stream
+        self._reader = BufferedByteReceiveStream(stream)
+
+    async def send(self, message: msgspec.Struct) -> None:
+        """Write a message."""
+        await self._stream.send(with_length(message))
+
+    async def receive(self, decoder: msgspec.msgpack.Decoder[Any]) -> Any:
+        """Read a message of the decoder's type."""
+        length = int.from_bytes(await self._reader.receive_exactly(LENGTH_BYTES))
+        if length > MESSAGE_BYTES:
+            raise ChannelLost(f"a message has {length} bytes")
+        try:
+            return decoder.decode(await self._reader.receive_exactly(length))
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise ChannelLost(f"a message cannot be read: {printable(str(error)[:200])}") from error
+
+
+@asynccontextmanager
+async def channel_on(stream: ByteStream, tls: ssl.SSLContext | None) -> AsyncIterator[SignerChannel]:
+    """Own a connected stream; each of its failures within the block becomes `ChannelLost`."""
+    try:
+        if tls is not None:
+            is_server = tls.protocol == ssl.PROTOCOL_TLS_SERVER
+            with anyio.fail_after(PATIENCE_S):
+                stream = await TLSStream.wrap(stream, server_side=is_server, ssl_context=tls, standard_compatible=False)
+        yield SignerChannel(stream)
+    except ssl.SSLError as error:
+        raise ChannelLost(tls_refusal(error).reason) from error
+    except TimeoutError as error:
+        raise ChannelLost(f"no answer within {PATIENCE_S:g} s") from error
+    except (OSError, anyio.IncompleteRead, anyio.EndOfStream, anyio.BrokenResourceError) as error:
+        raise ChannelLost("the other side has closed the connection") from error
+    finally:
+        await anyio.aclose_forcefully(stream)
+
+
+_GREETINGS = msgspec.msgpack.Decoder(SignerGreeting)
+
+
+@asynccontextmanager
+async def dial_signer(signer: SignerSection, hello: SignerHello) -> AsyncIterator[tuple[SignerChannel, SignerGreeting]]:
+    """Connect and greet; raises `ChannelLost`, also within the block, and ConfigurationError for the TLS files."""
+    tls = signer_tls(signer)
+    try:
+        with anyio.fail_after(PATIENCE_S):
+            path = signer.address.removeprefix(UNIX)
+            stream = await (anyio.connect_tcp(*host_and_port(signer.address)) if tls else _connect_unix(path))
+    except (OSError, UnicodeError, HandshakeRefused) as error:
+        raise ChannelLost(f"cannot connect: {getattr(error, 'strerror', '') or str(error) or 'no answer'}") from error
+    async with channel_on(stream, tls) as channel:
+        with anyio.fail_after(PATIENCE_S):
+            await channel.send(hello)
+            greeting: SignerGreeting = await channel.receive(_GREETINGS)
+        if greeting.problem:
+            raise ChannelLost(printable(greeting.problem))
+        yield channel, greeting
+
+
+async def _connect_unix(path: str) -> ByteStream:
+    # The stream of `anyio.connect_unix` raises in asyncio's loop if it is cancelled while data arrive.
+    with socket.socket(socket.AF_UNIX) as dialled:
+        dialled.setblocking(False)
+        dialled.connect(path)  # it succeeds or fails at once
+        return await stream_of(dialled.dup())
+
+
+def signer_tls(signer: SignerSection) -> ssl.SSLContext | None:
+    """Read what a node connects to its signer with; None for a Unix socket. Raises ConfigurationError."""
+    return None if signer.address.startswith(UNIX) else client_context(read_credentials(Path(signer.certificates)))

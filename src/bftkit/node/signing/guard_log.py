@@ -1,0 +1,99 @@
+"""What a signer keeps on its disk: the guard of each group in a log, and the number of the last run that it certified.
+
+Only `create_guards` makes these files. A signer that began anew by itself could contradict its earlier signatures.
+"""
+
+import threading
+import time
+from collections.abc import Container, Mapping
+from hashlib import sha256
+
+import msgspec
+
+from bftkit.core.ids import canonical
+from bftkit.errors import CorruptLog, StorageError
+from bftkit.plugins import load_engine
+from bftkit.signer.machine import SignerMachine, SignerRecord, SignerVerdict
+from bftkit.signer.messages import SignRequest
+from bftkit.storage.interface import Storage
+from bftkit.storage.wal.durable_mark import DurableMark
+from bftkit.storage.wal.log import Log
+from bftkit.wire.auth import verify
+
+SEGMENT_BYTES = 256 * 1024
+_RECORD = 1
+_RUNS = "runs"
+
+
+def _identity(member: str, group: int | None) -> bytes:
+    return sha256(b"bftkit/signer\x00" + canonical((member, group))).digest()
+
+
+def _open(storage: Storage, member: str, group: int, *, create: bool) -> Log:
+    return Log.open(storage, f"guard-{group}", _identity(member, group), segment_bytes=SEGMENT_BYTES, create=create)
+
+
+def create_guards(storage: Storage, member: str, records: Mapping[int, SignerRecord]) -> None:
+    """Write the files of a new signer, given the first record of each group; raises StorageError."""
+    for group, record in records.items():
+        with _open(storage, member, group, create=True) as log:
+            log.append(_RECORD, 0, canonical(record))
+            log.flush_and_sync()
+    # Peers may know the numbers of an earlier signer of this member.
+    DurableMark(storage, "", _RUNS, _identity(member, None)).write_both((time.time_ns() // 1_000_000).to_bytes(8))
+
+
+class GuardLog:
+    """The machine of one group with its log, which is locked until `close`. All methods raise StorageError."""
+
+    def __init__(self, storage: Storage, member: str, group: int, keys: Container[bytes]) -> None:
+        self._log = _open(storage, member, group, create=False)
+        self._is_durable = True
+        try:
+            records = [msgspec.msgpack.decode(each.payload, type=SignerRecord) for each in self._log.records()]
+            self.machine = SignerMachine(member, records, keys, load_engine, verify)
+        except BaseException as error:
+            self._log.close()
+            if isinstance(error, ValueError | msgspec.DecodeError):
+                raise CorruptLog(f"the guard of group {group} cannot be read: {error}") from error
+            raise
+
+    def handle(self, request: SignRequest) -> SignerVerdict:
+        """Return the verdict on a request once it is durable."""
+        # After an error the machine is ahead of the disk, and would sign the same request again without a record.
+        if not self._is_durable:
+            raise StorageError("an earlier record of the guard was not written")
+        self._is_durable = False
+        verdict = self.machine.handle(request)
+        if verdict.record is not None:
+            self.persist(verdict.record)
+        self._is_durable = True
+        return verdict
+
+    def persist(self, record: SignerRecord) -> None:
+        """Make a record durable, and remove those that it replaces."""
+        index = self._log.append(_RECORD, 0, canonical(record))
+        self._log.flush_and_sync()
+        if record.replaces_earlier:
+            self._log.trim(index)
+
+    def close(self) -> None:
+        """Release the log."""
+        self._log.close()
+
+
+class RunNumbers:
+    """Numbers the runs of all groups together, because a run key is valid in all. Any thread may call it."""
+
+    def __init__(self, storage: Storage, member: str) -> None:
+        self._mark, self._lock = DurableMark(storage, "", _RUNS, _identity(member, None)), threading.Lock()
+        if self._mark.value is None:
+            raise CorruptLog("the number of the last run is missing")
+        self._last = int.from_bytes(self._mark.value)
+
+    def next(self) -> int:
+        """Return a number above all earlier ones, once it is durable; raises StorageError."""
+        with self._lock:
+            self._last += 1
+            self._mark.write_both(self._last.to_bytes(8))
+            return self._last

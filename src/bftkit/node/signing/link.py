@@ -1,0 +1,129 @@
+"""A node's connection to its signer, and the run key that the signer certifies."""
+
+import logging
+from collections.abc import Callable
+
+import anyio
+import msgspec
+
+from bftkit.config.loader import NodeConfig
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import ConfigurationError, NotReady
+from bftkit.member.effects import SignerConnection
+from bftkit.node.signing.channel import (
+    PATIENCE_S,
+    ChannelLost,
+    SignerChannel,
+    SignerGreeting,
+    SignerHello,
+    dial_signer,
+    signer_tls,
+)
+from bftkit.observability.log_lines import log_event
+from bftkit.signer.messages import SignAnswer, SignRequest
+from bftkit.wire.auth import SigningKey, verify
+from bftkit.wire.run_key import RunKey
+
+RECONNECT_S = 0.25
+
+_OnResult = Callable[[SignAnswer | SignerConnection], None]
+_ANSWERS = msgspec.msgpack.Decoder(SignAnswer | SignerGreeting)
+_LOGGER = logging.getLogger("bftkit.node")
+
+
+class _LaterCertified:
+    """Stands for a key of the member while the node is assembled; it signs once the signer has answered."""
+
+    def __init__(self, public_key: bytes, certified: dict[bytes, RunKey]) -> None:
+        self.public_key = public_key
+        self._certified = certified
+
+    def sign(self, statement: bytes, /) -> bytes:
+        if self.public_key not in self._certified:
+            raise NotReady(f"the signer does not hold the key {self.public_key.hex()}")
+        return self._certified[self.public_key].sign(statement)
+
+
+class SignerLink:
+    """The keys of one run of a member in one group: first `certify`, then `run`.
+
+    It has no queue: the member has one open request, and repeats it.
+    """
+
+    def __init__(self, config: NodeConfig) -> None:
+        """Make a run key, without connecting; raises ConfigurationError if the files for TLS cannot be used."""
+        signer_tls(config.signer)
+        self.awaited: str = "it waits for its signer"
+        """Why the run key is not certified yet; empty once it is."""
+        self._signer, self._run_key = config.signer, SigningKey.generate()
+        self._hello = SignerHello(config.node.name, config.genesis.cluster.group, self._run_key.public_key)
+        self._certified: dict[bytes, RunKey] = {}
+        self.first: PrivateKey = _LaterCertified(bytes.fromhex(config.signer.public_key), self._certified)
+        """The run key, in the name of the member's first key."""
+        self._request: SignRequest | None = None
+        self._has_request: anyio.Event | None = None
+
+    def later(self) -> list[PrivateKey]:
+        """Return the run key in the name of each rotated key, the newest last."""
+        return [key for key in self._certified.values() if key.public_key != self.first.public_key]
+
+    def find(self, public_key: bytes) -> PrivateKey | None:
+        """Return the run key in the name of a key; None if the signer is known not to hold that."""
+        return self._certified.get(public_key) if self._certified else _LaterCertified(public_key, self._certified)
+
+    async def certify(self) -> None:
+        """Return when the signer has certified the run key, however long that takes."""
+        while self.awaited:
+            await self._connect(None)
+
+    async def run(self, on_result: _OnResult) -> None:
+        """Pass requests to the signer and its answers back, until cancelled."""
+        while True:
+            await self._connect(on_result)
+
+    def send(self, request: SignRequest) -> None:
+        """Send a request as soon as possible, in place of one that still waits."""
+        self._request = request
+        if self._has_request is not None:
+            self._has_request.set()
+
+    async def _connect(self, on_result: _OnResult | None) -> None:
+        try:
+            async with dial_signer(self._signer, self._hello) as (channel, greeting):
+                self._take(greeting)
+                if on_result is not None:
+                    on_result(SignerConnection())
+                    while True:
+                        on_result(await self._exchange(channel))
+                self.awaited = ""
+        except (ChannelLost, ConfigurationError) as error:
+            problem = f"{self._signer.address}: {error}"
+            if on_result is not None:
+                on_result(SignerConnection(problem))
+            elif (text := f"it waits for its signer at {problem}") != self.awaited:
+                self.awaited = text
+                log_event(_LOGGER, logging.WARNING, self._hello.member, "waits_for_signer", text)
+            await anyio.sleep(RECONNECT_S)
+
+    async def _exchange(self, channel: SignerChannel) -> SignAnswer:
+        while (request := self._request) is None:
+            self._has_request = anyio.Event()
+            await self._has_request.wait()
+        with anyio.fail_after(PATIENCE_S):
+            await channel.send(request)
+            answer: SignAnswer | SignerGreeting = await channel.receive(_ANSWERS)
+            while isinstance(answer, SignerGreeting):
+                self._take(answer)
+                answer = await channel.receive(_ANSWERS)
+        if self._request == request:  # also if the member has repeated it meanwhile
+            self._request = None
+        return answer
+
+    def _take(self, greeting: SignerGreeting) -> None:
+        if not all(each.run_key == self._hello.run_key and each.is_valid(verify) for each in greeting.certificates):
+            raise ChannelLost("it has sent an invalid certificate")
+        if all(each.member_key != self.first.public_key for each in greeting.certificates):
+            raise ChannelLost(f"it does not hold the key {self._signer.public_key}")
+        for each in greeting.certificates:
+            # The first certificate stays: with a higher number, an old run would displace a newer one.
+            self._certified.setdefault(each.member_key, RunKey(self._run_key, each))

@@ -1,0 +1,260 @@
+"""The process of a signer. It answers only once its guard is durable, and ends at the first error of its disk."""
+
+import logging
+import os
+import signal
+import socket
+from collections import deque
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+
+import anyio
+import msgspec
+from anyio import TASK_STATUS_IGNORED
+from anyio.abc import SocketListener, TaskGroup, TaskStatus
+from msgspec.structs import replace
+
+from bftkit.config.node_schema import DATA_FOLDER, UNIX
+from bftkit.config.signer_file import FIRST_KEY_FILE, TLS_FOLDER, load_signer_file
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import (
+    BftkitError,
+    ConfigurationError,
+    HandshakeRefused,
+    KeyUnavailable,
+    StorageError,
+    StorageLocked,
+    UnsupportedFormat,
+)
+from bftkit.failpoints.failpoints import VARIABLE, parse_failpoints
+from bftkit.failpoints.storage import FailpointStorage
+from bftkit.network.connection import NetworkTuning
+from bftkit.network.credentials import read_credentials, read_private_key, server_context
+from bftkit.network.listener import Place, Refusals, UnauthenticatedConnections, accept_all, listening, stream_of
+from bftkit.node.health.exit_codes import is_temporary
+from bftkit.node.inline_work import BlockingWorker
+from bftkit.node.reconfig.rotated_keys import rotated_key_files
+from bftkit.node.signing.channel import PATIENCE_S, ChannelLost, SignerChannel, SignerGreeting, SignerHello, channel_on
+from bftkit.node.signing.guard_log import GuardLog, RunNumbers
+from bftkit.observability.log_lines import log_event
+from bftkit.observability.systemd import feed_watchdog, ignoring_sighup, notify
+from bftkit.signer.messages import SignAnswer, SignRequest
+from bftkit.storage.files import FileStorage
+from bftkit.storage.interface import Storage
+from bftkit.wire.run_key import RunCertificate
+from bftkit.wire.sanitize import printable
+
+MOST_CONNECTIONS = 4
+"""Connections for one group. A further one ends the oldest, whose machine may be gone."""
+SOCKET_MODE = 0o660
+
+_HELLOS, _REQUESTS = msgspec.msgpack.Decoder(SignerHello), msgspec.msgpack.Decoder(SignRequest)
+_LOGGER = logging.getLogger("bftkit.signer")
+
+
+@ignoring_sighup()
+def run_signer(folder: Path, *, forget_checkpoints: bool = False) -> None:
+    """Run the signer in a folder until SIGTERM or SIGINT; raises why it cannot start or has failed."""
+
+    async def until_signal() -> None:
+        with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+            async with anyio.create_task_group() as tasks:
+                await tasks.start(SignerService(folder, forget_checkpoints=forget_checkpoints).run)
+                notify(folder.name, READY=1)
+                tasks.start_soon(feed_watchdog, folder.name)
+                await anext(signals)
+                tasks.cancel_scope.cancel()
+
+    try:
+        anyio.run(until_signal)
+    except ExceptionGroup as errors:
+        error: Exception = errors
+        while isinstance(error, ExceptionGroup):
+            error = error.exceptions[0]
+        if is_temporary(error):  # such as a busy port: the exit code of invalid files would end the restarts
+            raise BftkitError(str(error)) from error
+        raise error from error.__cause__
+
+
+class SignerService:
+    """Serves the nodes of one member. The requests of a group are handled one at a time, from any connection."""
+
+    def __init__(self, folder: Path, *, forget_checkpoints: bool = False) -> None:
+        """Read settings and keys; raises ConfigurationError."""
+        self._folder, self._forgets = folder, forget_checkpoints
+        own = self._own = load_signer_file(folder)
+        self._tls = None if own.listen.startswith(UNIX) else server_context(read_credentials(folder / TLS_FOLDER))
+        self._failpoints = parse_failpoints(os.environ.get(VARIABLE, ""))
+        self._keys_folder = (folder / FIRST_KEY_FILE).parent
+        self._seen = self._key_files()
+        keys = map(read_private_key, (folder / FIRST_KEY_FILE, *self._seen))
+        self._keys: dict[bytes, PrivateKey] = {key.public_key: key for key in keys}
+        self._guards: dict[int, GuardLog] = {}
+        self._workers = {group: BlockingWorker(may_block=len(own.groups) == 1) for group in own.groups}
+        self._connections = {group: deque[anyio.CancelScope]() for group in own.groups}
+        self._entrance, self._refusals = UnauthenticatedConnections(NetworkTuning()), Refusals()
+        self._known_host = ""
+
+    async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
+        """Serve until cancelled; raises ConfigurationError without an intact guard, and StorageError."""
+        async with AsyncExitStack() as opened:
+            # The locks come first: a second signer must not take the socket of the first.
+            self._open_disk(opened)
+            listeners = await self._listen(opened)
+            async with anyio.create_task_group() as tasks:
+                for listener in listeners:
+                    tasks.start_soon(accept_all, listener, partial(self._admit, tasks), self._refusals)
+                self._log(logging.INFO, "listening", f"its signer listens at {self._own.listen}")
+                task_status.started()
+
+    def _open_disk(self, opened: AsyncExitStack) -> None:
+        storage: Storage = FileStorage(self._folder / DATA_FOLDER)
+        if self._failpoints:
+            self._log(logging.WARNING, "failpoints", f"failpoints are armed: {os.environ[VARIABLE]}")
+            storage = FailpointStorage(storage, self._failpoints.hit)
+        try:
+            for group in self._workers:
+                guard = opened.enter_context(closing(GuardLog(storage, self._own.member, group, self._keys)))
+                self._guards[group] = guard
+                if self._forgets:
+                    guard.persist(guard.machine.forget_checkpoints())
+            self._runs = RunNumbers(storage, self._own.member)
+        except StorageLocked as error:
+            raise StorageLocked(f"another signer runs in {self._folder}") from error
+        except StorageError as error:
+            if (
+                isinstance(error, UnsupportedFormat)
+                or isinstance(error.__cause__, PermissionError)
+                or is_temporary(error)
+            ):
+                raise
+            raise ConfigurationError(
+                f"{self._folder} has no intact guard: {error}. Without it the signer could contradict its earlier "
+                "votes, and a backup lacks the newest. Replace the member: `bftkit cluster replace`"
+            ) from error
+
+    async def _listen(self, opened: AsyncExitStack) -> Sequence[SocketListener]:
+        address = self._own.listen
+        if self._tls is not None:
+            return await opened.enter_async_context(listening(address))
+        try:
+            listener = await anyio.create_unix_listener(address.removeprefix(UNIX), mode=SOCKET_MODE)
+        except OSError as error:
+            raise ConfigurationError(f"cannot listen at {address}: {error.strerror or error}") from error
+        return [await opened.enter_async_context(listener)]
+
+    # -- connections ------------------------------------------------------------------------------
+
+    def _admit(self, tasks: TaskGroup, accepted: socket.socket, address: tuple[str, int]) -> None:
+        host = address[0] if self._tls is not None else "127.0.0.1"
+        try:
+            place = self._entrance.admit(host, is_known=host == self._known_host)
+        except HandshakeRefused as refusal:
+            self._refusals.note(host, refusal.reason)
+            accepted.close()
+        else:
+            tasks.start_soon(self._serve, accepted, place)
+
+    async def _serve(self, accepted: socket.socket, place: Place) -> None:
+        hello: SignerHello | None = None
+        try:
+            stream = await stream_of(accepted)
+            with place.scope:
+                async with channel_on(stream, self._tls) as channel:
+                    with anyio.fail_after(PATIENCE_S):
+                        hello = await channel.receive(_HELLOS)
+                    self._entrance.release(place, is_authenticated=True)
+                    self._known_host = place.host
+                    await self._converse(channel, hello, place.scope)
+        except (ChannelLost, HandshakeRefused) as error:
+            if hello is None:
+                self._refusals.note(place.host, str(error))
+                self._log(logging.WARNING, "connection_refused", f"its signer refuses {place.host}: {error}")
+            else:
+                self._log(logging.DEBUG, "node_disconnected", f"a node has left its signer: {error}")
+        finally:
+            self._entrance.release(place)
+
+    async def _converse(self, channel: SignerChannel, hello: SignerHello, scope: anyio.CancelScope) -> None:
+        if hello.member != self._own.member or hello.group not in self._guards:
+            problem = f"it is the signer of {self._own.member}, in the groups {list(self._guards)}"
+            return await channel.send(SignerGreeting(problem=problem))
+        worker, connections = self._workers[hello.group], self._connections[hello.group]
+        if not hello.run_key:
+            trial = await worker.do_in_thread(self._certify, b"", 0)
+            return await channel.send(SignerGreeting(problem=trial.problem))
+        connections.append(scope)
+        try:
+            if len(connections) > MOST_CONNECTIONS:
+                connections[-MOST_CONNECTIONS - 1].cancel()
+            number = await worker.do_in_thread(self._runs.next)
+            text = f"its signer certifies run {number} of group {hello.group}, with the key {hello.run_key.hex()[:16]}"
+            self._log(logging.INFO, "run_certified", text)
+            certified, answer = 0, None
+            while True:
+                self._find_keys()
+                # Before the answer: that may be the vote which lets an epoch with the new key begin.
+                if certified < len(self._keys):
+                    greeting = await worker.do_in_thread(self._certify, hello.run_key, number)
+                    await channel.send(greeting)
+                    if not (certified := len(greeting.certificates)):
+                        return None
+                if answer is not None:
+                    await channel.send(answer)
+                answer = await worker.do(self._answer, hello.group, await channel.receive(_REQUESTS))
+        finally:
+            connections.remove(scope)
+
+    # -- keys -------------------------------------------------------------------------------------
+
+    def _key_files(self) -> dict[Path, int]:
+        """Return the files of rotated keys, each with the time of its last change."""
+        found = {}
+        for path in rotated_key_files(self._keys_folder).values():
+            with suppress(FileNotFoundError):
+                found[path] = path.stat().st_ctime_ns
+        return found
+
+    def _find_keys(self) -> None:
+        """Read the key files that are new or have changed."""
+        seen, self._seen = self._seen, self._key_files()
+        for path in (path for path, changed in self._seen.items() if seen.get(path) != changed):
+            try:
+                key = read_private_key(path)
+                self._keys.setdefault(key.public_key, key)
+            except ConfigurationError as error:
+                self._log(logging.ERROR, "key_refused", f"its signer skips {path} until the file changes: {error}")
+
+    def _certify(self, run_key: bytes, number: int) -> SignerGreeting:
+        certificates: list[RunCertificate] = []
+        for member_key in list(self._keys):
+            unsigned = RunCertificate(member_key, run_key, number)
+            try:
+                certificates.append(replace(unsigned, signature=self._sign(member_key, unsigned.statement())))
+            except KeyUnavailable as error:
+                self._log(logging.WARNING, "key_unavailable", f"its signer cannot use a key: {error}")
+                if not certificates:  # a mistake in a key for a later epoch must not silence the member
+                    return SignerGreeting(problem=str(error))
+        return SignerGreeting(tuple(certificates))
+
+    def _sign(self, public_key: bytes, statement: bytes) -> bytes:
+        return self._keys[public_key].sign(statement)
+
+    def _answer(self, group: int, request: SignRequest) -> SignAnswer:
+        verdict = self._guards[group].handle(request)
+        self._failpoints.hit("signer.before_sign")
+        try:
+            answer = verdict.answer(self._sign)
+        except KeyUnavailable as error:
+            answer = SignAnswer(request.group, request.number, request.epoch, (), str(error))
+        if problem := answer.problem or next(
+            (each.reason for each in answer.results if not isinstance(each, bytes)), ""
+        ):
+            self._log(logging.WARNING, "not_signed", f"its signer refuses in group {group}: {printable(problem[:300])}")
+        self._failpoints.hit("signer.before_answer")
+        return answer
+
+    def _log(self, level: int, event: str, text: str) -> None:
+        log_event(_LOGGER, level, self._own.member, event, text)

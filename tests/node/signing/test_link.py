@@ -1,0 +1,163 @@
+"""Nodes with a signer: its absence, twins, a new key, and votes from before it."""
+
+import re
+import shutil
+from contextlib import AsyncExitStack
+from functools import partial
+
+import anyio
+import pytest
+from prometheus_client import CollectorRegistry
+
+from bftkit import ConfigurationError, Node
+from bftkit.admin.member_changes import with_key, with_weight
+from bftkit.admin.node_folder import keys_folder
+from bftkit.admin.operator import Operator
+from bftkit.admin.signers import new_signer
+from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
+from bftkit.client.reconfigure import ChangeConditions
+from bftkit.core.statement import Statement
+from bftkit.node.reconfig.rotated_keys import write_rotated_key
+from bftkit.node.signing.channel import SignerHello, dial_signer
+from bftkit.node.signing.service import SignerService
+from bftkit.observability.causes import diagnose
+from bftkit.signer.messages import SignRefusal, SignRequest
+from bftkit.wire.auth import SigningKey
+from tests.integration.signer_cluster import write_signer
+from tests.machines import KeyValue, add
+from tests.node.signing.parts import ANSWERS, PATIENCE_S, config_of, running, short_folder, until
+
+pytestmark = pytest.mark.anyio
+ONE_LOOP = pytest.mark.parametrize("anyio_backend", ["asyncio"])
+
+
+@pytest.fixture
+def net():
+    with short_folder() as folder:
+        write_testnet(folder / "net", NewCluster(base_port=0))
+        yield folder / "net"
+
+
+async def started(opened, net):
+    nodes = [await opened.enter_async_context(Node.open(net / f"n{number}", KeyValue())) for number in range(4)]
+    with anyio.fail_after(PATIENCE_S):
+        for node in nodes:
+            await node.ready()
+    return nodes
+
+
+async def commit(node):
+    return await node.submit(add(b"count", 1), timeout=PATIENCE_S)
+
+
+async def change(net, nodes, next_config):
+    async with Operator.open(net, timeout=PATIENCE_S) as operator:
+        record = await operator.change(next_config, ChangeConditions(), timeout=PATIENCE_S)
+    await until(lambda: all(node.runtime.settings.epoch == record.epoch for node in nodes))
+
+
+def metric(node, name):
+    node.export_metrics(registry := CollectorRegistry())
+    return registry.get_sample_value(name, {"cluster_id": "testnet", "group": "0", "member": node.name})
+
+
+async def test_a_member_is_silent_without_its_signer_and_goes_on_with_a_new_key(net):
+    write_signer(net / "s1", net / "n1", "tls")
+    async with AsyncExitStack() as opened:
+        async with running(net / "s1"):
+            nodes = _, node, _, other = await started(opened, net)
+            await commit(node)
+        await until(lambda: "cannot connect" in node.runtime.why_not_ready())
+        assert ((await node.status()).signer, metric(node, "bftkit_signer_up")) == ("silent", 0)
+        assert ((await other.status()).signer, metric(other, "bftkit_signer_up")) == (None, None)
+        causes = diagnose([await each.status() for each in nodes]).causes
+        assert [cause.members for cause in causes if "gets no signatures" in cause.text] == [("n1",)]
+        await commit(other)
+        async with running(net / "s1"):
+            await until(lambda: metric(node, "bftkit_signer_up"))
+            write_rotated_key(keys_folder(net / "s1"), key := SigningKey.generate())
+            await change(net, nodes, partial(with_key, name="n1", public_key=key.public_key))
+            await other.close()  # the quorum needs n1 from here on
+            await commit(node)
+            assert metric(node, "bftkit_signer_refusals_total") == 0 < metric(node, "bftkit_signer_answers_total")
+
+
+async def test_a_start_waits_for_the_signer_and_can_be_stopped(net):
+    write_signer(net / "s0", net / "n0")
+    node = Node.open(net / "n0", KeyValue())
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(node.__aenter__)
+        await until(lambda: "waits for its signer at unix:" in node.runtime.why_not_ready())
+        assert (metric(node, "bftkit_live"), metric(node, "bftkit_signer_up")) == (1, 0)
+        node.stop()
+    await node.close()
+
+
+@ONE_LOOP
+async def test_twins_do_not_get_two_votes_for_one_slot(net, monkeypatch):
+    """Each twin leads its own copy of the other members, which would otherwise stop it before its signer has to."""
+    signed, answer = {}, SignerService._answer
+
+    def recording(self, group, request):
+        found = answer(self, group, request)
+        for statement, result in zip(request.statements, found.results, strict=False):
+            if isinstance(result, bytes):
+                signed.setdefault(statement.slot, set()).add(statement.content)
+        return found
+
+    monkeypatch.setattr(SignerService, "_answer", recording)
+    write_signer(net.parent / "signer", net / "n0")
+    copy = shutil.copytree(net, net.parent / "copy")
+    shift = choose_ports(0, 8)[0] - int(config_of(net / "n0").genesis.members[0].peer_address.rpartition(":")[2])
+    for file in copy.rglob("*.toml"):
+        file.write_text(re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(int(port[0]) + shift), file.read_text()))
+    async with running(net.parent / "signer"), AsyncExitStack() as opened:
+        worlds = [await started(opened, each) for each in (net, copy)]
+        with anyio.fail_after(PATIENCE_S):
+            while not any([(await nodes[0].status()).signer_refusals for nodes in worlds]):
+                for nodes in worlds:
+                    await commit(nodes[1])
+    assert set(map(len, signed.values())) == {1}
+
+
+@ONE_LOOP
+async def test_a_new_signer_takes_over_epoch_and_votes():
+    with short_folder() as net:
+        write_testnet(net, NewCluster(base_port=0))
+        async with AsyncExitStack() as opened:
+            nodes = await started(opened, net)
+            await change(net, nodes, partial(with_weight, name="n1", weight=2))
+            while not len(nodes[0].runtime.replica.guard):
+                await commit(nodes[0])
+            genesis, slots = nodes[0].runtime.settings.genesis, nodes[0].runtime.replica.guard.snapshot()[:8]
+            with pytest.raises(ConfigurationError, match="stop it first"):
+                new_signer(net / "s0", net / "n0")
+        new_signer(net / "s0", net / "n0")
+        hello = SignerHello("n0", 0, bytes(32))
+        async with running(net / "s0"), dial_signer(config_of(net / "n0").signer, hello) as (channel, _):
+            others = tuple(Statement(slot.kind, slot.view, slot.position, bytes(32)) for slot in slots)
+            await channel.send(SignRequest(0, 1, 1, genesis.digest(), others))
+            assert set(map(type, (await channel.receive(ANSWERS)).results)) == {SignRefusal}, "old votes are forgotten"
+        shutil.rmtree(net / "n1/data/log")
+        with pytest.raises(ConfigurationError, match="holds no log"):
+            new_signer(net / "s1", net / "n1")
+
+
+def test_the_key_is_in_one_place(net):
+    file, secret = net / "n0/bftkit.toml", (net / "n0/keys/consensus.key").read_bytes()
+    file.write_text(f"# a remark\n{file.read_text()}")
+    write_rotated_key(net / "n0/keys", SigningKey.generate())
+    for address in ("", "host", "0.0.0.0:1", "unix:" + "x" * 200):
+        with pytest.raises(ConfigurationError):
+            new_signer(net / "s0", net / "n0", address)
+    new_signer(net / "s0", net / "n0")
+    assert file.read_text().startswith("# a remark")
+    assert [len(list((net / name).rglob("consensus*"))) for name in ("n0", "s0")] == [0, 2]
+    assert (net / "s0/keys/consensus.key").read_bytes() == secret
+    with pytest.raises(ConfigurationError, match="has a signer already"):
+        new_signer(net / "second", net / "n0")
+    with pytest.raises(ConfigurationError, match="are with its signer"):
+        keys_folder(net / "n0")
+    shutil.copy(net / "s0/keys/consensus.key", net / "n0/keys")
+    with pytest.raises(ConfigurationError, match="and yet its key"):
+        Node.open(net / "n0", KeyValue())

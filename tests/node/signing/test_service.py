@@ -1,0 +1,228 @@
+"""A signer never contradicts itself: for any connections, after kill -9, and with a failing disk."""
+
+import multiprocessing
+import os
+import shutil
+import signal
+import stat
+from collections import Counter
+from contextlib import AsyncExitStack, closing, suppress
+from pathlib import Path
+
+import anyio
+import pytest
+from msgspec.structs import replace
+
+from bftkit.admin.signers import write_certificates
+from bftkit.errors import ConfigurationError, KeyUnavailable, StorageError, StorageLocked
+from bftkit.failpoints.failpoints import VARIABLE, Failpoints, parse_failpoints
+from bftkit.failpoints.storage import FailpointStorage
+from bftkit.node.signing import guard_log
+from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
+from bftkit.node.signing.service import MOST_CONNECTIONS, SignerService, run_signer
+from bftkit.storage.files import FileStorage
+from tests.admin.doctor.patients import expect
+from tests.node.signing.parts import KEYS, PATIENCE_S, HostileNode, running, short_folder, votes
+
+pytestmark = pytest.mark.anyio
+SMALL_SEGMENT = 2_048
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture
+def node():
+    with short_folder() as folder:
+        yield HostileNode(folder)
+
+
+async def test_of_two_connections_only_one_gets_a_slot(node):
+    counts = []
+
+    async def race(channel, content):
+        counts.extend([await node.ask(channel, votes([position], content)) for position in range(1, 21)])
+
+    async with running(node.signer), node.connection() as one, node.connection() as other:
+        assert stat.S_IMODE((node.signer / "s").stat().st_mode) == 0o660
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(race, one, b"a")
+            tasks.start_soon(race, other, b"b")
+    assert sum(counts) == 20
+
+
+async def test_the_disk_has_a_vote_and_a_run_before_the_node():
+    with short_folder() as folder:
+        node = HostileNode(folder)
+        async with running(node.signer), node.connection() as channel:
+            assert await node.ask(channel, votes([1], b"a"))
+            shutil.copytree(node.signer / "data", folder / "then")
+        shutil.rmtree(node.signer / "data")
+        (folder / "then").rename(node.signer / "data")
+        async with running(node.signer), node.connection() as channel:
+            assert await node.ask(channel, votes([1, 2], b"b")) == 1
+
+
+def test_a_request_whose_record_was_not_written_is_not_signed_later():
+    with short_folder() as folder:
+        node, refused = HostileNode(folder), 0
+        storage = FailpointStorage(FileStorage(node.signer / "data"), parse_failpoints("wal.before_write=full@1").hit)
+        with closing(guard_log.GuardLog(storage, "n0", 0, [KEYS[0].public_key])) as guard:
+            for _ in range(2):
+                try:
+                    guard.handle(node.request(votes([1], b"a")))
+                except StorageError:
+                    refused += 1
+        assert refused == 2, "a vote without a record may be signed"
+
+
+@pytest.mark.parametrize("lost", ["**/*", "guard-0/*", "guard-0/*.log", "runs*"])
+@pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_bytes(path.read_bytes()[:-9] + bytes(9))])
+async def test_it_does_not_start_without_its_guard(node, lost, harm):
+    for path in filter(Path.is_file, list((node.signer / "data").glob(lost))):
+        harm(path)
+    for _ in range(2):
+        with pytest.raises(ConfigurationError, match="no intact guard"):
+            async with running(node.signer):
+                pass
+
+
+async def test_a_second_signer_leaves_the_first_one_alone(node):
+    async with running(node.signer):
+        with pytest.raises(StorageLocked, match="another signer"):
+            await SignerService(node.signer).run()
+        async with node.connection() as channel:
+            assert await node.ask(channel, votes([1], b"a"))
+
+
+async def test_bad_input_and_many_connections_end_only_connections(node):
+    async with running(node.signer), AsyncExitStack() as opened:
+        for junk in (b"\xff" * 4, b"\0\0\0\1\xc1", b"\0\0\0\3\x91\xa1\xff", b"\0\1\0\0" + b"\x91" * 65_536):
+            async with await anyio.connect_unix(node.signer / "s") as stream:
+                await stream.send(junk)
+                with pytest.raises((anyio.EndOfStream, anyio.BrokenResourceError)):
+                    await stream.receive()
+        for hello in (SignerHello("n1", 0), SignerHello("n0", 1)):
+            with pytest.raises(ChannelLost, match="the signer of n0"):
+                await opened.enter_async_context(dial_signer(node.config.signer, hello))
+        oldest, *others = [await opened.enter_async_context(node.connection()) for _ in range(MOST_CONNECTIONS + 1)]
+        with pytest.raises((anyio.IncompleteRead, anyio.BrokenResourceError)):
+            await node.ask(oldest, ())
+        assert all([await node.ask(channel, votes([1], b"a")) for channel in others])
+
+
+async def test_it_outlasts_a_token_that_is_away(node, monkeypatch):
+    def sign(*_):
+        raise KeyUnavailable("the token is away")
+
+    async with running(node.signer), node.connection() as channel:
+        with monkeypatch.context() as away:
+            away.setattr(SignerService, "_sign", sign)
+            assert not await node.ask(channel, votes([1], b"a"))
+            with pytest.raises(ChannelLost, match="the token is away"):
+                await node.connection().__aenter__()
+        assert await node.ask(channel, votes([1], b"a"))
+
+
+async def test_only_its_operator_lets_it_forget_checkpoints(node):
+    for content, forgets, signed in ((b"a", False, 2), (b"b", False, 0), (b"b", True, 1)):
+        async with running(node.signer, forget_checkpoints=forgets), node.connection() as channel:
+            assert await node.ask(channel, votes([4], content, "checkpoint") + votes([5], content)) == signed
+        node.signed.pop((0, ("checkpoint", 0, 4)), None)
+
+
+async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path):
+    node = HostileNode(tmp_path, "tls")
+    own = node.node / "keys/signer"
+    shutil.copytree(own, tmp_path / "stolen")
+    write_certificates(node.signer, own)
+    with pytest.raises(ConfigurationError, match="other files"):
+        write_certificates(node.signer, own.parent)
+    async with running(node.signer):
+        for files in (tmp_path / "stolen", own.parent):
+            shutil.copy(own / "authority.pem", files)
+            with pytest.raises(ChannelLost):
+                await dial_signer(
+                    replace(node.config.signer, certificates=str(files)), SignerHello("n0", 0)
+                ).__aenter__()
+        async with node.connection() as channel:
+            assert await node.ask(channel, votes([1], b"a"))
+
+
+async def test_doctor_dials_the_signer(tmp_path):
+    node = HostileNode(tmp_path, "tls")
+    async with running(node.signer):
+        for code in ("config", "keys", "signer"):
+            await anyio.to_thread.run_sync(expect, code, node.node, "PASS")
+    await anyio.to_thread.run_sync(expect, "signer", node.node, "FAIL", "cannot connect")
+
+
+# -- kill -9 ------------------------------------------------------------------------------------------
+
+
+def armed_signer(folder: Path, failpoint: str) -> None:
+    os.environ[VARIABLE], guard_log.SEGMENT_BYTES = failpoint, SMALL_SEGMENT
+    run_signer(folder)
+
+
+async def attack(node: HostileNode, content: bytes, requests: int = 24) -> None:
+    """Ask for the same slots as every attack, in two epochs; the guard is compacted in each."""
+    async with node.connection() as channel:
+        for number in range(requests):
+            epoch, step = divmod(number, 12)
+            first = node.epochs[epoch].start.position + 8 * step + 1
+            await node.ask(channel, votes(range(first, first + 8), content), epoch)
+
+
+async def after_a_first_run(folder: Path) -> HostileNode:
+    node = HostileNode(folder)
+    async with running(node.signer):
+        await attack(node, b"a", 2)
+    (node.signer / "s").unlink()
+    return node
+
+
+async def kill_at(failpoint: str) -> None:
+    processes = multiprocessing.get_context("forkserver")
+    processes.set_forkserver_preload([__name__, "anyio._backends._asyncio", "bftkit_pbft.plugin"])
+    with short_folder() as folder, anyio.fail_after(PATIENCE_S):
+        node = await after_a_first_run(folder)
+        process = processes.Process(target=armed_signer, args=(node.signer, failpoint))
+        process.start()
+        try:
+            while process.is_alive():
+                with suppress(ChannelLost):
+                    await attack(node, b"b")
+                    pytest.fail(f"{failpoint} was not reached")
+                await anyio.sleep(0.02)
+            assert process.exitcode == -signal.SIGKILL
+        finally:
+            process.kill()
+            process.join()
+        async with running(node.signer):
+            await attack(node, b"c")
+            async with node.connection() as channel:
+                assert await node.ask(channel, votes([node.link.start.position + 100], b"c"), 1), failpoint
+        assert sum(path.stat().st_size for path in node.signer.rglob("*.log")) < 16 * SMALL_SEGMENT
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("is_thorough", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_kill_at_each_failpoint(monkeypatch, is_thorough):
+    hits = Counter()
+    monkeypatch.setattr(guard_log, "SEGMENT_BYTES", SMALL_SEGMENT)
+    with short_folder() as folder, monkeypatch.context() as counting:
+        node = await after_a_first_run(folder)
+        counting.setenv(VARIABLE, "signer.before_sign=kill")
+        counting.setattr(Failpoints, "hit", lambda self, name: hits.update([name]))
+        async with running(node.signer):
+            await attack(node, b"b")
+            reached = dict(hits)
+    quick = ("signer.before_sign", "signer.before_answer", "wal.before_fsync", "segment.after_remove")
+    for name in reached if is_thorough else quick:
+        count = reached[name]
+        for hit in {1, count // 2 + 1, count} if is_thorough else {count}:
+            await kill_at(f"{name}=kill@{hit}")

@@ -1,0 +1,44 @@
+"""The demonstration, with the key of the first leader in SoftHSM2 behind a signer."""
+
+import os
+import subprocess
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from bftkit.admin.testnet import write_testnet
+from bftkit.bench import demo
+from tests.integration.signer_cluster import BFTKIT, write_signer
+from tests.node.signing.parts import short_folder
+from tests.outside.softhsm import Token
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(280)]
+
+
+def test_a_cluster_with_a_member_on_softhsm_passes_the_checks_of_the_demo(monkeypatch):
+    def write_with_signer(net, cluster):
+        write_testnet(net, cluster)
+        write_signer(folder, net / "n0", "softhsm")
+        assert (folder / "keys/consensus.key").read_text().startswith("pkcs11:")
+        signer = subprocess.Popen(
+            [*BFTKIT, "signer", "run", folder], env=os.environ | Token(folder / "token").environment
+        )
+        opened.enter_context(signer)
+        opened.callback(signer.kill)
+        while signer.poll() is None and not (folder / "s").exists():
+            time.sleep(0.05)
+
+    seen = []
+    monkeypatch.setattr("bftkit.bench.load.cluster.write_testnet", write_with_signer)
+    monkeypatch.setattr(demo, "process_age_s", float)
+    monkeypatch.setattr(demo, "LATE_S", 120.0)
+    monkeypatch.setattr(demo, "HOLD_S", 122.0)
+    monkeypatch.setattr(demo, "TIMEOUT_S", 200.0)
+    with short_folder() as folder, ExitStack() as opened:
+        plan = demo.DemoPlan(seconds=8, outstanding=64)
+        result = demo.Demo(plan, print, lambda at, statuses, rate: seen.extend(statuses)).run()
+    assert (result.verdict, result.missing, result.agreeing) == ("ok", [], 4)
+    own = [status for status in seen if status.get("signer")]
+    assert any(status["signer"] == "ready" and status["applied"] for status in own)
+    assert not any(status["signer_refusals"] for status in own)
