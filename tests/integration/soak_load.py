@@ -10,6 +10,8 @@ from bftkit import Client, NotReady, OutcomeUnknown, Overloaded, Replicated, Tab
 from tests.machines import decode, step
 
 ROW_BYTES = 100
+PADDING = bytes(1_000)
+"""Sent with each write, so that an hour fills several segments of the log."""
 PATIENCE_S = 600.0
 """How long any single step may take before the run ends as a failure."""
 
@@ -47,7 +49,7 @@ class Store(Replicated):
         return len(self.rows)
 
     @command
-    def write(self, number: int, value: bytes) -> int:
+    def write(self, number: int, value: bytes, padding: bytes) -> int:
         self.rows[row_of(number, len(self.rows))] = value
         self.serial += 1
         emit(Written(self.serial, number))
@@ -104,7 +106,7 @@ class Books:
         """Send some writes together."""
         numbers = range(self.sent, self.sent + count)
         self.sent += count
-        commands = [encode_call(Store.write, number, value_of(number)) for number in numbers]
+        commands = [encode_call(Store.write, number, value_of(number), PADDING) for number in numbers]
         try:
             receipts = await client.submit_many(commands, timeout=PATIENCE_S)
         except OutcomeUnknown:

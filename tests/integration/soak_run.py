@@ -20,6 +20,7 @@ After a failure the folder stays, with the nodes' logs and data, ``samples.jsonl
 
 import argparse
 import json
+import os
 import random
 import shutil
 import sys
@@ -40,6 +41,7 @@ import msgspec
 
 from bftkit import Client
 from bftkit.admin.observers import new_observer
+from bftkit.bench.load.cluster import cpu_seconds
 from bftkit.client.config import cluster_of
 from bftkit.node.history import store
 from bftkit.node.runtime import LOG_DIRECTORY
@@ -53,7 +55,7 @@ from tests.integration.workload import Group, History, Worker, equal_states, rea
 
 OBSERVERS = ("o1", "o2")
 VICTIMS = ("n0", "n1", "n2", "o2")
-TICK_S = 0.25
+TICK_S = 0.5
 """Each client makes one call in this time."""
 WRITERS = 4
 """One of them writes through o1."""
@@ -80,7 +82,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     minutes: float = 60.0
     rows: int = 1_000_000
-    rate: int = 128
+    rate: int = 64
     kill_s: float = 20.0
     swap_s: float = 45.0
     stall_s: float = 30.0
@@ -146,7 +148,11 @@ class Soak:
         return (time.monotonic() - self.began) / (60 * self.plan.minutes)
 
     def say(self, text: str) -> None:
-        sys.stderr.write(f"{time.strftime('%T')} {(time.monotonic() - self.began) / 60:5.1f} min  {text}\n")
+        ended = os.times()
+        cpu_s = (cpu_seconds(os.getpid()) or 0) + ended.children_user + ended.children_system
+        sys.stderr.write(
+            f"{time.strftime('%T')} {(time.monotonic() - self.began) / 60:5.1f} min  {cpu_s:5.0f} CPU s  {text}\n"
+        )
 
     async def run(self) -> None:
         """Go through all phases; raise if one of them cannot be completed."""
