@@ -19,7 +19,9 @@ from bftkit.node.from_files import node_parts
 from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.node import Node
 from docs.generators import tables
+from tests.integration.signer_cluster import write_signer
 from tests.machines import KeyValue, put
+from tests.node.signing.parts import running
 
 pytestmark = pytest.mark.anyio
 
@@ -113,6 +115,7 @@ async def test_the_page_survives_a_lack_of_file_descriptors() -> None:
 async def test_the_page_has_every_documented_metric(tmp_path) -> None:
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     (port,) = choose_ports(0, 1)
+    write_signer(tmp_path / "s0", tmp_path / "net/n0", "tls")
     nodes = [node_parts(str(tmp_path / "net" / f"n{index}" / "bftkit.toml")) for index in range(4)]
     nodes[0].metrics_address = f"127.0.0.1:{port}"
     async with anyio.create_task_group() as tasks:
@@ -123,7 +126,7 @@ async def test_the_page_has_every_documented_metric(tmp_path) -> None:
 
         for index in (1, 2, 3):
             tasks.start_soon(run, index)
-        async with Node(nodes[0], KeyValue()) as node:
+        async with running(tmp_path / "s0"), Node(nodes[0], KeyValue()) as node:
             await node.submit(put(b"k", b"v"), timeout=20)
             with anyio.fail_after(60):
                 while "bftkit_peer_round_trip_seconds" not in (page := (await _get(port, "/metrics"))[1]):
