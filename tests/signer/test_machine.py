@@ -44,6 +44,7 @@ class Signer:
     def __init__(self, genesis=FIRST, name="n0", steps=()):
         self.name, self.keys = name, [KEYS[int(name[1:])].public_key]
         self.engines = {name: replace(spec, signing=RULES) for name, spec in SPECS.items()}
+        self.log: list[bytes] = []
         self.store(first_record(genesis, steps))
         self.restart()
 
@@ -87,7 +88,7 @@ def test_a_request_costs_one_record_and_its_repetition_none_even_after_the_end_o
 
 
 @pytest.mark.parametrize("slot", [("vote", 0, 1), ("leave", 1, 0), ("checkpoint", 0, 4), ("handoff", 0, 0)])
-def test_a_slot_has_one_content_across_restarts(slot):
+def test_a_slot_has_one_content_across_restarts(slot: tuple[str, int, int]) -> None:
     signer = Signer()
     assert signer.signs(*slot, A)
     signer.restart()
