@@ -1,7 +1,7 @@
 """Data folders of format 2 and later are read; those of format 1 and of later releases are refused in words.
 
 Each folder below `formats` was written by `formats/record.py`, in the version of the formats that it is named after.
-The current format may change until its release, so the tests record that folder themselves.
+The tests also record a folder with the current code.
 """
 
 from __future__ import annotations
