@@ -31,6 +31,7 @@ from bftkit import Client, Node
 from bftkit.admin.testnet import NewCluster, member_names, write_testnet
 from bftkit.clock import SystemClock
 from bftkit.execution.user_code import run_near_fixed_depth
+from bftkit.member.health import Health
 from bftkit.node.components import NodeComponents
 
 COMMAND = b"c" * 128
@@ -113,10 +114,14 @@ class Profile:
         self.calls: Counter[Function] = Counter()
         self.native: Counter[str] = Counter()
         """Calls of functions that are not written in Python, by qualified name."""
+        self._checking_health: int | None = None
+        """The thread that is in a check of health. Those follow the machine's clock, so they are not counted."""
 
     def hook(self, frame: FrameType, event: str, argument: Any) -> None:
         """Count one event; for `sys.setprofile`."""
-        if not self.is_on:
+        if frame.f_code is Health.check.__code__:
+            self._checking_health = None if event == "return" else threading.get_ident()
+        if not self.is_on or self._checking_health == threading.get_ident():
             return
         if event == "call":
             self.calls[frame.f_code.co_filename, frame.f_code.co_qualname] += 1
