@@ -206,6 +206,18 @@ def test_a_source_with_a_newer_snapshot_still_serves_the_one_being_fetched():
     assert download_of(host).received == 2 * MAX_IDLE_TICKS - 1
 
 
+@pytest.mark.parametrize(("ticks", "position"), [(0, 8), (2, 12)])
+def test_a_confirmed_offer_replaces_a_download_at_once_only_if_its_last_source_is_late(ticks, position):
+    host = fetching(2)
+    first = download_of(host)
+    for _ in range(ticks):
+        first.tick()
+    host.hear(1, newer(host, 12, gone=first.head))
+    assert download_of(host) is first
+    host.hear(3, newer(host, 12, gone=first.head))
+    assert download_of(host).certificate.position == position
+
+
 def test_a_newer_snapshot_that_never_arrives_is_replaced_by_the_older_one_of_honest_members():
     """They make no other before the group has gone on, which it may never do."""
     host = fetching()

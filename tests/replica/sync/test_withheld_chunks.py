@@ -57,7 +57,7 @@ def test_a_replica_gets_a_snapshot_although_a_member_sends_only_one_chunk_of_eac
     world.events.run(10**9, lambda: all(node.replica.commits.base > before + 5 for node in correct))
     world.members.switch_on(lagging)
     goal = world.nodes[0].executor.height
-    assert world.events.run(world.events.now_us + 3_000_000, lambda: lagging.alive and lagging.executor.height >= goal)
+    assert world.events.run(world.events.now_us + 1_000_000, lambda: lagging.alive and lagging.executor.height >= goal)
 
 
 def new_download(late):

@@ -159,12 +159,17 @@ class StateTransfer:
         arm_sync(self._context)
 
     def _on_snapshot_gone(self, download: Download, member: ReplicaIndex) -> None:
-        """Continue a download without a member that lacks the snapshot; without any source, fetch a newer one."""
-        if download.remove_source(member):
-            self._request_chunks(download)
-            return
+        """Continue a download without a member that lacks the snapshot; without a useful source, fetch a newer one."""
+        has_source = download.remove_source(member)
         newer = [other for other in self._candidates() if self._may_replace(download, other)]
-        if newer:
+        if has_source:
+            if download.sources <= download.excluded and self._is_superseded(download, newer):
+                # Only late sources are left, and they get no request before the next tick, which would decide the same.
+                self.abandon_download()
+                self._start_download(newer[0])
+            else:
+                self._request_chunks(download)
+        elif newer:
             # Not a failure: members replace their snapshots. But a member that changes its offer again and again must
             # not get more time by it, so the idle ticks of the old download count on.
             self._start_download(newer[0], download.idle_ticks if newer[0] == member else None)
@@ -272,7 +277,7 @@ class StateTransfer:
         if len(download.sources) >= self._context.settings.membership.quorum.weak:
             # One of the sources is honest, so the snapshot is real: replace it only if no chunk arrives any more.
             return not others or download.idle_ticks < MAX_IDLE_TICKS
-        if download.head.size > self._size_limit() or any(self._is_confirmed(member) for member in others):
+        if download.head.size > self._size_limit() or self._is_superseded(download, others):
             return False
         if not others or not download.idle_ticks:
             return True
@@ -281,6 +286,11 @@ class StateTransfer:
         return (
             min(failed[member] for member in others) > failed[download.source] and download.idle_ticks < MAX_IDLE_TICKS
         )
+
+    def _is_superseded(self, download: Download, others: list[ReplicaIndex]) -> bool:
+        """Return whether all sources of a download may be Byzantine, while one of the others has a confirmed offer."""
+        weak = self._context.settings.membership.quorum.weak
+        return len(download.sources) < weak and any(self._is_confirmed(member) for member in others)
 
     def _may_replace(self, download: Download, member: ReplicaIndex) -> bool:
         """Return whether a member's offer may replace a download; an older snapshot may only if the download is stuck.
