@@ -34,7 +34,7 @@ async def test_nobody_can_tell_that_the_nodes_are_hurt(tmp_path: Path) -> None:
     sys.stdout.write(f"{report}\n")
     assert report["invalid"] == ""
     assert report["wrong"] == []
-    assert report["ok"]
+    assert report["ok"], (report["reason"], report["where"])
     assert report["linearizable"] is True, report["reason"]
     assert report["equal_state"]
     assert report["lost"] == report["unread"] == 0

@@ -182,8 +182,9 @@ class Worker:
         self._history.answered()
         self._history.queries += 1
         returned = time.monotonic_ns()
-        # One replica that answers alone says how far it was; only a read that was ordered has a batch of its own.
-        index = (reading.height,) if reading.ordered and reading.height is not None else None
+        # An ordered read has no height of its own: it comes after the batch of its height, and before the next one.
+        # Reads of one height commute, so the order of their calls is a valid one. Other reads have no agreed height.
+        index = (reading.height, called) if reading.ordered and reading.height is not None else None
         output = self._output(reading.answer)
         self._history.operations.append(Operation(self.number, called, returned, ("get",), output, key.decode(), index))
         return True
