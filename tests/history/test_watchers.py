@@ -35,8 +35,11 @@ def processor_s(cluster: ProcessCluster) -> list[float]:
 
 
 def files_of(cluster: ProcessCluster) -> dict[Path, tuple[int, int]]:
-    """Return the size of each data file, and when it was written."""
-    files = (file for file in cluster.folder.glob("n*/data/**/*") if file.is_file())
+    """Return the size of each data file, and when it was written.
+
+    SQLite's shared memory holds no data and is never synced; its readers set their marks in it.
+    """
+    files = (file for file in cluster.folder.glob("n*/data/**/*") if file.is_file() and file.suffix != ".sqlite-shm")
     return {file: (file.stat().st_size, file.stat().st_mtime_ns) for file in files}
 
 
