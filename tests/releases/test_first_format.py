@@ -1,5 +1,6 @@
 """The wheel of 0.1.0 has format 1, from which no way leads on: its folders, backups, peers and clients are refused."""
 
+import re
 import shutil
 import sys
 import time
@@ -21,6 +22,7 @@ WHEEL = Path(__file__).parent / "bftkit-0.1.0-py3-none-any.whl"
 WAY_OUT = "older than the 2 that this bftkit reads: no release converts it, so use the one that wrote it, or make a new"
 WE_REFUSE = "speaks protocol version 2, and its peer the older 1: no release speaks both"
 IT_REFUSES = "speaks protocol version 1, and its peer the newer 2"
+REMOVED_KEYS = re.compile(r'^(kind = "files"|lanes = 1|gather_ms = 0)\n', re.MULTILINE)
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]
 
@@ -71,10 +73,10 @@ def test_its_folders_and_backups_are_refused_and_untouched(old, new, tmp_path):
 def test_its_peers_and_clients_are_refused_on_both_sides(old, new, tmp_path):
     shutil.copytree(tmp_path / "net", tmp_path / "twin")
     for settings in tmp_path.glob("twin/*/bftkit.toml"):
-        settings.write_text(settings.read_text().replace('kind = "files"\n', ""))
+        settings.write_text(REMOVED_KEYS.sub("", settings.read_text()))
     # Each of the two dials the other, and logs its own refusal and the one that it receives.
     old("up net/n2 --detach")
-    new("up twin/n1 --detach")
+    assert "0 of 1 joined" in new("up twin/n1 --detach", code=3)  # it runs, but has no quorum
 
     deadline = time.monotonic() + 60
     for node, sentence in product(("twin/n1", "net/n2"), (WE_REFUSE, IT_REFUSES)):
