@@ -142,7 +142,10 @@ def test_with_f_byzantine_members_a_replica_gets_its_snapshot_in_bounded_time_af
 @pytest.mark.parametrize("seed", one_in(5, [0, 4, 32, 36, 40]))
 @pytest.mark.parametrize("name", ["dripping states", "enormous states"])
 def test_a_simulated_member_gets_its_snapshot_although_it_asks_a_byzantine_member_first(name, seed):
-    outcome = finish(seeded_world(seed, profile=FETCHING, byzantine={seed % 4: name}))
+    world = seeded_world(seed, profile=msgspec.structs.replace(FETCHING, crashes=0), byzantine={0: name})
+    # A crash that the seed draws may come so late that the member needs no snapshot.
+    world.events.after(10_000, world.members.switch_off, world.nodes[1 + seed % 3])
+    outcome = finish(world)
     assert outcome.violations == ()
     assert outcome.faults_hit.get(f"byzantine: {name}")
     assert outcome.counters["state transfers"]
