@@ -91,11 +91,6 @@ def _throughput(run: Run) -> float:
     return run.throughput_tx_s
 
 
-def _other_per_link_s(run: Run) -> float:
-    decisions_per_s = run.throughput_tx_s / measured(run.commands_per_block)
-    return measured(run.messages_per_decision).other * decisions_per_s / (run.replicas * (run.replicas - 1))
-
-
 def _table(title: str, *parts: Iterable[Sequence[str]]) -> str:
     rows: list[Sequence[str]] = [(title, *ENGINES.values()), ("---", *["--:"] * len(ENGINES))]
     rows += [row for part in parts for row in part] or [("not measured", *[""] * len(ENGINES))]
@@ -158,7 +153,6 @@ def tables(found: Saved) -> dict[str, str]:
             rows(
                 "growth", "other, for each decision: {} members", lambda run: measured(run.messages_per_decision).other
             ),
-            rows("growth", "other, for each link and second: {} members", _other_per_link_s),
         ),
         "errors": _table(
             f"error against real runs, begun at a load average of up to {busy:.0f}",
