@@ -22,6 +22,7 @@ CLUSTERS = [
     [replica(name, silent_peers=tuple(other for other in NAMES if other != name)) for name in NAMES],
     n3_is_refused(),
     four(n1=replica("n1", awaits_confirmation=True, waiting_for="confirmations")),
+    four(n1=replica("n1", signer="silent", signer_problem="its signer is gone")),
     four(n1=replica("n1", disk_full=True)),
     [replica(name, disk_full=True) for name in NAMES],
     four(n1=SilentNode("n1", disk_stall(4), Silence.STALLED)),
