@@ -20,7 +20,7 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
-from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, rewriting
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replica.epochs import test_unproven_log
 from tests.replica.sync import test_withheld_chunks
 
@@ -234,9 +234,21 @@ MUTANTS = (
     ),
     Mutant(
         "states: readmitted members lose their record",
-        "A member that sends one chunk of each snapshot and withholds the others keeps a replica out of the group.",
+        "A member that withheld chunks is asked for those of the next snapshot, once all members were excluded.",
         "bftkit.replica.sync.snapshot_download:Download.readmit_all",
         _forgiving,
+        fails(
+            test_withheld_chunks.test_to_withhold_once_outweighs_any_earlier_lateness_of_correct_members,
+            [1, 2, 3],
+            [2],
+            0,
+        ),
+    ),
+    Mutant(
+        "states: a late source holds a download until the next tick",
+        "A replica waits for a snapshot that only a late member has, although f + 1 members offer a newer one.",
+        "bftkit.replica.sync.state_transfer:StateTransfer._on_snapshot_gone",
+        rewriting("download.sources <= download.excluded", "False"),
         (
             GroupTest(
                 test_withheld_chunks.test_a_replica_gets_a_snapshot_although_a_member_sends_only_one_chunk_of_each
