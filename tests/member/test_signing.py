@@ -8,6 +8,7 @@ from bftkit.member.effects import Sampled, SignerConnection
 from bftkit.member.signing import (
     EXPLAINED_MS,
     PROBE_MS,
+    REFUSALS_IN_A_ROW,
     RETRY_MS,
     SILENT_MS,
     SPARE_PLACES,
@@ -111,6 +112,29 @@ def test_a_refusal_is_reported_and_holds_up_nothing():
     driven.wait(EXPLAINED_MS)
     driven.turn()
     assert driven.queue.explain() == []
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_a_signer_that_refuses_every_vote_is_not_ready(is_idle):
+    driven, positions = WithSigner(), range(1, REFUSALS_IN_A_ROW + 1)
+
+    def probe_after(pause_ms):
+        driven.wait(pause_ms)
+        driven.turn(Sampled())
+        driven.turn(driven.answer())
+
+    for position in positions:
+        assert (driven.signer.signs("vote", 0, position, B), driven.states()) == (True, [])
+        driven.vote(position)
+        driven.turn(driven.answer())
+    probe_after(PROBE_MS)
+    assert (driven.states(), driven.member.health.problem) == ([SignerState.REFUSING], "its signer refuses its votes")
+    if is_idle:
+        probe_after(EXPLAINED_MS)
+    else:
+        driven.vote(positions.stop)
+        driven.turn(driven.answer())
+    assert driven.states() == [SignerState.REFUSING, SignerState.READY]
 
 
 @pytest.mark.parametrize("wrong", [{"results": (SIGNATURE,)}, {"results": ()}, {"results": (), "problem": "no token"}])

@@ -29,7 +29,10 @@ SILENT_MS = 2_000
 """How long an answer may take before the signer counts as silent."""
 
 EXPLAINED_MS = 60_000
-"""How long a refusal stays in the member's explanation."""
+"""How long a refusal stays in the member's explanation and state."""
+
+REFUSALS_IN_A_ROW = 4
+"""Refused votes after which the signer counts as refusing. Single ones are normal after a restart."""
 
 SPARE_PLACES = 1_024
 """Statements that may wait besides four for each position of the engine's window. Then the oldest is dropped."""
@@ -64,6 +67,7 @@ class SigningQueue:
         self._asked_at = context.now
         self._signer_epoch = context.settings.epoch
         self._refusal, self._refused_at = "", 0
+        self._refused_in_a_row = 0
         self._refusals = self._dropped = self._answers = self._latency_ms = self._total_latency_ms = 0
         self._state = SignerState.READY
         self.problem: str = ""
@@ -75,6 +79,7 @@ class SigningQueue:
         self._dropped += len(self._waiting)
         self._waiting.clear()
         self._signatures.clear()
+        self._refused_in_a_row = 0
         self._places = 4 * self._context.settings.window + SPARE_PLACES
         self._genesis = self._context.settings.genesis.digest()
         self._must_ask = True
@@ -165,15 +170,18 @@ class SigningQueue:
             context.call_later(RETRY_MS, self._retry)
         else:
             latency_ms = context.now - self._asked_at
-            if latency_ms < SILENT_MS:
-                self._enter(SignerState.READY, "")
-            else:
-                self._enter(SignerState.SILENT, "its signer takes seconds to answer")
-                self._must_ask = True
             if request.statements:
                 self._answers += 1
                 self._latency_ms, self._total_latency_ms = latency_ms, self._total_latency_ms + latency_ms
                 self._release(request, answer)
+            if latency_ms >= SILENT_MS:
+                self._enter(SignerState.SILENT, "its signer takes seconds to answer")
+                self._must_ask = True
+            # For a limited time: in an idle group no vote could show that the refusals are over.
+            elif self._refused_in_a_row >= REFUSALS_IN_A_ROW and context.now - self._refused_at < EXPLAINED_MS:
+                self._enter(SignerState.REFUSING, "its signer refuses its votes")
+            else:
+                self._enter(SignerState.READY, "")
 
     def _invalid(self, request: SignRequest, answer: SignAnswer) -> str:
         """Return what is wrong with an answer. With an invalid signature, peers would take this member for faulty."""
@@ -189,9 +197,11 @@ class SigningQueue:
         return ""
 
     def _release(self, request: SignRequest, answer: SignAnswer) -> None:
-        context, earlier = self._context, self._refusals
+        context, earlier, rules = self._context, self._refusals, self._context.settings.spec.signing
         for statement, result in zip(request.statements, answer.results, strict=True):
             outputs = self._waiting.pop(statement, {})
+            if statement.kind in rules or not rules:  # a signer in a far later view still signs checkpoints
+                self._refused_in_a_row = self._refused_in_a_row + 1 if isinstance(result, SignRefusal) else 0
             if isinstance(result, SignRefusal):
                 if self._refusals == earlier:
                     self._refusal, self._refused_at = result.reason, context.now
@@ -213,8 +223,13 @@ class SigningQueue:
         self._state, self.problem = state, problem
 
     def vote_problem(self) -> str:
-        """Return why the signer keeps the engine from voting. An engine that signs nothing, as Raft, goes on."""
-        return self.problem if self._replica.settings.spec.signing else ""
+        """Return why the signer keeps the engine from voting.
+
+        An engine that signs nothing, as Raft, goes on until its window is full for lack of a stable checkpoint.
+        """
+        replica = self._replica
+        is_full = replica.commits.position >= replica.guard.low_watermark + replica.settings.window
+        return self.problem if replica.settings.spec.signing or is_full else ""
 
     def status(self) -> SignerStatus:
         """Return the figures for status and metrics."""

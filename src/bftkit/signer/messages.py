@@ -55,7 +55,7 @@ class SignerState(StrEnum):
     SILENT = "silent"
     """The signer is not connected, or its answers take seconds."""
     REFUSING = "refusing"
-    """It answers, but lacks the key or the engine, is in another epoch, or makes invalid signatures."""
+    """It answers, but lacks the key or the engine, is in another epoch, refuses all votes, or signs wrongly."""
 
 
 class SignerStatus(msgspec.Struct, frozen=True):

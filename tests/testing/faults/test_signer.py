@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.member.signing import PROBE_MS, SILENT_MS
+from bftkit.reconfig.change import Change
 from bftkit.testing import Profile, World, run_schedule
 from bftkit.testing.faults.profile import profile_of
 from bftkit.testing.simulation import _advance, finish, settle
@@ -37,6 +38,34 @@ def test_a_member_without_its_signer_follows_and_says_so_and_votes_again_when_it
     assert _advance(world, 30_000, lambda: client.done and not (signing.problem or health.problem))
     settle(world)
     assert signing.status().refusals == 0
+
+
+def test_raft_without_a_majority_of_signers_stops_at_its_window_and_says_so():
+    profile = Profile(signers=4, checks_health=True, checkpoint_interval=2, clients=1, envelopes=20, think_ms=5)
+    world = World(1, profile, engine="raft")
+    world.start()
+    gone = world.nodes[:2]
+    for node in gone:
+        node.signer.crash(10**9)
+    assert _advance(world, 10_000, lambda: all("signer" in node.member.health.problem for node in gone))
+    assert all(node.replica.commits.position == node.replica.settings.window for node in gone)
+    gone[0].signer.crash(0)
+    client = world.add_client("late", 2)
+    assert _advance(world, 10_000, lambda: client.done and not any(node.member.health.problem for node in gone))
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_needed_member_goes_on_with_a_new_key(engine):
+    world = World(1, Profile(signers=4, clients=1, envelopes=2), engine=engine)
+    world.start()
+    node = world.nodes[0]
+    config = world.operators.with_new_key(node.first.genesis.config, node.first.name)
+    world.operators.request(node.first.genesis, Change(config, expires=1_000))
+    assert _advance(world, 30_000, lambda: all(each.replica.settings.epoch for each in world.nodes))
+    world.members.switch_off(world.nodes[3])
+    client = world.add_client("late", 2)
+    assert _advance(world, 30_000, lambda: client.done)
+    assert (node.member.signing.problem, node.member.signing.status().refusals) == ("", 0)
 
 
 @pytest.mark.parametrize("engine", ENGINES[:2])

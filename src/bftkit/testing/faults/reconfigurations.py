@@ -64,6 +64,9 @@ RAISED_LIMITS = 0.3
 AT_A_TIME = 0.1
 """Share of changes scheduled for a time of day."""
 
+NEW_KEYS = 0.3
+"""Share of changes that give a member a new key, in runs with signers."""
+
 
 class SimulatedOperators:
     """Requests as many reconfigurations as the profile says."""
@@ -91,6 +94,8 @@ class SimulatedOperators:
         self._random = context.choices.random("swap")
         self._times = context.choices.random("times of day")
         self._raises = context.choices.random("raised limits")
+        self._rotations = context.choices.random("new keys")
+        self._signatures = signatures
 
     def plan(self) -> None:
         """Schedule the reconfigurations of a run."""
@@ -175,6 +180,8 @@ class SimulatedOperators:
     # -- what to ask for --------------------------------------------------------------------------
 
     def _next_config(self, config: EpochConfig) -> EpochConfig:
+        if self._context.profile.signers and self._rotations.random() < NEW_KEYS:
+            return self.with_new_key(config, self._rotations.choice(config.members).name)
         if self._random.random() < OTHER_MEMBERS:
             members, learners = self._members(config)
             changed = msgspec.structs.replace(
@@ -195,6 +202,15 @@ class SimulatedOperators:
             return msgspec.structs.replace(after, fallback=other)
         return after
 
+    def with_new_key(self, config: EpochConfig, name: str) -> EpochConfig:
+        """Make a key for a member, at its signer if it has one; return the next configuration, which lists it."""
+        key = self._signatures.public_key(f"{name} after epoch {config.epoch}")
+        for node in self._nodes:
+            if node.signer is not None and node.first.name == name:
+                node.signer.keys.add(key)
+        members = (msgspec.structs.replace(one, public_key=key) if one.name == name else one for one in config.members)
+        return msgspec.structs.replace(config, epoch=config.epoch + 1, members=tuple(members), fallback=None)
+
     def _members(self, config: EpochConfig) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
         """Return the next members and learners.
 
@@ -202,10 +218,10 @@ class SimulatedOperators:
         """
         initial, count = self._initial, len(config.members)
         if count == len(initial):
-            return initial[:-1], ()
+            return config.members[:-1], ()
         if not config.learners and self._random.random() < LEARNERS:
             return config.members, initial[count : count + 1]
-        return initial[: count + 1], ()
+        return (*config.members, initial[count]), ()
 
     def _survives(self, config: EpochConfig) -> bool:
         """Return whether a group of this configuration tolerates as many faults as this run may inject."""

@@ -4,6 +4,7 @@ Twins share one signer, and it outlives every backup of its node's disk. It is c
 """
 
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -39,7 +40,9 @@ class SimulatedSigner:
         self._context = context
         self._signatures = signatures
         self._find_engine = find_engine
-        self._name, self._key = settings.name, settings.membership.public_key(settings.own)
+        self._name = settings.name
+        self.keys: set[bytes] = {settings.membership.public_key(settings.own)}
+        """The public keys that it can sign with."""
         self._log = [canonical(first_record(settings.genesis))]
         self._down_until_us = self._runs = self._epoch = 0
         self._signed: dict[tuple[str, int, int], bytes] = {}
@@ -50,14 +53,17 @@ class SimulatedSigner:
         """Keep only the records, and answer nothing for a time, or until the faults are over."""
         self._down_until_us = self._context.events.now_us + down_us
         records = map(_records.decode, self._log)
-        self._machine = SignerMachine(self._name, records, (self._key,), self._find_engine, self._signatures.verify)
+        self._machine = SignerMachine(self._name, records, self.keys, self._find_engine, self._signatures.verify)
 
-    def new_run(self) -> Callable[[bytes], bytes]:
-        """Return the function that signs with a new, certified run key."""
+    def new_run(self) -> Callable[[ReplicaSettings], Callable[[bytes], bytes]]:
+        """Make a run key; return what gives the function that signs with it in an epoch."""
         self._runs += 1
         key = SimulatedKey(self._signatures, self._signatures.public_key(f"{self._name}/run {self._runs}"))
-        unsigned = RunCertificate(self._key, key.public_key, self._runs)
-        signature = self._signatures.sign(self._key, unsigned.statement())
+        return partial(self._certified, key, self._runs)
+
+    def _certified(self, key: SimulatedKey, run: int, settings: ReplicaSettings) -> Callable[[bytes], bytes]:
+        unsigned = RunCertificate(settings.membership.public_key(settings.own), key.public_key, run)
+        signature = self._signatures.sign(unsigned.member_key, unsigned.statement())
         return RunKey(key, msgspec.structs.replace(unsigned, signature=signature)).sign
 
     def ask(self, node: SimulatedMemberContext, request: SignRequest) -> None:

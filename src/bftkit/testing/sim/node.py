@@ -155,10 +155,9 @@ class SimulatedNode(SimulatedMemberContext):
         self._unread: dict[str, list[Any]] = {}
         """What has arrived from the peers that are not read."""
         self._wakes_at, self._turned_us, self._is_turn_planned, self._has_results = 0, 0, False, False
-        with_run_key = None if self.signer is None else self.signer.new_run()
         world = Environment(
             verifier=self.processor,
-            signer_in=lambda settings: with_run_key or self._signer_in(settings),
+            signer_in=self._signer_in if self.signer is None else self.signer.new_run(),
             has_signer=self.signer is not None,
             draw_delay=self._draw_delay,
             first_read_token=context.choices.random("readers", self.instance, self.incarnation).getrandbits(TOKEN_BITS),
