@@ -224,10 +224,12 @@ class NodeRuntime(NodeTasks):
         parts = self._parts
         with closing(self._open_log()) as log, closing(BlockStore(parts.storage, parts.history_bytes)) as self._history:
             try:
+                verifier = SignatureVerifier()
+                executor, disk = self._recover(log, verifier)  # its epoch decides which key the node waits for
                 if parts.signer is not None and not await self._wait_for_signer(parts.signer):
                     task_status.started()
                     return
-                self._build(log)
+                self._build(log, verifier, executor, disk)
                 try:
                     await self._guarded(self._live, task_status)
                 finally:
@@ -246,7 +248,8 @@ class NodeRuntime(NodeTasks):
         async with anyio.create_task_group() as tasks:
 
             async def certify() -> None:
-                await signer.certify()
+                settings = self.replica.settings
+                await signer.certify(settings.membership.public_key(settings.own))
                 tasks.cancel_scope.cancel()
 
             if self._parts.metrics_address:
@@ -323,10 +326,9 @@ class NodeRuntime(NodeTasks):
         parts.hit("node.after_recovery")
         return executor, ReplicaDisk(log, payloads, state, parts.hit)
 
-    def _build(self, log: Log) -> None:
-        """Recover the replica from the disk, and create the parts around it."""
-        parts, clock, verifier = self._parts, self._parts.clock, SignatureVerifier()
-        executor, disk = self._recover(log, verifier)
+    def _build(self, log: Log, verifier: SignatureVerifier, executor: Executor, disk: ReplicaDisk) -> None:
+        """Create the parts around the recovered replica."""
+        parts, clock = self._parts, self._parts.clock
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
         self.member: MemberMachine = MemberMachine(

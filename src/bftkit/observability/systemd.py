@@ -4,10 +4,11 @@ import logging
 import os
 import signal
 import socket
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 import anyio
+import anyio.lowlevel
 
 from bftkit.observability.log_lines import log_event
 
@@ -34,10 +35,11 @@ def watchdog_s() -> float:
     return int(period) / 1e6 if period.isdecimal() and os.environ.get("WATCHDOG_PID", own) == own else 0
 
 
-async def feed_watchdog(name: str) -> None:
-    """Send signs of life for as long as the event loop turns; return at once without a watchdog."""
+async def feed_watchdog(name: str, check: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint) -> None:
+    """Send signs of life for as long as the event loop turns and `check` returns; end at once without a watchdog."""
     while (period_s := watchdog_s()) and notify(name, WATCHDOG=1):
         await anyio.sleep(period_s / 4)
+        await check()
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -9,7 +10,7 @@ import anyio
 import pytest
 from prometheus_client import CollectorRegistry
 
-from bftkit import ConfigurationError, Node
+from bftkit import ConfigurationError, Node, NotReady
 from bftkit.admin.member_changes import with_key, with_weight
 from bftkit.admin.node_folder import keys_folder
 from bftkit.admin.operator import Operator
@@ -17,18 +18,21 @@ from bftkit.admin.signers import new_signer
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.client.reconfigure import ChangeConditions
 from bftkit.core.statement import Statement
+from bftkit.member.signing import SigningQueue
 from bftkit.node.reconfig.rotated_keys import write_rotated_key
 from bftkit.node.signing.channel import SignerHello, dial_signer
-from bftkit.node.signing.service import SignerService
 from bftkit.observability.causes import diagnose
 from bftkit.signer.messages import SignRefusal, SignRequest
 from bftkit.wire.auth import SigningKey
 from tests.integration.signer_cluster import write_signer
 from tests.machines import KeyValue, add
 from tests.node.signing.parts import ANSWERS, PATIENCE_S, config_of, running, short_folder, until
+from tests.node.signing.test_service import signer_process
 
 pytestmark = pytest.mark.anyio
 ONE_LOOP = pytest.mark.parametrize("anyio_backend", ["asyncio"])
+FAILPOINTS = ("wal.before_write", "wal.before_fsync", "wal.after_fsync", "signer.before_sign", "signer.before_answer")
+"""The steps of one vote."""
 
 
 @pytest.fixture
@@ -38,8 +42,8 @@ def net():
         yield folder / "net"
 
 
-async def started(opened, net):
-    nodes = [await opened.enter_async_context(Node.open(net / f"n{number}", KeyValue())) for number in range(4)]
+async def started(opened, net, count=4):
+    nodes = [await opened.enter_async_context(Node.open(net / f"n{number}", KeyValue())) for number in range(count)]
     with anyio.fail_after(PATIENCE_S):
         for node in nodes:
             await node.ready()
@@ -94,29 +98,90 @@ async def test_a_start_waits_for_the_signer_and_can_be_stopped(net):
 
 
 @ONE_LOOP
-async def test_twins_do_not_get_two_votes_for_one_slot(net, monkeypatch):
-    """Each twin leads its own copy of the other members, which would otherwise stop it before its signer has to."""
-    signed, answer = {}, SignerService._answer
+async def test_a_start_waits_for_the_key_of_its_epoch_and_needs_no_earlier_one(net):
+    write_signer(net / "s3", net / "n3")
+    key = SigningKey.generate()
+    async with AsyncExitStack() as opened:
+        async with running(net / "s3"):
+            node = await Node.open(net / "n3", KeyValue()).__aenter__()
+            opened.callback(node.stop)
+            others = await started(opened, net, 3)
+            await until(lambda: not node.runtime.why_not_ready())
+            await change(net, others, partial(with_key, name="n3", public_key=key.public_key))
+            await until(lambda: node.runtime.failure)
+            with pytest.raises(NotReady, match="has not certified this run"):
+                await node.close()
+            node, tasks = Node.open(net / "n3", KeyValue()), await opened.enter_async_context(anyio.create_task_group())
+            tasks.start_soon(node.__aenter__)
+            opened.push_async_callback(node.close)
+            await until(lambda: f"lacks the key {key.public_key.hex()}" in node.runtime.why_not_ready())
+        write_rotated_key(keys_folder(net / "s3"), key)
+        (net / "s3/keys/consensus.key").unlink()
+        async with running(net / "s3"):
+            await until(lambda: not node.runtime.why_not_ready())
+            await others[2].close()  # the quorum needs n3 from here on
+            await commit(node)
 
-    def recording(self, group, request):
-        found = answer(self, group, request)
-        for statement, result in zip(request.statements, found.results, strict=False):
+
+@pytest.fixture
+def signed(monkeypatch):
+    """The contents for which any node has got a signature, by slot."""
+    contents, release = {}, SigningQueue._release
+
+    def recording(self, request, answer):
+        for statement, result in zip(request.statements, answer.results, strict=True):
             if isinstance(result, bytes):
-                signed.setdefault(statement.slot, set()).add(statement.content)
-        return found
+                contents.setdefault(statement.slot, set()).add(statement.content)
+        release(self, request, answer)
 
-    monkeypatch.setattr(SignerService, "_answer", recording)
-    write_signer(net.parent / "signer", net / "n0")
+    monkeypatch.setattr(SigningQueue, "_release", recording)
+    return contents
+
+
+def twinned(net, name):
+    """Each twin has its own copy of the other members, which would otherwise stop it before its signer has to."""
+    write_signer(net.parent / "signer", net / name)
     copy = shutil.copytree(net, net.parent / "copy")
     shift = choose_ports(0, 8)[0] - int(config_of(net / "n0").genesis.members[0].peer_address.rpartition(":")[2])
     for file in copy.rglob("*.toml"):
         file.write_text(re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(int(port[0]) + shift), file.read_text()))
+    return net, copy
+
+
+@ONE_LOOP
+async def test_twins_do_not_get_two_votes_for_one_slot(net, signed):
+    folders = twinned(net, "n0")
     async with running(net.parent / "signer"), AsyncExitStack() as opened:
-        worlds = [await started(opened, each) for each in (net, copy)]
+        worlds = [await started(opened, each) for each in folders]
         with anyio.fail_after(PATIENCE_S):
             while not any([(await nodes[0].status()).signer_refusals for nodes in worlds]):
                 for nodes in worlds:
                     await commit(nodes[1])
+    assert set(map(len, signed.values())) == {1}
+
+
+@ONE_LOOP
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+async def test_twins_do_not_get_two_votes_from_a_signer_that_is_killed_between_them(net, signed):
+    folders, signer = twinned(net, "n3"), net.parent / "signer"
+    async with AsyncExitStack() as opened:
+        async with running(signer):
+            worlds = [await started(opened, each) for each in folders]
+        for point in FAILPOINTS:
+            worlds.reverse()
+            first, second = worlds
+            with signer_process(signer, f"{point}=kill@6") as process, anyio.fail_after(PATIENCE_S):
+                while process.is_alive():
+                    await commit(first[0])
+                    await anyio.sleep(0.05)
+                assert process.exitcode == -signal.SIGKILL, point
+            async with running(signer):
+                while second[0].runtime.replica.commits.position < first[0].runtime.replica.commits.position:
+                    await commit(second[0])
+                await until(lambda: not any(nodes[3].runtime.member.signing.status().waiting for nodes in worlds))
+        assert all([(await nodes[3].status()).signer_refusals for nodes in worlds])
     assert set(map(len, signed.values())) == {1}
 
 

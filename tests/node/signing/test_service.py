@@ -5,8 +5,11 @@ import os
 import shutil
 import signal
 import stat
+import threading
 from collections import Counter
-from contextlib import AsyncExitStack, closing, suppress
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import anyio
@@ -17,12 +20,15 @@ from bftkit.admin.signers import write_certificates
 from bftkit.errors import ConfigurationError, KeyUnavailable, StorageError, StorageLocked
 from bftkit.failpoints.failpoints import VARIABLE, Failpoints, parse_failpoints
 from bftkit.failpoints.storage import FailpointStorage
-from bftkit.node.signing import guard_log
+from bftkit.node.reconfig.rotated_keys import write_rotated_key
+from bftkit.node.signing import guard_log, service
 from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.node.signing.service import MOST_CONNECTIONS, SignerService, run_signer
+from bftkit.observability import systemd
 from bftkit.storage.files import FileStorage
+from bftkit.wire.auth import SigningKey
 from tests.admin.doctor.patients import expect
-from tests.node.signing.parts import KEYS, PATIENCE_S, HostileNode, running, short_folder, votes
+from tests.node.signing.parts import KEYS, PATIENCE_S, HostileNode, running, short_folder, until, votes
 
 pytestmark = pytest.mark.anyio
 SMALL_SEGMENT = 2_048
@@ -119,11 +125,56 @@ async def test_it_outlasts_a_token_that_is_away(node, monkeypatch):
 
     async with running(node.signer), node.connection() as channel:
         with monkeypatch.context() as away:
-            away.setattr(SignerService, "_sign", sign)
+            away.setattr(SigningKey, "sign", sign)
             assert not await node.ask(channel, votes([1], b"a"))
             with pytest.raises(ChannelLost, match="the token is away"):
                 await node.connection().__aenter__()
         assert await node.ask(channel, votes([1], b"a"))
+
+
+async def test_the_token_repeats_no_signature_and_no_failure_for_a_request(node, monkeypatch):
+    calls, sign = [], SignerService._sign
+
+    def counting(self, key, statement):
+        calls.append(statement)
+        if key != KEYS[0].public_key:
+            raise KeyUnavailable("the token of the next key is away")
+        return sign(self, key, statement)
+
+    write_rotated_key(node.signer / "keys", KEYS[2])
+    monkeypatch.setattr(SignerService, "_sign", counting)
+    monkeypatch.setattr(service, "KEY_RETRY_S", PATIENCE_S)
+    async with running(node.signer):
+        for expected in (8, 0):  # as if the node had not waited for the first answer
+            async with node.connection() as channel:
+                calls.clear()
+                assert (await node.ask(channel, votes(range(1, 9), b"a")), len(calls)) == (8, expected)
+
+
+async def test_a_token_that_hangs_starves_the_watchdog(node, monkeypatch):
+    signs_of_life, hangs, returns = [], threading.Event(), threading.Event()
+    monkeypatch.setenv("WATCHDOG_USEC", "4000")
+    monkeypatch.setattr(systemd, "notify", lambda *_, **states: not signs_of_life.append(states))
+    signer = SignerService(node.signer)
+
+    def sign(*_):
+        hangs.set()
+        returns.wait(PATIENCE_S)
+        raise KeyUnavailable("the token is away")
+
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(signer.run)
+        async with node.connection() as channel:
+            monkeypatch.setattr(SigningKey, "sign", sign)
+            await channel.send(node.request(votes([1], b"a")))
+            await until(hangs.is_set)
+            tasks.start_soon(systemd.feed_watchdog, "n0", signer.finish_calls)
+            await anyio.sleep(0.1)
+            meanwhile = len(signs_of_life)
+            returns.set()
+            await until(lambda: len(signs_of_life) > 2)
+        tasks.cancel_scope.cancel()
+    assert meanwhile <= 1
 
 
 async def test_only_its_operator_lets_it_forget_checkpoints(node):
@@ -184,23 +235,29 @@ async def after_a_first_run(folder: Path) -> HostileNode:
     return node
 
 
-async def kill_at(failpoint: str) -> None:
+@contextmanager
+def signer_process(folder: Path, failpoint: str) -> Iterator[BaseProcess]:
     processes = multiprocessing.get_context("forkserver")
     processes.set_forkserver_preload([__name__, "anyio._backends._asyncio", "bftkit_pbft.plugin"])
+    process = processes.Process(target=armed_signer, args=(folder, failpoint))
+    process.start()
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.join()
+
+
+async def kill_at(failpoint: str) -> None:
     with short_folder() as folder, anyio.fail_after(PATIENCE_S):
         node = await after_a_first_run(folder)
-        process = processes.Process(target=armed_signer, args=(node.signer, failpoint))
-        process.start()
-        try:
+        with signer_process(node.signer, failpoint) as process:
             while process.is_alive():
                 with suppress(ChannelLost):
                     await attack(node, b"b")
                     pytest.fail(f"{failpoint} was not reached")
                 await anyio.sleep(0.02)
             assert process.exitcode == -signal.SIGKILL
-        finally:
-            process.kill()
-            process.join()
         async with running(node.signer):
             await attack(node, b"c")
             async with node.connection() as channel:

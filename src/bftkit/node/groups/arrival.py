@@ -93,7 +93,7 @@ class GroupPlace:
 
     async def _stand_by(self, on_standby: Callable[[], object], *, has_failed: bool) -> None:
         if isinstance(self.keys, SignerLink):
-            await self.keys.certify()
+            await self.keys.certify(self.keys.first.public_key)
         await _Standby(self._config, self, has_failed=has_failed).run(on_standby)
 
     def dismisses_failed(self, offer: OfferEpochs) -> bool:

@@ -60,6 +60,7 @@ class SignerLink:
         self._certified: dict[bytes, RunKey] = {}
         self.first: PrivateKey = _LaterCertified(bytes.fromhex(config.signer.public_key), self._certified)
         """The run key, in the name of the member's first key."""
+        self._needed = self.first.public_key
         self._request: SignRequest | None = None
         self._has_request: anyio.Event | None = None
 
@@ -71,8 +72,9 @@ class SignerLink:
         """Return the run key in the name of a key; None if the signer is known not to hold that."""
         return self._certified.get(public_key) if self._certified else _LaterCertified(public_key, self._certified)
 
-    async def certify(self) -> None:
-        """Return when the signer has certified the run key, however long that takes."""
+    async def certify(self, public_key: bytes) -> None:
+        """Return when this key of the member has certified the run key, however long that takes."""
+        self._needed = public_key
         while self.awaited:
             await self._connect(None)
 
@@ -122,8 +124,8 @@ class SignerLink:
     def _take(self, greeting: SignerGreeting) -> None:
         if not all(each.run_key == self._hello.run_key and each.is_valid(verify) for each in greeting.certificates):
             raise ChannelLost("it has sent an invalid certificate")
-        if all(each.member_key != self.first.public_key for each in greeting.certificates):
-            raise ChannelLost(f"it does not hold the key {self._signer.public_key}")
+        if self.awaited and all(each.member_key != self._needed for each in greeting.certificates):
+            raise ChannelLost(f"it lacks the key {self._needed.hex()}, or cannot use it")
         for each in greeting.certificates:
             # The first certificate stays: with a higher number, an old run would displace a newer one.
             self._certified.setdefault(each.member_key, RunKey(self._run_key, each))

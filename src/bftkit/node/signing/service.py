@@ -7,7 +7,7 @@ import socket
 from collections import deque
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing, suppress
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 import anyio
@@ -40,7 +40,7 @@ from bftkit.node.signing.channel import PATIENCE_S, ChannelLost, SignerChannel, 
 from bftkit.node.signing.guard_log import GuardLog, RunNumbers
 from bftkit.observability.log_lines import log_event
 from bftkit.observability.systemd import feed_watchdog, ignoring_sighup, notify
-from bftkit.signer.messages import SignAnswer, SignRequest
+from bftkit.signer.messages import MOST_STATEMENTS, SignAnswer, SignRequest
 from bftkit.storage.files import FileStorage
 from bftkit.storage.interface import Storage
 from bftkit.wire.run_key import RunCertificate
@@ -49,6 +49,8 @@ from bftkit.wire.sanitize import printable
 MOST_CONNECTIONS = 4
 """Connections for one group. A further one ends the oldest, whose machine may be gone."""
 SOCKET_MODE = 0o660
+KEY_RETRY_S = 5.0
+"""Pause before a connection tries an unavailable key again. Each failure ends the sessions of the token's module."""
 
 _HELLOS, _REQUESTS = msgspec.msgpack.Decoder(SignerHello), msgspec.msgpack.Decoder(SignRequest)
 _LOGGER = logging.getLogger("bftkit.signer")
@@ -61,9 +63,10 @@ def run_signer(folder: Path, *, forget_checkpoints: bool = False) -> None:
     async def until_signal() -> None:
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             async with anyio.create_task_group() as tasks:
-                await tasks.start(SignerService(folder, forget_checkpoints=forget_checkpoints).run)
+                service = SignerService(folder, forget_checkpoints=forget_checkpoints)
+                await tasks.start(service.run)
                 notify(folder.name, READY=1)
-                tasks.start_soon(feed_watchdog, folder.name)
+                tasks.start_soon(feed_watchdog, folder.name, service.finish_calls)
                 await anext(signals)
                 tasks.cancel_scope.cancel()
 
@@ -89,8 +92,11 @@ class SignerService:
         self._failpoints = parse_failpoints(os.environ.get(VARIABLE, ""))
         self._keys_folder = (folder / FIRST_KEY_FILE).parent
         self._seen = self._key_files()
-        keys = map(read_private_key, (folder / FIRST_KEY_FILE, *self._seen))
+        is_retired = self._seen and not (folder / FIRST_KEY_FILE).exists()
+        keys = map(read_private_key, self._seen if is_retired else (folder / FIRST_KEY_FILE, *self._seen))
         self._keys: dict[bytes, PrivateKey] = {key.public_key: key for key in keys}
+        # A slow token may need longer for a request than the node waits. Its repetition must not take as long again.
+        self._sign_once = {group: lru_cache(MOST_CONNECTIONS * MOST_STATEMENTS)(self._sign) for group in own.groups}
         self._guards: dict[int, GuardLog] = {}
         self._workers = {group: BlockingWorker(may_block=len(own.groups) == 1) for group in own.groups}
         self._connections = {group: deque[anyio.CancelScope]() for group in own.groups}
@@ -108,6 +114,11 @@ class SignerService:
                     tasks.start_soon(accept_all, listener, partial(self._admit, tasks), self._refusals)
                 self._log(logging.INFO, "listening", f"its signer listens at {self._own.listen}")
                 task_status.started()
+
+    async def finish_calls(self) -> None:
+        """Return when the present calls to disk and token have ended. Only a restart ends one that hangs."""
+        for worker in self._workers.values():
+            await worker.do_in_thread(lambda: None)
 
     def _open_disk(self, opened: AsyncExitStack) -> None:
         storage: Storage = FileStorage(self._folder / DATA_FOLDER)
@@ -183,7 +194,8 @@ class SignerService:
             return await channel.send(SignerGreeting(problem=problem))
         worker, connections = self._workers[hello.group], self._connections[hello.group]
         if not hello.run_key:
-            trial = await worker.do_in_thread(self._certify, b"", 0)
+            with anyio.fail_after(PATIENCE_S):  # or these connections would pile up behind a token that hangs
+                trial = await worker.do_in_thread(self._certify, b"", 0)
             return await channel.send(SignerGreeting(problem=trial.problem))
         connections.append(scope)
         try:
@@ -192,12 +204,14 @@ class SignerService:
             number = await worker.do_in_thread(self._runs.next)
             text = f"its signer certifies run {number} of group {hello.group}, with the key {hello.run_key.hex()[:16]}"
             self._log(logging.INFO, "run_certified", text)
-            certified, answer = 0, None
+            tried, certified, retry_at, answer = 0, 0, 0.0, None
             while True:
                 self._find_keys()
                 # Before the answer: that may be the vote which lets an epoch with the new key begin.
-                if certified < len(self._keys):
+                if tried < len(self._keys) or (certified < tried and anyio.current_time() >= retry_at):
+                    tried = len(self._keys)
                     greeting = await worker.do_in_thread(self._certify, hello.run_key, number)
+                    retry_at = anyio.current_time() + KEY_RETRY_S
                     await channel.send(greeting)
                     if not (certified := len(greeting.certificates)):
                         return None
@@ -229,15 +243,16 @@ class SignerService:
 
     def _certify(self, run_key: bytes, number: int) -> SignerGreeting:
         certificates: list[RunCertificate] = []
+        problem = ""
         for member_key in list(self._keys):
             unsigned = RunCertificate(member_key, run_key, number)
             try:
                 certificates.append(replace(unsigned, signature=self._sign(member_key, unsigned.statement())))
             except KeyUnavailable as error:
                 self._log(logging.WARNING, "key_unavailable", f"its signer cannot use a key: {error}")
-                if not certificates:  # a mistake in a key for a later epoch must not silence the member
-                    return SignerGreeting(problem=str(error))
-        return SignerGreeting(tuple(certificates))
+                problem = str(error)
+        # A retired key, or a mistake in one for a later epoch, must not silence the member.
+        return SignerGreeting(tuple(certificates), "" if certificates else problem)
 
     def _sign(self, public_key: bytes, statement: bytes) -> bytes:
         return self._keys[public_key].sign(statement)
@@ -246,7 +261,7 @@ class SignerService:
         verdict = self._guards[group].handle(request)
         self._failpoints.hit("signer.before_sign")
         try:
-            answer = verdict.answer(self._sign)
+            answer = verdict.answer(self._sign_once[group])
         except KeyUnavailable as error:
             answer = SignAnswer(request.group, request.number, request.epoch, (), str(error))
         if problem := answer.problem or next(
