@@ -3,6 +3,7 @@
 import json
 import os
 import resource
+import shutil
 import signal
 import socket
 import subprocess
@@ -263,6 +264,26 @@ def test_a_state_of_its_own_freezes_the_process_and_stands_in_log_status_and_exi
         assert_failed(diverging, "StateDiverged", "differs", with_code=4)
         for node in honest:
             assert node.stop()[0] == 0
+
+
+def test_a_node_that_freezes_while_systemd_waits_for_it_ends(tmp_path):
+    net, address = tmp_path / "net", f"bftkit-frozen-{os.getpid()}"
+    write_testnet(net, NewCluster(replicas=2, engine="raft", base_port=0))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, run(net / "n1"):
+        systemd.bind(f"\0{address}")
+        with run(net / "n0") as (node,):
+            node.ready()
+        shutil.rmtree(net / "n0/data")
+        with run(net / "n0", NOTIFY_SOCKET=f"@{address}") as (node,):
+            assert_failed(node, "DiskRolledBack", "cluster replace", with_code=4)
+
+
+def test_a_gateway_with_a_busy_port_has_the_exit_code_that_allows_a_restart(tmp_path):
+    with run(lone(tmp_path)) as (node,), socket.create_server(("127.0.0.1", 0)) as busy:
+        options = [f"--cluster={node.ready().folder.parent}", f"--listen=127.0.0.1:{busy.getsockname()[1]}"]
+        command = [sys.executable, "-m", "bftkit", "gateway", "--timeout=120", *options]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 1 and done.stderr.startswith("bftkit: the gateway cannot listen"), done.stderr
 
 
 def refusal(folder: Path) -> str:

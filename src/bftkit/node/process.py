@@ -250,12 +250,13 @@ async def _serve(make_role: Callable[[], _Role], path: Path, settings: NodeConfi
     """Run a node, and return the exit code; raises a failure that the node has not logged, or at its start."""
     role, has_started = make_role(), anyio.Event()
     node, failure, is_logged = role.node, None, False
+    give_up = partial(_stop_if_frozen, node)
     async with anyio.create_task_group() as tasks:
         try:
             # Handle signals before the start, which may take long: it executes the log again.
             await tasks.start(_stop_on_signal, node)
             await tasks.start(_reload_on_signal, role, path, settings)
-            tasks.start_soon(report_readiness, node.name, node.ready, role.why_not_ready, has_started)
+            tasks.start_soon(report_readiness, node.name, node.ready, role.why_not_ready, has_started, give_up)
             async with node:
                 freeze_heap()
                 with suppress(NotReady):  # a signal has stopped it already
@@ -277,6 +278,13 @@ async def _serve(make_role: Callable[[], _Role], path: Path, settings: NodeConfi
     if is_logged:
         return exit_code(failure)
     raise start_error(failure)
+
+
+async def _stop_if_frozen(node: BackgroundNode) -> None:
+    if isinstance(node, Node) and node.runtime.failure is not None:
+        await node.runtime.freezer.explained.wait()  # after any other failure, the node ends by itself
+        log_event(_LOGGER, logging.INFO, node.name, "stopping", "stops, so that its start under systemd fails")
+        node.stop()
 
 
 async def _stop_on_signal(node: BackgroundNode, *, task_status: anyio.abc.TaskStatus[None]) -> None:

@@ -22,7 +22,7 @@ from uvicorn.server import ServerState
 
 from bftkit.config.hosts import for_resolver, is_loopback
 from bftkit.embedding.background import BackgroundTask, asyncio_loop
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, TemporaryProblem
 from bftkit.web.connections import MAX_HEAD_BYTES, HttpConnection, ReaderConnection
 from bftkit.web.gateway import Gateway
 
@@ -65,7 +65,7 @@ async def serving(
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, port), family=family, backlog=4096)
     except OSError as error:
-        raise ConfigurationError(f"the gateway cannot listen on {listen}: {error.strerror}") from error
+        raise TemporaryProblem(f"the gateway cannot listen on {listen}: {error.strerror}") from error
     with listener:
         listener.setblocking(False)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)

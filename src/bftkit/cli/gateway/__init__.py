@@ -13,6 +13,7 @@ from click.core import ParameterSource
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option, cluster_or_observer
 from bftkit.cli.main import FINE, VerbGroup
 from bftkit.cli.options import SECONDS, Integer, Number, emit, json_option, print_progress, table
+from bftkit.errors import BftkitError, TemporaryProblem
 
 if TYPE_CHECKING:
     from bftkit.web import GatewaySettings, Tokens
@@ -93,7 +94,10 @@ def gateway(
             resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES if hard < 0 else min(OPEN_FILES, hard), hard))
     options = {"tls": certificate and key and (certificate, key), "max_connections": max_connections or MAX_CONNECTIONS}
     with log_to_stderr(READABLE), ignoring_sighup(), cluster.pointing_to_explain():
-        anyio.run(_serve, cluster, _tokens(cluster, file), chosen, listen, options, backend_options=_fastest_loop())
+        try:
+            anyio.run(_serve, cluster, _tokens(cluster, file), chosen, listen, options, backend_options=_fastest_loop())
+        except TemporaryProblem as error:  # such as a busy port: the exit code of invalid files would end the restarts
+            raise BftkitError(str(error)) from error
     return FINE
 
 

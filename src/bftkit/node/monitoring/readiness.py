@@ -24,9 +24,16 @@ _LOGGER = logging.getLogger("bftkit.process")
 
 
 async def report_readiness(
-    name: str, ready: Callable[[], Awaitable[None]], why_not: WhyNotReady, has_started: anyio.Event
+    name: str,
+    ready: Callable[[], Awaitable[None]],
+    why_not: WhyNotReady,
+    has_started: anyio.Event,
+    give_up: Callable[[], Awaitable[None]],
 ) -> None:
-    """Log `not_ready` with each activity of a starting node, and then `ready`; keep systemd's status up to date."""
+    """Log `not_ready` with each activity of a starting node, and then `ready`; keep systemd's status up to date.
+
+    Calls `give_up` if systemd waits for a node that will never be ready: only the end of the process fails a start.
+    """
     states: dict[str, int] = {}
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(_report_activities, name, why_not)
@@ -43,6 +50,8 @@ async def report_readiness(
     while True:
         if not notify(name, **states, STATUS=(await _look(why_not))[0] or "it serves"):
             return
+        if not states:
+            await give_up()
         await anyio.sleep(PROGRESS_S)
 
 

@@ -60,6 +60,8 @@ class Freezer:
         self._disk = disk
         self.begun: anyio.Event = anyio.Event()
         """Set when the node freezes."""
+        self.explained: anyio.Event = anyio.Event()
+        """Set when a frozen node has written and published its evidence."""
         self.states: DivergedState | None = None
         """The own and the certified checkpoint, if the state has diverged."""
         self.forgot: ProgressMark | None = None
@@ -127,6 +129,7 @@ class Freezer:
         if self.states is not None:
             await self._keep_evidence(self.states)
         publish(EvidenceFound(" ".join(self.explain())))
+        self.explained.set()
         machine = self._apply_loop.executor.application
         # A second instance of a machine with files of its own might open the same files, except with `in_folder`.
         shares_files = self._apply_loop.executor.durable is not None and not hasattr(machine, "in_folder")

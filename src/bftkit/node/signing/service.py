@@ -121,7 +121,9 @@ class SignerService:
             await worker.do_in_thread(lambda: None)
 
     def _open_disk(self, opened: AsyncExitStack) -> None:
-        storage: Storage = FileStorage(self._folder / DATA_FOLDER)
+        if not (data := self._folder / DATA_FOLDER).is_dir():  # to create it fails in the unit's sandbox
+            raise self._without_guard(f"{data} is missing")
+        storage: Storage = FileStorage(data)
         if self._failpoints:
             self._log(logging.WARNING, "failpoints", f"failpoints are armed: {os.environ[VARIABLE]}")
             storage = FailpointStorage(storage, self._failpoints.hit)
@@ -141,10 +143,13 @@ class SignerService:
                 or is_temporary(error)
             ):
                 raise
-            raise ConfigurationError(
-                f"{self._folder} has no intact guard: {error}. Without it the signer could contradict its earlier "
-                "votes, and a backup lacks the newest. Replace the member: `bftkit cluster replace`"
-            ) from error
+            raise self._without_guard(error) from error
+
+    def _without_guard(self, reason: object) -> ConfigurationError:
+        return ConfigurationError(
+            f"{self._folder} has no intact guard: {reason}. Without it the signer could contradict its earlier "
+            "votes, and a backup lacks the newest. Replace the member: `bftkit cluster replace`"
+        )
 
     async def _listen(self, opened: AsyncExitStack) -> Sequence[SocketListener]:
         address = self._own.listen
