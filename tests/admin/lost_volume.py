@@ -5,6 +5,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from bftkit.admin.deploy.bind_volume import bind_volume
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.errors import ConfigurationError
 from bftkit.node.from_files import node_parts
@@ -22,3 +23,23 @@ def start_on_an_empty_volume() -> str | None:
             assert "has run before" in str(error)
             return None
     return "it has begun a second log"
+
+
+def bind_a_second_volume() -> str | None:
+    asked = []
+
+    def record(identity: str) -> bool:
+        asked.append(identity)
+        if len(asked) == 1:
+            raise TimeoutError("the identity is recorded, but the answer is lost")
+        return identity == asked[0]
+
+    with TemporaryDirectory() as folder:
+        first, second = Path(folder, "first"), Path(folder, "second")
+        with pytest.raises(TimeoutError):
+            bind_volume(first, record)
+        if any(bind_volume(second, record) for _ in range(2)):
+            return "it is bound to a second volume"
+        assert bind_volume(first, record)
+        assert bind_volume(first, pytest.fail)
+    return None

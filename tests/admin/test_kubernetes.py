@@ -12,7 +12,7 @@ from bftkit.cli.main import FINE, USAGE, run
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
-from tests.admin.lost_volume import start_on_an_empty_volume
+from tests.admin.lost_volume import bind_a_second_volume, start_on_an_empty_volume
 
 
 @pytest.fixture
@@ -32,6 +32,10 @@ def test_secrets_are_private_and_lack_the_keys_of_operator_and_authority(prod):
 
 def test_a_member_that_has_run_refuses_an_empty_volume():
     assert start_on_an_empty_volume() is None
+
+
+def test_only_the_first_volume_is_bound_also_if_an_answer_is_lost():
+    assert bind_a_second_volume() is None
 
 
 def test_the_budget_holds_for_each_engine_that_the_group_can_change_to():

@@ -1,4 +1,4 @@
-"""The real control plane of Kubernetes, on loopback."""
+"""The real control plane of Kubernetes."""
 
 import json
 import os
@@ -17,7 +17,7 @@ import trustme
 from bftkit.admin.testnet import choose_ports
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl", "helm")
-CONTROLLERS = "statefulset,deployment,replicaset,job,disruption,endpointslice,serviceaccount"
+CONTROLLERS = "statefulset,deployment,replicaset,job,disruption,endpointslice,serviceaccount,root-ca-cert-publisher"
 VOLUME_CONTROLLERS = "persistentvolume-binder,pvc-protection"
 PATIENCE_S = 300
 
@@ -38,12 +38,15 @@ def wait_for(what: str, condition: Callable[[], Any]) -> Any:
 class ControlPlane:
     """etcd and an API server, which end with `stack`. Their logs are in `folder`."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, folder: Path, stack: ExitStack, host: str = "127.0.0.1") -> None:
         self._folder, self._stack, self._processes = folder, stack, dict[str, subprocess.Popen]()
         etcd, peers, port = choose_ports(0, 3)
-        token, server, store = secrets.token_hex(), f"https://127.0.0.1:{port}", f"http://127.0.0.1:{etcd}"
+        token, server, store = secrets.token_hex(), f"https://{host}:{port}", f"http://127.0.0.1:{etcd}"
         (folder / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
-        trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(folder / "key.pem")
+        self.service = {"KUBERNETES_SERVICE_HOST": host, "KUBERNETES_SERVICE_PORT": str(port)}
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(folder / "ca.crt")
+        authority.issue_cert(host).private_key_and_cert_chain_pem.write_to_path(folder / "key.pem")
         config = {
             "apiVersion": "v1",
             "kind": "Config",
@@ -59,12 +62,12 @@ class ControlPlane:
             f"--listen-peer-urls=http://127.0.0.1:{peers}"
         )
         self._start(
-            f"kube-apiserver --etcd-servers={store} --bind-address=127.0.0.1 --secure-port={port} "
+            f"kube-apiserver --etcd-servers={store} --bind-address={host} --secure-port={port} "
             "--advertise-address=192.0.2.1 --endpoint-reconciler-type=none --service-cluster-ip-range=10.96.0.0/24 "
             "--tls-cert-file=key.pem --tls-private-key-file=key.pem --token-auth-file=tokens.csv "
             "--service-account-issuer=test --service-account-key-file=key.pem "
             "--service-account-signing-key-file=key.pem "
-            "--disable-admission-plugins=TaintNodesByCondition"
+            "--disable-admission-plugins=TaintNodesByCondition --authorization-mode=RBAC"
         )
         headers = {"Authorization": f"Bearer {token}"}
         self.api = stack.enter_context(
@@ -74,7 +77,9 @@ class ControlPlane:
 
     def start_controllers(self) -> None:
         options = "--kubeconfig=config --leader-elect=false --secure-port=0"
-        self._start(f"kube-controller-manager {options} --controllers={CONTROLLERS},{VOLUME_CONTROLLERS}")
+        self._start(
+            f"kube-controller-manager {options} --root-ca-file=ca.crt --controllers={CONTROLLERS},{VOLUME_CONTROLLERS}"
+        )
         self._start(f"kube-scheduler {options}")
 
     def _start(self, command: str) -> None:
@@ -94,6 +99,10 @@ class ControlPlane:
     def items(self, path: str) -> dict[str, Any]:
         """Return the objects of a collection by name."""
         return {each["metadata"]["name"]: each for each in self.api.get(path).raise_for_status().json()["items"]}
+
+    def token(self, namespace: str, account: str) -> str:
+        answer = self.api.post(f"/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token", json={})
+        return answer.raise_for_status().json()["status"]["token"]
 
     def run(self, *command: object, text: str = "") -> str:
         """Return the output of kubectl or helm, which must succeed."""

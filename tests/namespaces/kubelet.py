@@ -45,11 +45,12 @@ def project(folder: Path, files: dict[str, str], mode: int, group: int) -> None:
 
 
 class Pod:
-    """A pod with one container."""
+    """A pod with one container, after its init containers."""
 
-    def __init__(self, pod: dict[str, Any], folder: Path, network: Network, number: int) -> None:
+    def __init__(self, pod: dict[str, Any], folder: Path, network: Network, number: int, plane: ControlPlane) -> None:
         self.metadata, self.spec = pod["metadata"], pod["spec"]
         (self.container,) = self.spec["containers"]
+        self._plane, self._inits = plane, list(self.spec.get("initContainers", ()))
         self.folder = folder / f"{self.metadata['name']}.{number}"
         (self.folder / "root").mkdir(parents=True)
         self.namespace, self.address = network.add_machine(number), f"{network.prefix}.{number}"
@@ -73,11 +74,20 @@ class Pod:
                 folder.chmod(0o2775)
             elif secret["secretName"] in secrets:
                 project(folder, secrets[secret["secretName"]]["data"], secret["defaultMode"], group)
+            if "projected" in volume and not any(folder.iterdir()):
+                self._write_account(folder, *volume["projected"]["sources"])
             self.volumes[volume["name"]] = folder
 
-    def _start(self, secrets: dict[str, Any]) -> None:
-        environment = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/usr/sbin"}
-        for variable in self.container.get("env", ()):
+    def _write_account(self, folder: Path, token: dict[str, Any], authority: dict[str, Any]) -> None:
+        namespace = self.metadata["namespace"]
+        files = self._plane.items(f"/api/v1/namespaces/{namespace}/configmaps")[authority["configMap"]["name"]]["data"]
+        files[token["serviceAccountToken"]["path"]] = self._plane.token(namespace, self.spec["serviceAccountName"])
+        for name, text in files.items():
+            (folder / name).write_text(text)
+
+    def _start(self, container: dict[str, Any], secrets: dict[str, Any]) -> None:
+        environment = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/usr/sbin"} | self._plane.service
+        for variable in container.get("env", ()):
             match variable.get("valueFrom"):
                 case {"secretKeyRef": {"name": name, "key": key}}:
                     environment[variable["name"]] = b64decode(secrets[name]["data"][key]).decode()
@@ -85,7 +95,7 @@ class Pod:
                     environment[variable["name"]] = self.metadata["name"]
                 case _:
                     environment[variable["name"]] = variable["value"]
-        mounts = [(self.volumes[m["name"]], m["mountPath"], m.get("readOnly")) for m in self.container["volumeMounts"]]
+        mounts = [(self.volumes[m["name"]], m["mountPath"], m.get("readOnly")) for m in container["volumeMounts"]]
         mounts += [(path, path, True) for path in map(Path, IMAGE) if path.exists()]
         lines = ["mount -t tmpfs root root", "mkdir root/proc", "mount -t proc proc root/proc"]
         for source, target, is_read_only in mounts:
@@ -94,7 +104,7 @@ class Pod:
         user = "--reuid={runAsUser} --regid={runAsGroup} --groups={fsGroup}".format_map(self.spec["securityContext"])
         lines += ["mount -o remount,ro root", f'exec chroot root setpriv {user} --bounding-set=-all --nnp "$@"']
         command = self.namespace.command("unshare", "--mount", "--pid", "--kill-child", "sh", "-ec", "\n".join(lines))
-        command += ["sh", *self.container["command"], *self.container.get("args", ())]
+        command += ["sh", *container["command"], *container.get("args", ())]
         with (self.folder / "log").open("a") as log:
             self._process = subprocess.Popen(
                 command, cwd=self.folder, env=environment, stdout=log, stderr=log, start_new_session=True
@@ -109,6 +119,11 @@ class Pod:
 
     def keep(self, secrets: dict[str, Any]) -> str:
         """Start, probe or restart the container; return the pod's phase."""
+        if self._inits and self._process is not None:
+            if self._process.poll() is None:
+                return "Pending"
+            if self._process.returncode == 0:
+                self._inits, self._process = self._inits[1:], None
         if self._process is not None and self._process.poll() is not None:
             self.passed, self._failed = Counter(), Counter()
             self.exit_codes.append(self._process.returncode)
@@ -117,7 +132,7 @@ class Pod:
             return "Failed" if self.exit_codes[0] else "Succeeded"
         if self._process is None:
             if time.monotonic() >= self._due.get("start", 0):
-                self._start(secrets)
+                self._start([*self._inits, self.container][0], secrets)
         elif "startupProbe" in self.container and not self.passed["startupProbe"]:
             self._probe("startupProbe")
         else:
@@ -178,7 +193,7 @@ class Kubelet:
             if "nodeName" not in wanted["spec"]:
                 continue
             if name not in self.pods:
-                self.pods[name] = Pod(wanted, self._folder, self._network, next(self._numbers))
+                self.pods[name] = Pod(wanted, self._folder, self._network, next(self._numbers), self._plane)
             pod = self.pods[name]
             if "deletionTimestamp" in wanted["metadata"]:
                 pod.is_ready, pod.passed = False, Counter()

@@ -1,6 +1,8 @@
 """Follow the page on Kubernetes with a real control plane, while a client writes. `test_kubernetes_run` starts this."""
 
 import os
+import shutil
+import subprocess
 import sys
 import threading
 import time
@@ -59,15 +61,34 @@ class Run:
         self.page.run(before="cluster kubernetes")
         assert len({self.pod(name).spec["nodeName"] for name in MEMBERS}) == 4
 
-    def freeze_before_the_start_is_recorded(self) -> None:
-        """Only the peers can detect this loss. Then the volume turns up again."""
+    def lose_all_volumes(self) -> None:
+        """No peer is left as a witness, and no secret says that its member has run. Then the volumes turn up again."""
+        volumes = [self.pod(name).volumes["data"] for name in MEMBERS]
+        self.page.shell("helm uninstall prod && kubectl delete pods --all --wait=false")
+        wait_for("the end of the pods", lambda: not self.pods.keys() & MEMBERS)
+        lost = [volume.rename(volume.with_suffix(".lost")) for volume in volumes]
+        self.page.shell("deploy")
+        for name, volume, old in zip(MEMBERS, volumes, lost, strict=True):
+            pod = self.pod(name, lambda pod: pod.exit_codes or pod.passed["startupProbe"])
+            assert "has run before" in (pod.folder / "log").read_text()
+            (data,) = old.iterdir()
+            shutil.rmtree(volume / data.name)
+            data.rename(volume / data.name)
+        for name in MEMBERS:
+            self.pod(name)
+
+    def freeze(self) -> None:
+        """The volume returns to the time before its log, which only the peers can detect, and then to the present."""
         pod = self.pod("prod-n2-0")
         lost = pod.lose("data")
+        pod.volumes["data"].mkdir(exist_ok=True)
+        subprocess.run(["cp", "-a", "--parents", "n2/volume", pod.volumes["data"]], cwd=lost, check=True)
+        exits = len(pod.exit_codes)
         wait_for("a new start", lambda: pod.passed["startupProbe"])
         wait_for("the freeze", lambda: HTTP.get(pod.url("metrics", "/livez")).status_code == 503)
         probes = pod.passed["livenessProbe"]
         wait_for("a frozen node to count as live", lambda: pod.passed["livenessProbe"] > probes + 1)
-        assert len(pod.exit_codes) == 1 and not pod.passed["readinessProbe"]
+        assert len(pod.exit_codes) == exits and not pod.passed["readinessProbe"]
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": MEMBERS[0]}}
         refusal = self.plane.api.post(f"/api/v1/namespaces/prod/pods/{MEMBERS[0]}/eviction", json=eviction)
         assert refusal.status_code == 429 and "disruption budget" in refusal.text
@@ -134,16 +155,17 @@ def main(folder: Path) -> None:
     os.umask(0o022)
     with ExitStack() as stack:
         network = stack.enter_context(Network("10.244.0"))
-        plane = ControlPlane(folder, stack)
+        plane = ControlPlane(folder, stack, f"{network.prefix}.254")
         plane.start_controllers()
         os.environ.update(plane.environment)
         kubelet = Kubelet(plane, network, folder, "prod", machines=4)
         stack.enter_context(repeating(kubelet.synchronize))
         run = Run(plane, kubelet.pods, Page("docs/operate/kubernetes.md", folder))
         run.install()
+        run.lose_all_volumes()
         with Client.open(run.page.folder / "prod", open_timeout_s=PATIENCE_S) as client:
             with repeating(lambda: run.write(client)):
-                for step in (run.freeze_before_the_start_is_recorded, run.restart, run.replace, run.back_up):
+                for step in (run.freeze, run.restart, run.replace, run.back_up):
                     before = len(run.waits_s)
                     step()
                     waits_s = run.waits_s[before:]

@@ -9,11 +9,13 @@ from importlib.resources import files
 import pytest
 from msgspec import yaml
 
+from bftkit.admin.deploy.bind_volume import record_in_config_map
 from bftkit.admin.kubernetes import new_on_kubernetes, write_chart_files
 from bftkit.admin.monitoring.alert_rules import RULES_FILE, rules
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster
-from tests.namespaces.control_plane import ControlPlane, missing_programs
+from bftkit.errors import TemporaryProblem
+from tests.namespaces.control_plane import ControlPlane, missing_programs, wait_for
 
 SHOP = "/api/v1/namespaces/shop"
 OWN_VALUES = {
@@ -24,12 +26,12 @@ OWN_VALUES = {
 
 
 @pytest.mark.timeout(600)
-def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path):
+def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path, monkeypatch):
     assert not missing_programs(), missing_programs()
     prod, out = tmp_path / "prod", tmp_path / "prod/kubernetes"
     new_on_kubernetes(prod, NewCluster(cluster_id="prod", replicas=7), (), "shop")
     new_observer(prod / "o1", prod, ["prod.shop.svc:27101"], address="prod-o1-0.prod.shop.svc:27101")
-    write_chart_files(prod)
+    records = write_chart_files(prod)["volumeRecords"]
     (tmp_path / "own.yaml").write_text(json.dumps(OWN_VALUES))
     chart = (out / "bftkit", "-n", "shop", "-f", out / "values.yaml", "-f", tmp_path / "own.yaml")
     with ExitStack() as stack:
@@ -50,6 +52,7 @@ def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path):
         as_root = pod | {"spec": pod["spec"] | {"securityContext": {}}}
         assert "restricted" in plane.api.post(f"{SHOP}/pods", json=as_root).text
         with_operator = plane.run("helm", "template", *chart, "--set=prometheusOperator.enabled=true")
+        check_volume_records(plane, records, tmp_path, monkeypatch)
 
     assert len(pods) == 10
     keys = {b64encode(key.read_bytes()).decode(): key for key in prod.rglob("*.key")}
@@ -62,12 +65,27 @@ def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path):
         assert ("operator" in secrets) == (name == "prod-backup")
         assert pod["spec"]["containers"][0]["securityContext"]["readOnlyRootFilesystem"]
         assert pod["spec"]["automountServiceAccountToken"] is False
+        assert pod["spec"]["enableServiceLinks"] is False
+        assert "account" not in [each["name"] for each in pod["spec"]["containers"][0]["volumeMounts"]]
     assert objects["PodDisruptionBudget", "prod"]["spec"]["minAvailable"] == 5
     environment = {each["name"]: each.get("value") for each in pods["prod-n0"]["spec"]["containers"][0]["env"]}
     assert (environment["BFTKIT_HISTORY__MAX_BYTES"], environment["BFTKIT_AUDIT__ENABLED"]) == ("1000000000", "false")
     assert yaml.decode(objects["ConfigMap", "prod-monitoring"]["data"][RULES_FILE]) == rules()
     documents = map(yaml.decode, with_operator.split("\n---\n"))
     assert [each["spec"] for each in documents if each["kind"] == "PrometheusRule"] == [rules()]
+
+
+def check_volume_records(plane, records, account, monkeypatch):
+    """A member's account can write its own record, once."""
+    for variable in plane.service.items():
+        monkeypatch.setenv(*variable)
+    (account / "token").write_text(token := plane.token("shop", records["n0"]))
+    own, other = (f"{SHOP}/configmaps/{records[name]}" for name in ("n0", "n1"))
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
+    wait_for("the role", lambda: plane.api.patch(own, json={}, headers=headers).is_success)
+    assert [record_in_config_map(account, own, identity) for identity in "aba"] == [True, False, True]
+    with pytest.raises(TemporaryProblem, match="403"):
+        record_in_config_map(account, other, "a")
 
 
 def pod_of(workload):

@@ -37,6 +37,7 @@ from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observe
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ConfigurationError
+from bftkit.network.credentials import read_private_key
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.safety.data_folder import prepare_data_folder
 from bftkit.node.safety.first_start import FirstStart
@@ -170,6 +171,11 @@ def write_chart_files(directory: Path) -> dict[str, Any]:
         secrets.append(place.secret(f"node-{own.name}", files, {}))
     faults = tolerated_disruptions(epoch.fault_model, len(epoch.members))
     values = {**place._asdict(), "faults": faults, "members": members, "observers": observers}
+    # Key rotation leaves the first key in place. Another cluster or member of the same name has another one.
+    keys = {name: read_private_key(directory / name / KEYS_FOLDER / CONSENSUS_KEY_FILE) for name in members.values()}
+    values["volumeRecords"] = {
+        name: f"{place.cluster}-{name}-{key.public_key[-5:].hex()}" for name, key in keys.items()
+    }
     out, command = directory / KUBERNETES_FOLDER, "bftkit cluster kubernetes"
     shutil.rmtree(out / "bftkit", ignore_errors=True)  # another release may have had other templates
     shutil.copytree(_HELM, out, dirs_exist_ok=True, ignore=shutil.ignore_patterns("page.md"))

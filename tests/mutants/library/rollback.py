@@ -5,7 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from bftkit.testing.faults.profile import Profile
-from tests.admin.lost_volume import start_on_an_empty_volume
+from tests.admin.lost_volume import bind_a_second_volume, start_on_an_empty_volume
 from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, rewriting
 from tests.replica.rollback.new_logs import (
@@ -146,6 +146,13 @@ MUTANTS = (
         "bftkit.node.safety.first_start:FirstStart.is_allowed",
         rewriting("not self._has_run and ", ""),
         (DirectCheck(start_on_an_empty_volume),),
+    ),
+    Mutant(
+        "new log: all volumes of a pod have one identity",
+        "Kubernetes takes an empty volume for a member's first one, and the member begins a second log.",
+        "bftkit.admin.deploy.bind_volume:bind_volume",
+        rewriting("secrets.token_hex(16)", "'0'"),
+        (DirectCheck(bind_a_second_volume),),
     ),
 )
 """All of them."""

@@ -1,8 +1,9 @@
-# `bftkit cluster new --kubernetes` and `bftkit cluster kubernetes` write these six values.
+# `bftkit cluster new --kubernetes` and `bftkit cluster kubernetes` write these seven values.
 cluster: bftkit
 namespace: ""
 faults: 0 # members that may be evicted at a time
 members: {} # the member of each StatefulSet
+volumeRecords: {} # the ConfigMap that names the volume of each member
 observers: {}
 alertRules: {}
 

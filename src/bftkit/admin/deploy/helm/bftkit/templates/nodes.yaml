@@ -1,4 +1,7 @@
 {{- /* A StatefulSet for each node: with one template for all, each machine would get the secrets of all members. */}}
+{{- if hasKey .Values.node.env "BFTKIT_NODE__DATA" }}
+{{- fail "node.env must not set BFTKIT_NODE__DATA: a member's log belongs in the folder that it is bound to" }}
+{{- end }}
 {{- range $role, $nodes := dict "member" .Values.members "observer" .Values.observers }}
 {{- range $set, $name := $nodes }}
 {{- $secret := printf "%s-node-%s" $.Values.cluster $name }}
@@ -40,6 +43,27 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {{- include "bftkit.members" $ | nindent 12 }}
+      {{- $record := get $.Values.volumeRecords $name | required "the values lack a member's volume record" }}
+      serviceAccountName: {{ $record }}
+      # Only this container gets the account's token.
+      initContainers:
+        - name: bind-volume
+          {{- include "bftkit.container" $ | nindent 10 }}
+          command:
+            - sh
+            - -ec
+            - |
+              [ "$POD" = {{ $set }}-0 ] || exit 0
+              exec python -m bftkit.admin.deploy.bind_volume /data/{{ $name }} /account \
+                /api/v1/namespaces/{{ $.Values.namespace }}/configmaps/{{ $record }}
+          env:
+            - name: POD
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+          resources: {{- toYaml $.Values.node.resources | nindent 12 }}
+          volumeMounts:
+            - {name: account, mountPath: /account, readOnly: true}
+            - {name: data, mountPath: /data}
       {{- end }}
       containers:
         - name: node
@@ -49,6 +73,9 @@ spec:
             - -ec
             - |
               [ "$POD" = {{ $set }}-0 ] || { echo "only {{ $set }}-0 may run {{ $name }}: do not scale its StatefulSet" >&2; exit 2; }
+              {{- if eq $role "member" }}
+              [ -f /data/{{ $name }}/volume ] || export BFTKIT_NODE__HAS_RUN=true
+              {{- end }}
               exec bftkit node run /node
           env:
             - name: POD
@@ -59,7 +86,7 @@ spec:
               value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
             {{- end }}
             {{- if eq $role "member" }}
-            # From the secret, so that neither the loss of the volume nor `helm rollback` undoes it.
+            # From the secret, so that it outlasts the loss of the namespace with its volume records.
             - name: BFTKIT_NODE__HAS_RUN
               valueFrom:
                 secretKeyRef: {name: {{ $secret }}, key: has-run}
@@ -95,6 +122,13 @@ spec:
       volumes:
         - {name: node, {{ include "bftkit.secret" $secret }}}
         - {name: tmp, emptyDir: {}}
+        {{- if eq $role "member" }}
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec: {{- include "bftkit.claim" $.Values.node.storage | nindent 8 }}
