@@ -5,7 +5,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from bftkit.admin.deploy.bind_volume import bind_volume
+from bftkit.admin.deploy import bind_volume as binding
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.errors import ConfigurationError
 from bftkit.node.from_files import node_parts
@@ -37,9 +37,9 @@ def bind_a_second_volume() -> str | None:
     with TemporaryDirectory() as folder:
         first, second = Path(folder, "first"), Path(folder, "second")
         with pytest.raises(TimeoutError):
-            bind_volume(first, record)
-        if any(bind_volume(second, record) for _ in range(2)):
+            binding.bind_volume(first, record)
+        if any(binding.bind_volume(second, record) for _ in range(2)):
             return "it is bound to a second volume"
-        assert bind_volume(first, record)
-        assert bind_volume(first, pytest.fail)
+        assert binding.bind_volume(first, record)
+        assert binding.bind_volume(first, pytest.fail)
     return None

@@ -203,7 +203,7 @@ def test_sighup_reloads_the_log_level_and_the_peers_and_survives_an_invalid_file
         assert node.said[-1]["restart"] == ["runtime.uvloop"]
         if "ready" not in [line["event"] for line in node.said]:
             node.ready()
-        files[0].write_text(text.replace('"debug"', '"warning"'))
+        files[0].write_text(text.replace('"debug"', '"warning"').replace("uvloop = false", "uvloop = true"))
         node.process.send_signal(signal.SIGHUP)
         node.until("reloaded")
         code, said = node.stop()

@@ -19,6 +19,7 @@ from tests.namespaces.control_plane import ControlPlane, missing_programs, wait_
 
 SHOP = "/api/v1/namespaces/shop"
 OWN_VALUES = {
+    "image": "images.example/shop:1",
     "backup": {"operatorSecret": "operator"},
     "gateway": {"tlsSecret": "tls"},
     "node": {"env": {"BFTKIT_HISTORY__MAX_BYTES": 10**9, "BFTKIT_AUDIT__ENABLED": False}},
@@ -38,6 +39,9 @@ def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path, m
         plane = ControlPlane(tmp_path, stack)
         plane.run("helm", "lint", "--strict", files("bftkit.admin.deploy") / "helm/bftkit")
         plane.run("helm", "lint", "--strict", *chart, "--set=prometheusOperator.enabled=true")
+        for wrong in ((), ("--set=image.repository=shop",), ("--set=image=shop,node.env.BFTKIT_NODE__DATA=/log",)):
+            with pytest.raises(AssertionError, match=r"name your image|must not set"):
+                plane.run("helm", "template", *chart[:-2], *wrong)
         metadata = {"name": "shop", "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
         plane.api.post("/api/v1/namespaces", json={"metadata": metadata}).raise_for_status()
         plane.api.post(f"{SHOP}/serviceaccounts", json={"metadata": {"name": "default"}}).raise_for_status()

@@ -309,7 +309,7 @@ async def _reload_on_signal(
                 with suppress(NotReady):  # it stops
                     await role.reload(new)
             keys = list(keys_for_restart(first, new))
-            level = logging.WARNING if keys else logging.INFO
+            level = logging.WARNING if keys or not _LOGGER.isEnabledFor(logging.INFO) else logging.INFO
             text = f"has reloaded its settings{'; these need a restart: ' if keys else ''}{', '.join(keys)}"
             log_event(_LOGGER, level, role.node.name, "reloaded", text, restart=keys)
 

@@ -8,7 +8,7 @@ observers: {}
 alertRules: {}
 
 # Keep your changes of the others in a file of your own.
-image: bftkit # built with container/Containerfile
+image: "" # required: REGISTRY/NAME:TAG, built with container/Containerfile
 imagePullSecrets: []
 user: 10001 # and group; not 0
 nodeSelector: {}

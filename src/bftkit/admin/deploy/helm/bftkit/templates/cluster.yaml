@@ -1,6 +1,10 @@
 {{- if not .Values.members }}
 {{- fail "there are no members: pass the values that `bftkit cluster new --kubernetes` writes" }}
 {{- end }}
+{{- /* A default would be pulled from a public registry, and be given the keys. */}}
+{{- if not (and (kindIs "string" .Values.image) .Values.image) }}
+{{- fail "name your image in one string: --set image=REGISTRY/NAME:TAG" }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
