@@ -35,12 +35,12 @@ FULLEST_FOLDER = 22
 USUAL_FOLDER = 17
 CODE_LINES = {
     "bftkit": 450,
-    "bftkit.admin": 5_700,
+    "bftkit.admin": 5_750,
     "bftkit.audit": 700,
     "bftkit.batteries": 500,
     "bftkit.bench": 4_950,
     "bftkit.blocking": 300,
-    "bftkit.cli": 5_250,
+    "bftkit.cli": 5_275,
     "bftkit.client": 3_600,
     "bftkit.config": 2_000,
     "bftkit.core": 1_150,
