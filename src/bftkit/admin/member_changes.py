@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+import anyio
 import msgspec
 
 from bftkit.admin.cluster_folder import ClusterFolder
@@ -22,6 +23,10 @@ from bftkit.core.quorum import Quorum, members_needed
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.node.reconfig.rotated_keys import write_rotated_key
 from bftkit.wire.auth import SigningKey
+
+KEY_TRIES = 20
+KEY_RETRY_S = 0.25
+"""How often a member is asked for its new key, and the pause: an idle node hears from its signer once a second."""
 
 MAX_NAMED = 12
 """Most members that an error message names."""
@@ -236,6 +241,22 @@ async def leave(
 # -- keys ----------------------------------------------------------------------------------------
 
 
+async def require_key(operator: Operator, name: str, public_key: bytes, conditions: ChangeConditions) -> None:
+    """Raise Rejected if a member answers that it lacks this new key: its node could not enter the next epoch.
+
+    A member that is down passes, so that a stolen key can be changed without it.
+    """
+    change = await operator.plan(partial(with_key, name=name, public_key=public_key), conditions)
+    for _ in range(KEY_TRIES):
+        if not await operator.lacks_key(name, change):
+            return
+        await anyio.sleep(KEY_RETRY_S)
+    raise Rejected(
+        f"{name} does not have the key {public_key.hex()[:16]}, and would stop: pass what `bftkit keys new` prints "
+        "for its folder, or for that of its signer, which must run"
+    )
+
+
 async def rotate(
     operator: Operator,
     folder: ClusterFolder,
@@ -248,6 +269,8 @@ async def rotate(
 
     Raises as `Operator.change` does.
     """
+    if public_key:
+        await require_key(operator, name, public_key, conditions)
     key = SigningKey.generate()
     written: list[Path] = []
 
@@ -272,6 +295,8 @@ async def draft_key(
     operator: Operator, folder: ClusterFolder, name: str, public_key: bytes, conditions: ChangeConditions
 ) -> RequestFile:
     """Return the request for another key of a member, as `rotate` makes it."""
+    if public_key:
+        await require_key(operator, name, public_key, conditions)
     key = SigningKey.generate()
     next_config = partial(with_key, name=name, public_key=public_key or key.public_key)
     request = await operator.draft(next_config, conditions)

@@ -238,6 +238,12 @@ class Operator:
             for name, (result, problem) in results.items()
         }
 
+    async def lacks_key(self, name: str, change: Change) -> bool:
+        """Return whether a member answers that it lacks the key which a change gives it."""
+        answers = await self._replicas.ask_patiently((name,), TryChange(change), anyio.current_time() + ANSWER_S)
+        result, _ = read_answer(answers[name], DryRun)
+        return result is not None and result.lacks_key
+
     async def draft(self, next_config: NextConfig, conditions: ChangeConditions) -> RequestFile:
         """Return the request for another epoch, signed with the keys that are here; it may need more signatures."""
         if not self._keys:

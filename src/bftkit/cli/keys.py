@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from bftkit.admin.request_file import RequestFile
     from bftkit.client.reconfigure import ChangeConditions
     from bftkit.core.epoch import EpochConfig
+    from bftkit.reconfig.change import Change
 
 
 class Keys(LazyGroup):
@@ -57,7 +58,7 @@ def rotate(name: str, public_key: bytes) -> EpochChange:
 @click.option("--pkcs11", "uri", metavar="URI", help="Generate the key in this token, for a signer or an operator.")
 @json_option
 def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
-    """Make another key for the node in FOLDER, and print its public half for `keys rotate`."""
+    """Make another key for the node or signer in FOLDER, and print its public half for `keys rotate`."""
     from bftkit.admin.node_folder import keys_folder
     from bftkit.config.loader import NODE_FILE
     from bftkit.network.hsm import create_token_key
@@ -104,11 +105,18 @@ class _Rotation(EpochChange):
         """Once a key is generated for the first group of a sharded cluster, the others get the same."""
 
     def _with_any_key(self, config: "EpochConfig") -> "EpochConfig":
-        """Return the next configuration for a dry run, where the key does not matter."""
+        """Return the next configuration for a dry run, which writes no key."""
         from bftkit.admin.member_changes import with_key
         from bftkit.wire.auth import SigningKey
 
         return with_key(config, self.name, self.public_key or SigningKey.generate().public_key)
+
+    async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
+        from bftkit.admin.member_changes import require_key
+
+        if self.public_key:
+            await require_key(operator, self.name, self.public_key, conditions)
+        return await super().plan(operator, conditions)
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
         from bftkit.admin.member_changes import draft_key, member_of

@@ -14,7 +14,7 @@ import pytest
 
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.cluster.members import _Joining
-from bftkit.cli.main import FINE, UNREACHABLE, USAGE, run
+from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, USAGE, run
 from bftkit.node.reconfig.rotated_keys import read_rotated_keys
 from tests.network.loopback_net import loopback_net
 
@@ -130,3 +130,18 @@ async def test_a_member_that_has_left_gets_no_certificate_although_the_folder_do
             renewed = json.loads(capsys.readouterr().out)["renewed"]
             assert [one["name"] for one in renewed] == ["client", "n0", "n1", "n2", "n3", "operator"]
             shutil.rmtree(stale / "n4", ignore_errors=True)
+
+
+@pytest.mark.anyio
+async def test_a_running_member_is_not_given_a_key_that_it_lacks(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("bftkit.admin.member_changes.KEY_TRIES", 1)
+    monkeypatch.setattr("bftkit.admin.operator.ANSWER_S", 60)
+    async with loopback_net(tmp_path) as net:
+        assert run(["keys", "new", str(net.folder / "n1")]) == FINE
+        rotate = ["keys", "rotate", "--public-key", capsys.readouterr().out.strip(), "--cluster", str(net.folder)]
+        for way in ([], ["--dry-run"], ["--out", str(tmp_path / "request")]):
+            assert await anyio.to_thread.run_sync(run, [*rotate, "n2", *way]) == CHECK_FAILED
+            assert "n2 does not have the key" in capsys.readouterr().err
+        await net.stop("n1")
+        assert await anyio.to_thread.run_sync(run, [*rotate, "n1", "--json"]) == FINE, "it is down, and is not asked"
+        assert json.loads(capsys.readouterr().out)["epoch"] == 1

@@ -31,6 +31,8 @@ class DryRun(msgspec.Struct, frozen=True, kw_only=True):
     """Why the node could not go on with the change, or None."""
     state_bytes: int
     predicted_pause_ms: int
+    lacks_key: bool = False
+    """Whether the change gives the node a key that it cannot use now."""
 
 
 async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Histogram, change: Change) -> DryRun:
@@ -53,6 +55,7 @@ async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Hi
         problem=problem,
         state_bytes=state_bytes,
         predicted_pause_ms=_pause_ms(changes, finality_delay_ms, roots_ms),
+        lacks_key=changes.lacks_key(change.config),
     )
 
 

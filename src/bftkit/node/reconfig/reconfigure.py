@@ -23,6 +23,7 @@ from bftkit.client.reconfigure import (
     with_engine,
 )
 from bftkit.core.engine import EngineSpec
+from bftkit.core.epoch import EpochConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import EngineError, NotReady, Rejected
 from bftkit.member.pauses import Pauses
@@ -79,6 +80,11 @@ class Changes:
         """Load an engine in the background; the replica receives it as `EngineLoaded`."""
         self._engines_to_load.append(name)
         self._wake.set()
+
+    def lacks_key(self, config: EpochConfig) -> bool:
+        """Return whether a configuration lists this node with a key that neither it nor its signer holds."""
+        held = {key.public_key for key in (self._parts.key, *self._parts.later_keys())}
+        return any(each.name == self.replica.settings.name and each.public_key not in held for each in config.members)
 
     async def find(self, name: str) -> EngineSpec:
         """Return an installed engine; raises EngineError where there is none with that name."""
