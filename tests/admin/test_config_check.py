@@ -118,3 +118,12 @@ def test_the_version_of_a_chain_comes_before_its_unknown_keys(tmp_path):
     (tmp_path / "chain.json").write_text(json.dumps({"of_that_version": True, "format": "bftkit chain 2"}))
     with pytest.raises(ConfigurationError, match="has format 2 of a bftkit chain, newer than the 1 that"):
         read_chain(tmp_path / "chain.json")
+
+
+@pytest.mark.parametrize("name", ["", "signer.toml"])
+def test_the_file_of_a_signer_is_checked(tmp_path, name):
+    file = tmp_path / "signer.toml"
+    file.write_text('[service]\nmember = "n0"\ngroups = [0]\nlisten = "db:1"\n')
+    assert check_cluster_files([tmp_path / name], {}) == []
+    file.write_text(file.read_text().replace("db:1", "db"))
+    assert [problem.key for problem in check_cluster_files([tmp_path / name], {})] == ["service.listen"]

@@ -5,7 +5,7 @@ import pytest
 from bftkit.admin.node_folder import data_folder
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.config.loader import load_node_config
+from bftkit.config.loader import check_files, load_node_config
 from bftkit.config.observer_file import load_observer_file
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engines
@@ -53,6 +53,15 @@ def test_an_error_names_the_variable(net, monkeypatch, name, text, words):
     monkeypatch.setenv(f"BFTKIT_{name}", text)
     with pytest.raises(ConfigurationError, match=rf"(?s)^\$BFTKIT_{name}: error: .*{words}"):
         load_node_config(net / "n0", load_engines())
+
+
+def test_one_underscore_in_place_of_two_is_a_warning(net, monkeypatch):
+    monkeypatch.setenv("BFTKIT_NODE_LOG_LEVEL", "debug")
+    (problem,) = check_files([net / "n0"], load_engines())
+    assert (problem.file, problem.suggestion) == ("$BFTKIT_NODE_LOG_LEVEL", "did you mean BFTKIT_NODE__LOG_LEVEL?")
+    assert load_node_config(net / "n0", load_engines()).node.log_level == "info"
+    monkeypatch.setenv("BFTKIT_OBSERVER_SEEDS", "[]")
+    assert load_observer_file(net / "o1").observer.seeds == ("db:1",)
 
 
 def test_has_run_is_refused_where_groups_arrive_with_empty_folders(tmp_path, monkeypatch):

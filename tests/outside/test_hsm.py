@@ -71,6 +71,11 @@ def test_a_seed_leaves_its_file_only_once_the_token_signs_with_it(token, tmp_pat
     assert TokenKey(token.uri("n0")).public_key == key.public_key
 
 
+def test_a_wrong_label_is_answered_with_those_that_exist(token):
+    with pytest.raises(KeyUnavailable, match=r"0 tokens match, not one; the module shows '.+'"):
+        create_token_key(token.uri("n0").replace("token=", "token=other"))
+
+
 def test_threads_share_the_keys_of_a_token(token):
     keys = [create_token_key(token.uri(name)) for name in ("old", "new")]
     with ThreadPoolExecutor(4) as threads:
@@ -84,7 +89,7 @@ def test_a_lost_session_and_a_lost_token_come_back(token):
     (stored,) = (token.folder / "tokens").iterdir()
     away = stored.rename(token.folder / "away")
     module().reinitialize()
-    with pytest.raises(KeyUnavailable, match="0 tokens match"):
+    with pytest.raises(KeyUnavailable, match="0 tokens match, not one; the module shows none"):
         signs(keys[0])
     away.rename(stored)
     assert all(map(signs, keys))

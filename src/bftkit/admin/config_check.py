@@ -1,7 +1,7 @@
 """Find in a cluster's files, before any node starts, why members or clients would refuse each other."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from bftkit.config.errors import Problem
 from bftkit.config.groups import group_folders
 from bftkit.config.loader import GenesisConfig, NodeConfig, check_files, load_genesis
 from bftkit.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
+from bftkit.config.signer_file import SIGNER_FILE, load_signer_file
 from bftkit.config.toml_file import ConfigFile
 from bftkit.errors import ConfigurationError
 from bftkit.network.certificate_watch import has_issued
@@ -41,7 +42,9 @@ def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem
     It reads only. Nodes are compared if they are in one folder, or if `paths` names each of them.
     """
     clients = [file for path in paths for file in _client_files(path)]
-    others = [path for path in paths if path not in clients and path.name != OBSERVER_FILE]
+    signers = [path for path in paths if (path / SIGNER_FILE).is_file()]
+    signers += [path.parent for path in paths if path.name == SIGNER_FILE]
+    others = [path for path in paths if path not in clients + signers and path.name not in (OBSERVER_FILE, SIGNER_FILE)]
     observers = [each for path in paths for each in (path, *sorted(path.glob("*/"))) if is_observer(each)]
     # A client belongs to the nodes beside it; one that is named alone is compared with the nodes that are named.
     is_one_cluster = sum(path.is_dir() and any(path.glob(f"*/{CLIENT_FILE}")) for path in paths) <= 1
@@ -52,7 +55,8 @@ def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem
         return _Comparison(nodes, theirs, engines).problems
 
     alone = [problem for file in clients for problem in _Comparison((), [file], engines).problems]
-    alone += [problem for path in observers for problem in _observer_problems(path)]
+    alone += [problem for path in observers for problem in _problems_of(load_observer_file, path)]
+    alone += [problem for path in signers for problem in _problems_of(load_signer_file, path)]
     return list(dict.fromkeys([*check_files(others, engines, compare), *alone]))
 
 
@@ -67,9 +71,9 @@ def checked_machine(node: NodeConfig) -> GenesisConfig:
     return msgspec.structs.replace(node.genesis, cluster=cluster, engine_options=first.engine_options)
 
 
-def _observer_problems(path: Path) -> Sequence[Problem]:
+def _problems_of(load: Callable[[Path], object], path: Path) -> Sequence[Problem]:
     try:
-        load_observer_file(path)
+        load(path)
     except ConfigurationError as error:
         return error.problems or [Problem(file=str(path), message=str(error))]
     return ()

@@ -35,6 +35,16 @@ def apply_environment(content: dict[str, Any], layout: type[msgspec.Struct]) -> 
     return origins
 
 
+def misspelled_variables(layout: type[msgspec.Struct]) -> dict[str, str]:
+    """Return the variables that name a key with only one underscore, each with its right spelling."""
+    names = (
+        f"BFTKIT_{table.name}__{key}".upper()
+        for table in msgspec.structs.fields(layout)
+        for key in getattr(table.type, "__struct_fields__", ())
+    )
+    return {wrong: name for name in names if (wrong := name.replace("__", "_")) in os.environ}
+
+
 def _value(text: str, section: Any, key: str) -> Any:
     """Return the text itself if the key takes it, and otherwise what it means in TOML."""
     fields = msgspec.structs.fields(section) if hasattr(section, "__struct_fields__") else ()

@@ -95,7 +95,7 @@ def load_observer_file(path: Path) -> ObserverFile:
     problems: list[Problem] = []
     file = ConfigFile(path, problems)
     values = file.with_environment(ObserverFile) if file.is_readable else {}
-    if problems:
+    if any(problem.severity == "error" for problem in problems):
         raise ConfigurationError(render(problems), problems)
     found, folder = msgspec.convert(values, ObserverFile), path.absolute().parent
     paths = {

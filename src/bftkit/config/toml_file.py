@@ -7,7 +7,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from bftkit.config.environment import apply_environment
+from bftkit.config.environment import apply_environment, misspelled_variables
 from bftkit.config.errors import Problem, Severity, did_you_mean
 from bftkit.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.config.render import type_in_words
@@ -81,6 +81,10 @@ class ConfigFile:
     def with_environment(self, layout: type[msgspec.Struct]) -> Values:
         """Return what `table` does for the whole file, with the settings of the environment in place of its own."""
         self._variables = apply_environment(self.content, layout)
+        self.problems += [
+            Problem(file=f"${wrong}", message="it is ignored", suggestion=f"did you mean {right}?", severity="warning")
+            for wrong, right in misspelled_variables(layout).items()
+        ]
         return self.table((), self.content, layout)
 
     def table(self, path: KeyPath, raw: Any, layout: type[msgspec.Struct]) -> Values:

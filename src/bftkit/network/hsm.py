@@ -61,7 +61,8 @@ class TokenKey:
         # A label may name another key by now, and a faulty signature of Ed25519 can reveal the secret.
         if not verify(self.public_key, statement, signature):
             _handles.pop(self.uri, None)
-            raise KeyUnavailable(f"{self._address.name} does not sign as the key {self.public_key.hex()[:16]}")
+            name, key = self._address.name, self.public_key.hex()[:16]
+            raise KeyUnavailable(f"{name} does not sign as the key {key}: another key may have that name")
         return signature
 
     def _sign(self, statement: bytes) -> bytes:
@@ -154,10 +155,11 @@ class _Address:
     def session(self, pkcs11: Any) -> Any:
         """Return the session in which this process is logged in to the token."""
         wanted = [(field, self._path[name]) for name, field in _OF_TOKEN.items() if name in self._path]
-        present = pkcs11.lib(self._module).get_tokens(token_flags=pkcs11.TokenFlag.TOKEN_INITIALIZED)
+        present = list(pkcs11.lib(self._module).get_tokens(token_flags=pkcs11.TokenFlag.TOKEN_INITIALIZED))
         tokens = [each for each in present if all(os.fsencode(getattr(each, field)) == of for field, of in wanted)]
         if len(tokens) != 1:
-            raise pkcs11.NoSuchToken(f"{len(tokens)} tokens match, not one")
+            labels = ", ".join(sorted(repr(each.label) for each in present)) or "none: check its configuration"
+            raise pkcs11.NoSuchToken(f"{len(tokens)} tokens match, not one; the module shows {labels}")
         token, sessions = tokens[0], _sessions.setdefault(self._module, {})
         if token.slot.slot_id not in sessions:
             pin = self._pin()
