@@ -35,7 +35,7 @@ FULLEST_FOLDER = 22
 USUAL_FOLDER = 17
 CODE_LINES = {
     "bftkit": 450,
-    "bftkit.admin": 5_750,
+    "bftkit.admin": 5_800,
     "bftkit.audit": 700,
     "bftkit.batteries": 500,
     "bftkit.bench": 4_950,
@@ -47,7 +47,7 @@ CODE_LINES = {
     "bftkit.embedding": 300,
     "bftkit.execution": 2_100,
     "bftkit.failpoints": 400,
-    "bftkit.member": 2_750,
+    "bftkit.member": 2_800,
     "bftkit.network": 2_600,
     "bftkit.node": 9_300,
     "bftkit.observability": 850,
