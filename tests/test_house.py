@@ -40,7 +40,7 @@ CODE_LINES = {
     "bftkit.batteries": 500,
     "bftkit.bench": 4_950,
     "bftkit.blocking": 300,
-    "bftkit.cli": 5_275,
+    "bftkit.cli": 5_300,
     "bftkit.client": 3_600,
     "bftkit.config": 2_000,
     "bftkit.core": 1_150,
