@@ -56,7 +56,7 @@ class Hunt(Protocol):
         ...
 
     def run(self, until: float) -> str | None:
-        """Return what is wrong, or None; a long search ends at `until`, a time of the monotonic clock."""
+        """Return what is wrong, or None; a long search ends at `until`, a value of `time.process_time`."""
         ...
 
 
@@ -121,7 +121,7 @@ def _first_violation(outcome_of: Callable[[int], Outcome], seeds: range, until: 
     for seed in seeds:
         if violations := outcome_of(seed).violations:
             return f"seed {seed}: {violations[0]}"
-        if time.monotonic() > until:
+        if time.process_time() > until:
             break
     return None
 
@@ -158,7 +158,7 @@ class Scenarios(msgspec.Struct, frozen=True):
         for index, case in twins_cases(plan, range(self.count)):
             if case.problem is not None:
                 return f"scenario {index}: {case.problem}"
-            if time.monotonic() > until:
+            if time.process_time() > until:
                 break
         return None
 
@@ -192,7 +192,7 @@ class ConformanceHunt(msgspec.Struct, frozen=True):
             problem = trial.problem() or self._highest_view(trial)
             if problem is not None:
                 return f"seed {case.seed}: {problem}"
-            if time.monotonic() > until:
+            if time.process_time() > until:
                 break
         return None
 
@@ -440,7 +440,7 @@ def never_setting(name: str) -> Callable[[Any], Any]:
 
 def hunt(mutant: Mutant, *, enough_s: float = ENOUGH_S) -> MutantResult:
     """Look for one mutant until it is found or its time is over. What does not fit the code is not taken for found."""
-    started = time.monotonic()
+    started = time.process_time()
     with applied(mutant):
         for each in mutant.hunts:
             finding = each.run(started + enough_s)
@@ -448,13 +448,13 @@ def hunt(mutant: Mutant, *, enough_s: float = ENOUGH_S) -> MutantResult:
                 in_time, stale = _since(started) <= enough_s, _BARE.search(finding) is not None
                 caught = in_time and not stale
                 return MutantResult(mutant.name, caught, _since(started), each.describe(), finding, stale)
-            if time.monotonic() > started + enough_s:
+            if time.process_time() > started + enough_s:
                 break
     return MutantResult(mutant.name, False, _since(started))
 
 
 def _since(started: float) -> float:
-    return round(time.monotonic() - started, 2)
+    return round(time.process_time() - started, 2)
 
 
 def hunt_by_name(name: str) -> MutantResult:

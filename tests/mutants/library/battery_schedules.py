@@ -23,6 +23,6 @@ class BatterySchedules(msgspec.Struct, frozen=True):
         for seed in range(self.first, self.first + self.count):
             if (problem := run_seed(self.engine, seed)[0]) is not None:
                 return f"seed {seed}: {problem}"
-            if time.monotonic() > until:
+            if time.process_time() > until:
                 break
         return None
