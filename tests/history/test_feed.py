@@ -126,6 +126,23 @@ async def test_a_reader_is_told_the_oldest_block_although_a_member_is_silent():
         tasks.cancel_scope.cancel()
 
 
+@in_virtual_time
+async def test_a_liar_cannot_hide_a_block_that_one_correct_member_has_skipped():
+    async def execute_late() -> None:
+        await anyio.sleep(2)
+        group.heights = [BLOCKS] * 4
+
+    async with anyio.create_task_group() as tasks:
+        group, blocks = Group(FOUR, Random(0), tasks), []
+        group.lie, group.heights, group.gaps = "trimmed", [BLOCKS, BLOCKS, 0, 0], [range(0)] * 4
+        group.gaps[1] = range(1, 41)
+        tasks.start_soon(execute_late)
+        with suppress(HistoryTrimmed):
+            blocks = await group.feed.blocks_after(0)
+        tasks.cancel_scope.cancel()
+    assert blocks == TRUE
+
+
 @pytest.mark.parametrize("lie", ["trickle", "forge bodies"])
 @in_virtual_time
 async def test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies(lie):

@@ -9,8 +9,9 @@ from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewrit
 
 _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
 _QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
+_HIDING_LIAR = test_feed.test_a_liar_cannot_hide_a_block_that_one_correct_member_has_skipped
 _WATCH = test_in_memory.test_a_watch_notices_rows_keys_and_time
-_IN_GROUPS = _ONCE[0], _QUICK_LIAR, test_feed.test_members_that_have_missed_the_end_of_trust_do_not_count
+_IN_GROUPS = _ONCE[0], _QUICK_LIAR, _HIDING_LIAR, test_feed.test_members_that_have_missed_the_end_of_trust_do_not_count
 """The tests in which a reader follows simulated members."""
 
 
@@ -54,7 +55,7 @@ MUTANTS = (
         "A liar hides a block that one correct member has skipped.",
         "client.following.agreement:judge",
         rewriting("DOUBT_S if", "0.0 if"),
-        *_ONCE,
+        _HIDING_LIAR,
     ),
     _mutant(
         "the highest of the oldest heights counts",

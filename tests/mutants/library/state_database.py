@@ -76,10 +76,10 @@ def _without_sessions(original: Any) -> Any:
 
 
 def _staying_ahead(original: Any) -> Any:
-    def resume(self: Any, replica: Any) -> None:
-        if self._versions is not None and self._versions.head.height > replica.commits.height:
+    def resume(self: Any, commits: Any, *more: Any, has_peers: bool) -> None:
+        if self._versions is not None and self._versions.head.height > commits.height:
             self._versions.return_to = lambda *arguments: None
-        original(self, replica)
+        original(self, commits, *more, has_peers=has_peers)
 
     return resume
 
@@ -108,8 +108,8 @@ def _releasing_what_is_saved(original: Any) -> Any:
 
 
 def _recording_at_once(original: Any) -> Any:
-    def resume(self: Any, replica: Any) -> None:
-        original(self, replica)
+    def resume(self: Any, commits: Any, *more: Any, has_peers: bool) -> None:
+        original(self, commits, *more, has_peers=has_peers)
         self._program.record()
 
     return resume
