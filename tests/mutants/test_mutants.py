@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from inspect import getfullargspec, isfunction, signature, unwrap
 from types import ModuleType
 
 import msgspec
@@ -182,7 +183,11 @@ def test_a_rewritten_method_differs_in_one_expression_that_must_be_there():
 @pytest.mark.parametrize("name", KNOWN)
 def test_a_mutant_replaces_something_that_is_there_by_something_else(name):
     _, _, original = target_of(KNOWN[name])
-    assert KNOWN[name].make(original) is not original
+    replacement = KNOWN[name].make(original)
+    assert replacement is not original
+    if isfunction(original) and isfunction(replacement):  # it takes the same arguments, or `bind` raises
+        taken = getfullargspec(unwrap(original))
+        signature(replacement).bind(*taken.args, **dict.fromkeys(taken.kwonlyargs))
     assert KNOWN[name].breaks.endswith(".")
     assert KNOWN[name].hunts
 

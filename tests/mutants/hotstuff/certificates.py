@@ -14,7 +14,7 @@ from tests.mutants.runner import Mutant
 
 
 def _no_claims(original: Any) -> Any:
-    return lambda sender, message: iter(())
+    return lambda sender, message, scheme=None: iter(())
 
 
 def _no_timeout_claims(original: Any) -> Any:

@@ -57,8 +57,8 @@ def _without_fence(original: Any) -> Any:
 
 
 def _fence_in_memory(original: Any) -> Any:
-    def restore(self: Any, record: Any) -> None:
-        original(self, record)
+    def restore(self: Any, record: Any, **options: Any) -> None:
+        original(self, record, **options)
         self.epoch_closed = False
 
     return restore
