@@ -51,7 +51,7 @@ class GuardLog:
         self._is_durable = True
         try:
             records = [msgspec.msgpack.decode(each.payload, type=SignerRecord) for each in self._log.records()]
-            self.machine = SignerMachine(member, records, keys, load_engine, verify)
+            self.machine: SignerMachine = SignerMachine(member, records, keys, load_engine, verify)
         except BaseException as error:
             self._log.close()
             if isinstance(error, ValueError | msgspec.DecodeError):
