@@ -134,6 +134,14 @@ def test_a_commit_after_a_full_disk_has_all_keys():
     assert content_of(rows) == {b"new": b"2"}
 
 
+def test_a_return_to_a_version_brings_back_its_keys():
+    _, rows, versions = stored({b"old": b"1"})
+    change(rows, {b"old": None, b"new": b"2"})
+    versions.commit(1, [0], 1)
+    versions.return_to(versions.at(0))
+    assert content_of(rows) == {b"old": b"1"}
+
+
 def test_a_return_to_a_version_without_new_nodes_leaks_nothing():
     database, rows, versions = stored(sample(100))
     change(rows, dict.fromkeys(sample(100)))

@@ -231,8 +231,7 @@ MUTANTS = (
         "A replica that returns to a checkpoint scans other rows than it has.",
         "state.tree:differing_keys",
         lambda original: lambda *trees: (),
-        WITHOUT_POWER,
-        CRASHING,
+        _by(test_versions.test_a_return_to_a_version_brings_back_its_keys),
     ),
     _mutant(
         "a full disk loses keys",
