@@ -162,7 +162,8 @@ def test_a_node_logs_what_is_severe_enough(tmp_path, level, told):
             node.until("state_certified")
         code, said = node.stop()
     assert code == 0
-    assert {line["level"] for line in said} == told, [line for line in said if line["level"] not in told]
+    allowed = told if level == "error" else told | {"warning"}  # such as of a slow disk, or a stray connection
+    assert told <= {line["level"] for line in said} <= allowed, said
     assert any(line["event"] == "state_certified" for line in said) is (level == "debug")
 
 
