@@ -81,10 +81,10 @@ class ConfigFile:
     def with_environment(self, layout: type[msgspec.Struct]) -> Values:
         """Return what `table` does for the whole file, with the settings of the environment in place of its own."""
         self._variables = apply_environment(self.content, layout)
-        self.problems += [
+        self.problems.extend(
             Problem(file=f"${wrong}", message="it is ignored", suggestion=f"did you mean {right}?", severity="warning")
             for wrong, right in misspelled_variables(layout).items()
-        ]
+        )
         return self.table((), self.content, layout)
 
     def table(self, path: KeyPath, raw: Any, layout: type[msgspec.Struct]) -> Values:
