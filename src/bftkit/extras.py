@@ -7,6 +7,7 @@ EXTRAS = {
     "distributed": "dask",
     "matplotlib": "plots",
     "opentelemetry": "otel",
+    "pkcs11": "hsm",
     "py-spy": "profile",
     "py_arkworks_bls12381": "bls",
     "rich": "cli",

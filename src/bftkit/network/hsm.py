@@ -14,6 +14,7 @@ from urllib.parse import unquote_to_bytes
 
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ConfigurationError, KeyUnavailable
+from bftkit.extras import needs
 from bftkit.storage.plain_file import read_private_file
 from bftkit.wire.auth import SigningKey, verify
 
@@ -127,7 +128,7 @@ class _Address:
         try:
             import pkcs11
         except ImportError as error:
-            raise KeyUnavailable(f"{self.name} needs the extra hsm: pip install 'bftkit[hsm]'") from error
+            raise KeyUnavailable(needs(self.name, "pkcs11")) from error
         with _lock:
             try:
                 yield pkcs11
