@@ -208,7 +208,6 @@ class SignerService:
                 connections[-MOST_CONNECTIONS - 1].cancel()
             number = await worker.do_in_thread(self._runs.next)
             text = f"its signer certifies run {number} of group {hello.group}, with the key {hello.run_key.hex()[:16]}"
-            self._log(logging.INFO, "run_certified", text)
             tried, certified, retry_at, answer = 0, 0, 0.0, None
             while True:
                 self._find_keys()
@@ -217,6 +216,8 @@ class SignerService:
                     tried = len(self._keys)
                     greeting = await worker.do_in_thread(self._certify, hello.run_key, number)
                     retry_at = anyio.current_time() + KEY_RETRY_S
+                    if len(greeting.certificates) > certified:
+                        self._log(logging.INFO, "run_certified", text)
                     await channel.send(greeting)
                     if not (certified := len(greeting.certificates)):
                         return None
