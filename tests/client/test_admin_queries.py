@@ -17,7 +17,7 @@ from bftkit.client.admin_messages import (
     StaleQuery,
 )
 from bftkit.client.admin_queries import AdminQueries
-from bftkit.client.connector import NO_ANSWER
+from bftkit.client.connector import NO_ANSWER, Reachability
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ClientError
 from bftkit.execution.requests import OVERLOADED, STILL_READING, Reason, RefusalCode
@@ -346,3 +346,27 @@ async def test_only_the_first_request_waits_for_a_replica_that_has_become_silent
         for patience_s in (0.01, math.inf):
             monkeypatch.setattr(admin_queries, "LAST_REPLIES_S", patience_s)
             assert (await queries.ask_all(GetStatus(), send, math.inf))[3] is None
+
+
+@pytest.mark.parametrize("handshake", ["succeeds", "fails", "hangs"])
+async def test_a_request_waits_for_a_handshake_if_no_replica_is_connected(handshake):
+    queries, reachability = AdminQueries(Quorum.of(FaultModel.CRASH, 1), ("n0",)), Reachability(("n0",))
+    refused = Reason.unavailable("connection refused")
+
+    async def answer(request):
+        queries.on_answer(0, AdminResponse(request.id))
+
+    async def connect():
+        if handshake == "succeeds":
+            reachability.on_up(0)
+        elif handshake == "fails":
+            reachability.on_down(0, refused)
+
+    def send(index, request):
+        tasks.start_soon(partial(answer, request) if reachability.connected else connect)
+        return bool(reachability.connected)
+
+    admin = ClientAdmin(queries, send, reachability, None, None, None, lambda: None)
+    async with anyio.create_task_group() as tasks:
+        answers = await admin.ask(GetStatus(), timeout=0.1 if handshake == "hangs" else math.inf, by_all=False)
+    assert answers["n0"].refusal == {"succeeds": None, "fails": refused, "hangs": NO_ANSWER}[handshake]

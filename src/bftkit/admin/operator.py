@@ -458,8 +458,9 @@ class Operator:
         Raises Rejected if no replica has accepted it, and ChangePending if one still may have: it has not answered in
         time, or all that answered may be Byzantine.
         """
-        # Before the request is sent: a replica may accept it and then disconnect.
-        reached = self._replicas.connected_names()
+        # Before the request is sent: a replica may accept it and then disconnect. If none is connected, `ask` waits for
+        # a handshake, and any replica may get the request.
+        reached = self._replicas.connected_names() or set(self._replicas.names)
         answers = await self._replicas.ask(SubmitChange(command), timeout=ANSWER_S, by_all=False)
         refusals = [answer.refusal.text for answer in answers.values() if answer.refusal is not None]
         if len(refusals) == len(answers):

@@ -154,13 +154,18 @@ class ClientAdmin:
         """Send an `AdminRequest` to every replica; return the responses by name, also a failed one for each timeout.
 
         Once a quorum has responded, the others get little more time. The replicas named in `expected` get all of
-        `timeout` seconds, and may get the request twice. Without `by_all`, others get no time to connect.
+        `timeout` seconds, and may get the request twice. Without `by_all`, others get time to connect only while
+        no replica has responded: after a member change, the client may have to renew all its connections.
         """
         self._require_open()
         if by_all and not expected:
             await self._epochs.wait_until_known()
         deadline = anyio.current_time() + timeout
         responses = await self._queries.ask_all(operation, self._send, timeout)
+        while not any(responses) and self._any_may_answer() and anyio.current_time() + RETRY_S < deadline:
+            await anyio.sleep(RETRY_S)
+            self._require_open()
+            responses = await self._queries.ask_all(operation, self._send, deadline - anyio.current_time())
         answers = {name: each or self._failed(name) for name, each in zip(self.names, responses, strict=True)}
         late = [name for name, each in zip(self.names, responses, strict=True) if each is None and name in expected]
         return answers | await self.ask_patiently(late, operation, deadline)
@@ -198,6 +203,9 @@ class ClientAdmin:
 
         responses = await self._queries.ask_all(operation, send, timeout)
         return {asked[replica]: each for replica, each in enumerate(responses) if each is not None}
+
+    def _any_may_answer(self) -> bool:
+        return any(self._problem_of(name).code is RefusalCode.NO_ANSWER for name in self.names)
 
     def _problem_of(self, name: str) -> Reason:
         if name not in self.names:
