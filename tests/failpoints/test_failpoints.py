@@ -196,8 +196,9 @@ def test_a_node_killed_during_its_first_start_can_start_again(tmp_path):
         assert wait_for(lambda: '"ready"' in cluster.log("n3"))
 
 
-# The others of the audit log are passed in `test_audit_file.py`, the first starts above, and the database below.
-OF_REAL_NODES = [name for name in NOT_SIMULATED if not name.startswith(("audit.", "node.", "database."))]
+# The others of the audit log are passed in `test_audit_file.py`, those of a signer in `tests/node/signing`, the first
+# starts above, and the database below.
+OF_REAL_NODES = [name for name in NOT_SIMULATED if not name.startswith(("audit.", "signer.", "node.", "database."))]
 OF_REAL_NODES += ["audit.after_write", "wal.before_read", "node.after_listen"]
 
 

@@ -17,7 +17,8 @@ from tests.node.state.clusters import INTERVAL, PATIENCE_S, Bank, snapshot_posit
 
 pytestmark = [pytest.mark.anyio, pytest.mark.processes]
 
-NAMES = [point.name for point in registered()]
+NAMES = [point.name for point in registered() if not point.name.startswith("signer.")]
+"""A signer is a process of its own, which `tests/node/signing` kills."""
 
 
 def named(pattern: str) -> list[str]:
