@@ -91,7 +91,7 @@ def test_change_the_members(page: Page) -> None:
     deploy(page, "db5")
     wait_for_members(page, "db2", "db3", "db4", "db5")
     page.run()
-    page.shell("wait $db2")
+    page.shell("wait $db2  # exits with 5")
     assert "blue" in page.shell("bftkit query --cluster prod get colour")
     renewed = json.loads(page.shell("bftkit certs renew --cluster prod --json"))["renewed"]
     assert sorted(one["name"] for one in renewed) == ["client", "db3", "db4", "db5"]

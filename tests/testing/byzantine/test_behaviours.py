@@ -390,7 +390,7 @@ def expect_no_harm(make: MakeWorld, changes: list[tuple[object, object]]) -> Non
 def test_no_single_mutation_of_a_primary_s_message_does_harm(part):
     changes = changes_of(without_a_fault)
     assert len(changes) > 400
-    assert {PrePrepare, Prepare, CommitVote, CheckpointVote, PeerStatus, BatchBody} <= {type(one) for one, _ in changes}
+    assert {PrePrepare, CommitVote, CheckpointVote, PeerStatus, BatchBody} <= {type(one) for one, _ in changes}
     expect_no_harm(without_a_fault, changes[part::PARTS])
 
 
@@ -405,6 +405,7 @@ def test_no_single_mutation_around_a_view_change_does_harm(part):
     assert {type(one) for one, _ in on_the_way} == set(OF_A_VIEW_CHANGE)
     assert any(one.prepared for one, _ in changes if isinstance(one, ViewChange)), "P is not empty"
     assert any(one.proposals for one, _ in changes if isinstance(one, NewView)), "nor is O"
+    assert any(isinstance(one, Prepare) for one, _ in beside[::4]), "the first primary sends none"
     expect_no_harm(with_a_change_of_views, [*on_the_way, *beside[::4]][part::PARTS_OF_A_VIEW_CHANGE])
 
 
