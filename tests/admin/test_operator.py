@@ -17,8 +17,11 @@ from bftkit import Client
 from bftkit.admin import operator as operator_module
 from bftkit.admin.member_changes import with_weight
 from bftkit.admin.operator import Operator, next_engine
+from bftkit.client.admin import ClientAdmin
 from bftkit.client.admin_messages import AdminResponse, EpochHistory, OperatorsCommand
-from bftkit.client.reconfigure import ChangeConditions, SwapRequest, cancel
+from bftkit.client.admin_queries import AdminQueries
+from bftkit.client.connector import Reachability
+from bftkit.client.reconfigure import ChangeConditions, ChangePending, SwapRequest, cancel
 from bftkit.errors import ConfigurationError, EngineError, NotReady, Rejected
 from bftkit.execution.requests import Reason
 from bftkit.plugins import load_engine
@@ -31,6 +34,7 @@ from tests.replica.epochs.changes import change_of
 pytestmark = pytest.mark.anyio
 
 PBFT = chain_of("pbft", "hotstuff")[0]
+RAFT = chain_of("raft", "pbft")[0]
 
 
 @pytest.fixture(scope="module")
@@ -212,7 +216,7 @@ async def test_unreadable_answers_do_not_end_a_dry_run():
     answers.append(AdminResponse(0, refusal=Reason.invalid("no")))
 
     class ByzantineReplicas:
-        async def ask(self, *question: object, timeout: float, by_all: bool = True) -> dict[str, AdminResponse]:
+        async def ask(self, *question: object, **options: object) -> dict[str, AdminResponse]:
             return {f"n{index}": answer for index, answer in enumerate(answers)}
 
     operator = Operator(ByzantineReplicas(), PBFT)  # type: ignore[arg-type]
@@ -220,6 +224,29 @@ async def test_unreadable_answers_do_not_end_a_dry_run():
     assert [answer["problem"] for answer in results.values()] == [*["its answer cannot be read"] * 3, "no"]
     with pytest.raises(NotReady, match="no replica answers"):
         await operator.refresh()
+
+
+@pytest.mark.parametrize("afterwards", [("n0", "n1", "n2", "n3"), ("n4", "n1", "n2", "n3")], ids=["stays", "leaves"])
+async def test_a_change_whose_answer_is_lost_may_still_come_and_is_not_sent_again(afterwards):
+    names, sent = ("n0", "n1", "n2", "n3"), []
+    queries, reachability = AdminQueries(RAFT.config.membership().quorum, names), Reachability(names)
+    reachability.on_up(0)
+
+    async def renew_connection() -> None:
+        queries.on_down(0)
+        reachability.replace(afterwards, [0])
+
+    def send(replica, request) -> bool:
+        if replica == 0:
+            sent.append(request)
+            tasks.start_soon(renew_connection)
+        return replica == 0
+
+    replicas = ClientAdmin(queries, send, reachability, None, None, None, lambda: None)  # type: ignore[arg-type]
+    async with anyio.create_task_group() as tasks:
+        with pytest.raises(ChangePending):  # after a plain `Rejected`, a new key would be deleted
+            await Operator(replicas, RAFT)._order(cancel(RAFT, bytes(32), ()))
+    assert len(sent) == 1
 
 
 async def test_a_change_that_only_one_replica_reports_is_not_pending():

@@ -368,5 +368,6 @@ async def test_a_request_waits_for_a_handshake_if_no_replica_is_connected(handsh
 
     admin = ClientAdmin(queries, send, reachability, None, None, None, lambda: None)
     async with anyio.create_task_group() as tasks:
-        answers = await admin.ask(GetStatus(), timeout=0.1 if handshake == "hangs" else math.inf, by_all=False)
+        timeout = 0.1 if handshake == "hangs" else math.inf
+        answers = await admin.ask(GetStatus(), timeout=timeout, by_all=False, retry=True)
     assert answers["n0"].refusal == {"succeeds": None, "fails": refused, "hangs": NO_ANSWER}[handshake]

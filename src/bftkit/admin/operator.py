@@ -148,7 +148,7 @@ class Operator:
         """
         while True:
             known = self.genesis.config.epoch
-            answers = await self._replicas.ask(GetEpochs(known), timeout=ANSWER_S, by_all=by_all)
+            answers = await self._replicas.ask(GetEpochs(known), timeout=ANSWER_S, by_all=by_all, retry=True)
             histories = dict(_readable(answers))
             if not histories:
                 reasons = "; ".join(
@@ -458,15 +458,15 @@ class Operator:
         Raises Rejected if no replica has accepted it, and ChangePending if one still may have: it has not answered in
         time, or all that answered may be Byzantine.
         """
-        # Before the request is sent: a replica may accept it and then disconnect. If none is connected, `ask` waits for
-        # a handshake, and any replica may get the request.
-        reached = self._replicas.connected_names() or set(self._replicas.names)
+        # Before the request is sent: a replica may accept it and then disconnect.
+        reached = self._replicas.connected_names()
         answers = await self._replicas.ask(SubmitChange(command), timeout=ANSWER_S, by_all=False)
         refusals = [answer.refusal.text for answer in answers.values() if answer.refusal is not None]
         if len(refusals) == len(answers):
             reasons = "; ".join(dict.fromkeys(refusals))
             may_all_be_faulty = 0 < len(reached) < self.genesis.config.membership().quorum.weak
-            if may_all_be_faulty or any(not answer.is_final for name, answer in answers.items() if name in reached):
+            # A replica that has left the group meanwhile, perhaps by this very change, is not among the answers.
+            if may_all_be_faulty or reached - {name for name, answer in answers.items() if answer.is_final}:
                 raise ChangePending(f"no replica has confirmed the request, and one may have accepted it: {reasons}")
             raise Rejected(reasons)
 

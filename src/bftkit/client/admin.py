@@ -149,20 +149,28 @@ class ClientAdmin:
         return (await self._ask_some((name,), operation, timeout)).get(name)
 
     async def ask(
-        self, operation: AdminOperation, *, timeout: float = 2.0, expected: Collection[str] = (), by_all: bool = True
+        self,
+        operation: AdminOperation,
+        *,
+        timeout: float = 2.0,
+        expected: Collection[str] = (),
+        by_all: bool = True,
+        retry: bool = False,
     ) -> dict[str, AdminResponse]:
         """Send an `AdminRequest` to every replica; return the responses by name, also a failed one for each timeout.
 
         Once a quorum has responded, the others get little more time. The replicas named in `expected` get all of
-        `timeout` seconds, and may get the request twice. Without `by_all`, others get time to connect only while
-        no replica has responded: after a member change, the client may have to renew all its connections.
+        `timeout` seconds, and may get the request twice. Without `by_all`, others get no time to connect.
+
+        With `retry`, the request is repeated until some replica responds, or all are unreachable: after a member
+        change, the client may have to renew all its connections. Use it only for requests that change nothing.
         """
         self._require_open()
         if by_all and not expected:
             await self._epochs.wait_until_known()
         deadline = anyio.current_time() + timeout
         responses = await self._queries.ask_all(operation, self._send, timeout)
-        while not any(responses) and self._any_may_answer() and anyio.current_time() + RETRY_S < deadline:
+        while retry and not any(responses) and self._any_may_answer() and anyio.current_time() + RETRY_S < deadline:
             await anyio.sleep(RETRY_S)
             self._require_open()
             responses = await self._queries.ask_all(operation, self._send, deadline - anyio.current_time())
