@@ -94,7 +94,7 @@ def test_change_the_members(page: Page) -> None:
     page.shell("wait $db2  # exits with 5")
     assert "blue" in page.shell("bftkit query --cluster prod get colour")
     renewed = json.loads(page.shell("bftkit certs renew --cluster prod --json"))["renewed"]
-    assert sorted(one["name"] for one in renewed) == ["client", "db3", "db4", "db5"]
+    assert sorted(one["name"] for one in renewed) == ["client", "db3", "db4", "db5", "operator"]
 
 
 @pytest.mark.slow

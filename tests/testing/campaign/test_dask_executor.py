@@ -32,7 +32,9 @@ pytestmark = pytest.mark.network
 
 WORKER = "from distributed.cli.dask_worker import main; main()"
 WITHOUT_BFTKIT = f"import sys; sys.modules['bftkit'] = None; {WORKER}"
-WITH_OTHER_SOURCES = f"from bftkit.testing import program; program.digest_of_sources = lambda _: 'other'; {WORKER}"
+WITH_OTHER_SOURCES = (
+    f"import {installation.__module__} as version; version.digest_of_sources = lambda _: 'other'; {WORKER}"
+)
 
 
 def a_scheduler(workers):
@@ -246,7 +248,7 @@ def test_ctrl_c_ends_a_campaign_in_order(scheduler):
         process.send_signal(signal.SIGINT)
         *progress, last = process.stderr.read().splitlines()
     assert (last, process.returncode) == ("stopped", 1)
-    assert all("schedules" in line for line in progress)
+    assert all("schedules" in line for line in progress if line), progress  # click ends the line of the terminal's ^C
     with Client(scheduler, set_as_default=False) as client:
         while any(client.processing().values()):
             time.sleep(0.05)
