@@ -106,3 +106,31 @@ def test_an_unexpected_error_is_logged_with_its_traceback(capfd):
     line = json.loads(capfd.readouterr().err)
     assert (line["event"], line["level"], line["kind"], line["reason"]) == ("failed", "error", "KeyError", "'missing'")
     assert "test_process.py" in line["traceback"]
+
+
+CYCLES_THAT_LAST = """
+from collections import deque
+from bftkit.node.process import GC_THRESHOLD, freeze_heap
+
+class Connection:
+    __slots__ = ("cycle",)
+    count = most = 0
+
+    def __init__(self):
+        self.cycle = self
+        Connection.count += 1
+
+    def __del__(self):
+        Connection.most = max(Connection.most, Connection.count)
+        Connection.count -= 1
+
+freeze_heap()
+still_open = deque((Connection() for _ in range(16 * GC_THRESHOLD)), maxlen=2 * GC_THRESHOLD)
+print(max(Connection.most, Connection.count) / len(still_open))
+"""
+
+
+@pytest.mark.processes
+def test_cycles_that_outlive_a_collection_do_not_pile_up():
+    held_for_each_open_one = float(subprocess.check_output([sys.executable, "-c", CYCLES_THAT_LAST]))
+    assert held_for_each_open_one < 5

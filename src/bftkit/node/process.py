@@ -162,7 +162,9 @@ def freeze_heap() -> None:
     """Exclude all objects so far from later garbage collections: they live as long as the process."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(GC_THRESHOLD, 50, 50)
+    # Collections are rare, so the older generations must not wait for many of them: a closed connection is a cycle, and
+    # has often outlived one. CPython still examines the oldest generation only when that has grown by a quarter.
+    gc.set_threshold(GC_THRESHOLD, 0, 0)
 
 
 def run_loop(settings: NodeConfig | ObserverFile, function: Callable[[], Awaitable[T]]) -> T:
