@@ -16,6 +16,7 @@ import anyio
 import pytest
 
 from bftkit import BftkitError, Client
+from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.config.loader import LimitsSection
 from bftkit.observability.node_status import NodeStatus, SilentNode
@@ -315,3 +316,14 @@ def test_a_lost_log_keeps_the_node_down_until_it_is_restored(tmp_path):
     with run(folder) as (node,):
         node.ready()
         assert node.stop()[0] == 0
+
+
+@pytest.mark.parametrize("table", ["NODE", "OBSERVER"])
+def test_a_misspelled_variable_is_logged_at_the_start(tmp_path, table):
+    folder = lone(tmp_path)
+    if table == "OBSERVER":
+        new_observer(folder := folder.with_name("o1"), folder.parent, ["127.0.0.1:1"])
+    with run(folder, **{f"BFTKIT_{table}_LOG_LEVEL": "debug"}) as (node,):
+        node.until("listening")
+    (line,) = (line for line in node.said if line["event"] == "variable_ignored")
+    assert line["detail"] == f"ignores BFTKIT_{table}_LOG_LEVEL: did you mean BFTKIT_{table}__LOG_LEVEL?"

@@ -23,7 +23,9 @@ import anyio.abc
 import msgspec
 
 from bftkit.clock import Clock
+from bftkit.config.environment import misspelled_variables
 from bftkit.config.loader import NodeConfig, load_genesis, load_node_config
+from bftkit.config.node_schema import NodeFile
 from bftkit.config.observer_file import ObserverFile, is_observer, load_observer_file
 from bftkit.config.schema import keys_for_restart
 from bftkit.embedding.lifetime import BackgroundNode
@@ -88,6 +90,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     """
     parse_failpoints(os.environ.get(VARIABLE, ""))  # for its error, also where only workers use them
     settings = _load_settings(Path(path))
+    _warn_of_misspelled_variables(settings)
     is_adapted = adapt is not None or clock is not None
     if isinstance(settings, ObserverFile):
         if is_adapted:
@@ -113,6 +116,13 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
 
 def _load_settings(path: Path) -> NodeConfig | ObserverFile:
     return load_observer_file(path) if is_observer(path) else load_node_config(path, load_engines())
+
+
+def _warn_of_misspelled_variables(settings: NodeConfig | ObserverFile) -> None:
+    """Log them here, because `doctor` seldom runs in the environment of a unit or a pod."""
+    own, layout = (settings.observer, ObserverFile) if isinstance(settings, ObserverFile) else (settings.node, NodeFile)
+    for wrong, right in misspelled_variables(layout).items():
+        log_event(_LOGGER, logging.WARNING, own.name, "variable_ignored", f"ignores {wrong}: did you mean {right}?")
 
 
 def _set_log_level(settings: NodeConfig | ObserverFile) -> None:
