@@ -14,7 +14,8 @@ def main() -> None:
         if "--json" in sys.argv:
             sys.stdout.write(json.dumps({"error": problem, "kind": "ConfigurationError"}) + "\n")
         sys.exit(2)
-    gc.set_threshold(50_000)  # imports make many objects and little garbage
+    # Imports make many objects and little garbage. The zeros are for gateways and signers: see `freeze_heap`.
+    gc.set_threshold(50_000, 0, 0)
     from bftkit.cli import main as command_line
 
     command_line.main()

@@ -109,6 +109,7 @@ def test_an_unexpected_error_is_logged_with_its_traceback(capfd):
 
 
 CYCLES_THAT_LAST = """
+import gc
 from collections import deque
 from bftkit.node.process import GC_THRESHOLD, freeze_heap
 
@@ -124,6 +125,7 @@ class Connection:
         Connection.most = max(Connection.most, Connection.count)
         Connection.count -= 1
 
+print(gc.get_threshold()[2])
 freeze_heap()
 still_open = deque((Connection() for _ in range(16 * GC_THRESHOLD)), maxlen=2 * GC_THRESHOLD)
 print(max(Connection.most, Connection.count) / len(still_open))
@@ -132,5 +134,7 @@ print(max(Connection.most, Connection.count) / len(still_open))
 
 @pytest.mark.processes
 def test_cycles_that_outlive_a_collection_do_not_pile_up():
-    held_for_each_open_one = float(subprocess.check_output([sys.executable, "-c", CYCLES_THAT_LAST]))
-    assert held_for_each_open_one < 5
+    output = subprocess.check_output([sys.executable, "-c", CYCLES_THAT_LAST])
+    third_threshold, held_for_each_open_one = map(float, output.split())
+    # Without any collection it is 8. The first releases of 3.14 have no third generation, and collect in increments.
+    assert held_for_each_open_one < (4 if third_threshold else 7)
