@@ -167,7 +167,8 @@ def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, 
 
 def request_bodies(state: State, slot: Slot) -> FetchBatches:
     """Return the request for a slot's missing bodies. Those of a new proposal may have to wait for their turn."""
-    is_new = slot.pre_prepare is not None and slot.decision is None and slot.position > state.committed
+    # Only a quorum's certificate lifts the limits. That the position is committed says nothing about this proposal.
+    is_new = slot.pre_prepare is not None and slot.decision is None
     # The primary comes first: it has what it proposes.
     return FetchBatches(tuple(slot.missing.values()), (state.primary, *state.others), state.primary if is_new else None)
 

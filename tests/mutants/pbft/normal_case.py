@@ -24,7 +24,7 @@ from tests.mutants.runner import (
     fails,
     rewriting,
 )
-from tests.plugins.pbft import test_normal_case
+from tests.plugins.pbft import test_checkpointing, test_normal_case
 
 
 def _without(kind: type) -> Any:
@@ -305,6 +305,13 @@ MUTANTS = (
         "bftkit_pbft.normal_case:request_bodies",
         rewriting("state.primary if is_new else None", "None"),
         fails(test_normal_case.test_a_backup_does_not_vote_for_what_it_does_not_hold),
+    ),
+    Mutant(
+        "pbft: a proposal for a committed position has no proposer",
+        "A primary cannot make a backup store batches without a limit.",
+        "bftkit_pbft.normal_case:request_bodies",
+        rewriting(" if is_new else", " if is_new and slot.position > state.committed else"),
+        fails(test_checkpointing.test_late_proposals_for_committed_positions_cannot_fill_the_memory, range(100, 116)),
     ),
     Mutant(
         "pbft: a proposal of an earlier view has a proposer",
