@@ -81,8 +81,8 @@ def ask_for_bodies(node) -> None:
     node.replica.dissemination.requested.update((ref(number), None) for number in range(400))
 
 
-def hold_undecided(node) -> None:
-    for number in range(20):
+def hold_undecided(node, count: int = 20) -> None:
+    for number in range(count):
         node.replica.bodies._held[ref(number).digest] = ref(number)
         node.replica.tracks.add(ref(number))
 
@@ -288,3 +288,13 @@ def test_bounds_are_reached():
         if not expected:
             break
     assert not expected
+
+
+@pytest.mark.parametrize(("decided", "counted"), [(range(100, 130), 30), (range(3), 27), (range(30), 24)])
+def test_a_lagging_member_may_hold_a_window_of_the_batches_that_others_have_decided(decided, counted):
+    world = world_of()
+    node, bounds = world.nodes[0], Bounds(world.settings)
+    hold_undecided(node, 30)
+    for number in decided:
+        bounds.on_decided([ref(number)])
+    assert bounds.problem(node) == f"{counted} undecided batches of n1, and the bound is 16"

@@ -6,8 +6,9 @@ emptied exceeds it within one run.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 from bftkit.replica.outputs import STATES_KEPT
@@ -62,6 +63,12 @@ class Bounds:
         self._snapshots_at_start: dict[ReplicaIndex, int] = {}
         self.widest = 1
         """Batches of the largest position decided so far."""
+        self._decided: set[BatchRef] = set()
+
+    def on_decided(self, refs: Sequence[BatchRef]) -> None:
+        """Note the batches of a position that the group has decided."""
+        self.widest = max(self.widest, len(refs))
+        self._decided.update(refs)
 
     def begins(self, node: WatchedMember) -> None:
         """Note the sizes with which a member starts, from its disk or from a snapshot."""
@@ -118,8 +125,11 @@ class Bounds:
         replica, window = node.replica, self._limits.open_batches
         members, mempool = len(replica.settings.membership), replica.mempool
         if replica.settings.distrusts:
-            # One version of each stored number, and one more of each open number from each proposer.
-            for origin, count in Counter(ref.origin for ref in replica.tracks.undecided).items():
+            # A member that lags fetches what the others have decided at later positions of its window.
+            held, used = replica.tracks.undecided, replica.commits.used
+            ahead = [ref for ref in held if ref in self._decided and ref not in used][: self.widest * self._span]
+            # Beyond that: one version of each stored number, and one more of each open number from each proposer.
+            for origin, count in Counter(ref.origin for ref in held if ref not in ahead).items():
                 yield f"undecided batches of n{origin}", count, (STORED_WINDOWS + members) * window
         yield "own batches in flight", mempool.in_flight, window
         taken_back = window * self._limits.max_batch_bytes

@@ -324,7 +324,7 @@ class Checkers:
         self._positions[execute.position] = (execute.first_height, execute.refs)
         self.commits += bool(execute.refs)
         if self._bounds is not None:
-            self._bounds.widest = max(self._bounds.widest, len(execute.refs))
+            self._bounds.on_decided(execute.refs)
         for offset, ref in enumerate(execute.refs):
             height = execute.first_height + offset
             known = self._heights.setdefault(height, ref.digest)
