@@ -531,7 +531,8 @@ class Checkers:
             now = self._reached[member] = (position, height)
             if before is not None and (height < before[1] or (position < before[0] and not _has_cut(node.replica))):
                 raise Violation(f"n{member} goes back from {before} to {now}")
-        if height > commits.height or not commits.executed <= commits.executing <= position:
+        is_ahead = height > commits.height and height != node.application.unreported_snapshot
+        if is_ahead or not commits.executed <= commits.executing <= position:
             raise Violation(f"n{member} has executed what is not decided: height {height} of {commits.height}")
         if not node.disk_damaged:
             problem = self._watch.stepped(node)

@@ -12,6 +12,9 @@ from bftkit.testing.faults.disk import SimulatedDisk
 
 
 class _ApplyLoop(Protocol):
+    unreported_snapshot: int | None
+    """The height of a certified snapshot that it has installed, until it reports that to the replica."""
+
     @property
     def busy(self) -> bool:
         """Whether it has work."""

@@ -29,6 +29,8 @@ class SimulatedApplyLoop:
         self._stage = stage
         self._jobs: deque[Any] = deque()
         self._working = False
+        self.unreported_snapshot: int | None = None
+        """The height of an installed snapshot whose report waits for the processor."""
 
     @property
     def busy(self) -> bool:
@@ -59,6 +61,9 @@ class SimulatedApplyLoop:
         member = self._member
         before = self._stage.executor.height
         outcome = self._stage.work(jobs)
+        for event in outcome.events:
+            if isinstance(event, SnapshotInstalled) and not event.problem:
+                self.unreported_snapshot = event.certificate.checkpoint.height
         heights = range(before + 1, self._stage.executor.height + 1)
         refs = (pair for job in outcome.executed + outcome.begun for pair in enumerate(job.refs, job.first_height))
         # The processor has been charged for the signatures of the requests.
@@ -73,7 +78,7 @@ class SimulatedApplyLoop:
             member.later(owed_us, self._pay, outcome, 0, member.processor.worked_us, kind="application")
             return
         member.crash_plan.reached("application.before_reply")
-        self._working = False
+        self._working, self.unreported_snapshot = False, None
         # A full disk leaves jobs undone. They return to the front, as jobs must run in order.
         self._jobs.extendleft(reversed(outcome.undone))
         if outcome.is_full:

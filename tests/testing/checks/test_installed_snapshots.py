@@ -1,0 +1,27 @@
+"""An application may be ahead of its replica only by a snapshot whose report is on its way."""
+
+import pytest
+
+from bftkit.testing.checks.safety import Violation
+from bftkit.testing.simulation import finish, run_schedule, seeded_world
+
+
+@pytest.mark.parametrize("then", ["executes on", "is reported"])
+def test_only_the_height_of_an_unreported_snapshot_is_excused(monkeypatch, then):
+    world = seeded_world(1, profile="calm")
+    assert finish(world).ok
+    node = world.nodes[0]
+    checkers, height = node.context.checkers, node.replica.commits.height + 8
+    monkeypatch.setattr(type(node.executor), "height", property(lambda executor: height), raising=False)
+    node.application.unreported_snapshot = height
+    checkers.stepped(node)
+    if then == "executes on":
+        height += 1
+    else:
+        node.application.unreported_snapshot = None
+    with pytest.raises(Violation, match="n0 has executed what is not decided"):
+        checkers.stepped(node)
+
+
+def test_a_message_may_overtake_the_report_of_a_snapshot():
+    assert run_schedule(604_806, engine="hotstuff").violations == ()
