@@ -61,7 +61,7 @@ class Bounds:
         self._decided_at_start: dict[ReplicaIndex, int] = {}
         self._records_at_start: dict[ReplicaIndex, int] = {}
         self._snapshots_at_start: dict[ReplicaIndex, int] = {}
-        self.widest = 1
+        self.widest: int = 1
         """Batches of the largest position decided so far."""
         self._decided: set[BatchRef] = set()
 
