@@ -18,9 +18,9 @@ from bftkit import Client, Cluster
 
 async def deliver(client: Client | Cluster, transfer: Transfer) -> None:
     """Finish a transfer that `Bank.unsettled` lists. After an error, call it again if it is still listed."""
-    sent = await client.prove(Bank.outbox, (transfer.sender, transfer.number))
+    sent = await client.prove(Bank.outbox, (transfer.sender, transfer.number), timeout=60)
     await client.call(Bank.receive, transfer.receiver, sent.encode())
-    paid = await client.prove(Bank.received, (transfer.receiver, transfer.sender, transfer.number))
+    paid = await client.prove(Bank.received, (transfer.receiver, transfer.sender, transfer.number), timeout=60)
     await client.call(Bank.settle, transfer.sender, paid.encode())
 
 
