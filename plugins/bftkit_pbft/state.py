@@ -169,6 +169,8 @@ class State:
     """For a member that has connected: `view`, `active` and `committed` from which it may be sent messages again."""
     skipped_view: int = -1
     """The last view whose primary this replica has suspected without waiting for a timeout."""
+    follows_again_at: int = 0
+    """From when it may give up another view for the sake of members that have left it."""
     behind_reported: int = 0
     """Highest position for which this replica asked to catch up."""
     unsettled_since: int | None = None

@@ -89,9 +89,12 @@ def skip_view(state: State, out: list[EngineOutput]) -> None:
         # As with the timer, a quorum must have left the views below (PBFT §4.5.2).
         is_useless = state.primary in absent and VIEW_CHANGE in state.armed
     else:
-        # A member that has left the view alone is needed once another one stops.
+        # A member that has left the view alone is needed once another one stops. A Byzantine one can leave every
+        # view: it must not end them faster than the timer would.
         left = sum(view > state.view and member not in absent for member, view in enumerate(highest_views(state)))
-        is_useless = present - left < needed <= present
+        is_useless = present - left < needed <= present and state.now >= state.follows_again_at
+        if is_useless:
+            state.follows_again_at = state.now + state.options.view_timeout_ms
     if is_useless:
         state.skipped_view = state.view
         out.append(Broadcast(Suspect(state.view)))

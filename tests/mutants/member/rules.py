@@ -205,5 +205,12 @@ MUTANTS = (
         rewriting("out.append(Broadcast(Suspect(state.view)))", "leave_view(state, state.view + 1, out)"),
         fails(test_members_away.test_a_primary_cannot_send_a_single_backup_into_a_view_change),
     ),
+    Mutant(
+        "member: a backup follows each member that leaves a view",
+        "A Byzantine member cannot end views faster than the timer would.",
+        "bftkit_pbft.view_change:skip_view",
+        rewriting(" and state.now >= state.follows_again_at", ""),
+        fails(test_members_away.test_a_member_that_leaves_every_view_is_followed_once_in_a_timeout),
+    ),
 )
 """All of them."""

@@ -52,6 +52,20 @@ def test_a_member_that_has_left_the_view_alone_is_followed_when_another_one_stop
     assert replica.state.view == 1
 
 
+def test_a_member_that_leaves_every_view_is_followed_once_in_a_timeout():
+    replica, votes = Lone(2), {member: view_change(member, 1) for member in (0, 1, 3)}
+    replica.step(MembersAway(replica.now, (0,)))
+    for member, vote in votes.items():
+        replica.hear(member, vote)
+    replica.hear(1, new_view(1, votes))
+    assert sent(replica.hear(3, view_change(3, 2)), Suspect) == [Suspect(1)]
+    replica.hear(1, view_change(1, 2))
+    assert (replica.state.view, replica.state.active) == (2, True)
+    assert not sent(replica.hear(3, view_change(3, 3)), Suspect)
+    replica.now += replica.state.options.view_timeout_ms
+    assert sent(replica.step(MembersAway(replica.now, (0,))), Suspect) == [Suspect(2)]
+
+
 def test_a_member_that_returns_gets_the_new_view():
     replica, votes = Lone(2), {member: view_change(member, 1) for member in (0, 1, 3)}
     for member, vote in votes.items():
