@@ -135,13 +135,15 @@ def on_round_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 def skip_round(state: State, out: list[EngineOutput]) -> None:
     """Time out at once if the leader is away, or too few voters are left; called after each step while a member is."""
     # Members that are away and still connected may be needed for a chain. After n failed rounds, they get their time.
-    away = state.away if state.failures + state.skipped_rounds < state.quorum.members else state.stopped
+    may_hurry = state.failures + state.skipped_rounds < state.quorum.members
+    away = state.away if may_hurry else state.stopped
     if state.has_timed_out or not away:
         return
     # Members learn of a stop or a return at different times, so one of them may have given up the round alone.
+    # A Byzantine one can give up every round, so this ends after n rounds too.
     gone = {member for member, one in enumerate(state.timeouts) if one is not None and one.round == state.round}
     lacks_voters = bool(gone) and state.quorum.members - len(gone.union(away)) < state.quorum.quorum
-    if lacks_voters or (leader(state) in away and has_work(state) and not window_is_full(state)):
+    if (lacks_voters and may_hurry) or (leader(state) in away and has_work(state) and not window_is_full(state)):
         state.given_up = state.round
         time_out(state, out)
 

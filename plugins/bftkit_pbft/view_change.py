@@ -90,7 +90,7 @@ def skip_view(state: State, out: list[EngineOutput]) -> None:
         is_useless = state.primary in absent and VIEW_CHANGE in state.armed
     else:
         # A member that has left the view alone is needed once another one stops. A Byzantine one can leave every
-        # view: it must not end them faster than the timer would.
+        # view, so each replica does this once in a timeout.
         left = sum(view > state.view and member not in absent for member, view in enumerate(highest_views(state)))
         is_useless = present - left < needed <= present and state.now >= state.follows_again_at
         if is_useless:

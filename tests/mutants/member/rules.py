@@ -10,6 +10,7 @@ from bftkit.testing.faults.profile import Profile
 from tests.member import test_handover, test_ingress, test_reads, test_requests
 from tests.mutants.library.schedules import BUSY, POWER_CUTS, READING
 from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.plugins.hotstuff import test_members_away as test_rounds_skipped
 from tests.plugins.pbft import test_members_away
 from tests.testing.sim import test_node
 
@@ -207,10 +208,17 @@ MUTANTS = (
     ),
     Mutant(
         "member: a backup follows each member that leaves a view",
-        "A Byzantine member cannot end views faster than the timer would.",
+        "A Byzantine member cannot end views as fast as messages travel.",
         "bftkit_pbft.view_change:skip_view",
         rewriting(" and state.now >= state.follows_again_at", ""),
         fails(test_members_away.test_a_member_that_leaves_every_view_is_followed_once_in_a_timeout),
+    ),
+    Mutant(
+        "member: a replica follows each member that gives up a round",
+        "A Byzantine member cannot end rounds as fast as messages travel.",
+        "bftkit_hotstuff.pacemaker:skip_round",
+        rewriting(" and may_hurry", ""),
+        fails(test_rounds_skipped.test_a_member_that_gives_up_every_round_is_followed_for_n_rounds),
     ),
 )
 """All of them."""

@@ -53,6 +53,16 @@ def test_after_n_failed_rounds_only_members_that_have_gone_are_skipped():
     assert sent(replica.step(MembersAway(0, (1,), (1,))), Timeout)
 
 
+def test_a_member_that_gives_up_every_round_is_followed_for_n_rounds():
+    replica = Lone()
+    replica.step(MembersAway(0, (2,), (2,)))
+    for _ in range(20):
+        timeout = Timeout(replica.state.round, GENESIS_QC, replica.state.entry_tc)
+        if sent(replica.hear(3, timeout), Timeout):
+            replica.hear(1, timeout)
+    assert replica.state.round == 1 + 4
+
+
 def reconnect(replica: Lone, peer: int) -> list:
     replica.step(MembersAway(0, (), (peer,)))
     return replica.step(MembersAway(0, ()))
