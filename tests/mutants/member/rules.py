@@ -215,7 +215,7 @@ MUTANTS = (
     ),
     Mutant(
         "member: a replica follows each member that gives up a round",
-        "A Byzantine member cannot end rounds as fast as messages travel.",
+        "A Byzantine member can hurry only n rounds between two commits.",
         "bftkit_hotstuff.pacemaker:skip_round",
         rewriting(" and may_hurry", ""),
         fails(test_rounds_skipped.test_a_member_that_gives_up_every_round_is_followed_for_n_rounds),
