@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import subprocess
 import sys
+import weakref
 
 import msgspec
 import pytest
@@ -25,6 +27,16 @@ def test_one_seed_is_one_run(engine, replicas):
     again = run_schedule(3, engine=engine, replicas=replicas)
     assert first == again
     assert run_schedule(4, engine=engine, replicas=replicas).trace_hash != first.trace_hash
+
+
+@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+def test_a_finished_run_is_freed(engine):
+    world = make_world(3, load_engine(engine), 4, Profile(clients=1, envelopes=2))
+    run(world)
+    reference = weakref.ref(world)
+    del world
+    gc.collect()
+    assert reference() is None
 
 
 @pytest.mark.parametrize(("engine", "replicas"), [("solo", 1), ("pbft", 4)])

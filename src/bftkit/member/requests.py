@@ -147,7 +147,8 @@ class ConnectedClient:
         return not self.is_held and (self.ticket is None or not self.ticket.left)
 
 
-class _Token(msgspec.Struct, frozen=True, gc=False):
+class _Token(msgspec.Struct, frozen=True):
+    # Not `gc=False`: the client's connection leads back here, and the collector would never free that cycle.
     client: ConnectedClient
     request: "RequestId"
 
