@@ -14,6 +14,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Broadcast, Persist
 from bftkit.errors import ConfigurationError, CorruptLog
 from bftkit.replica.messages import FetchBodies, StableCheckpoint
+from bftkit.replica.outputs import Trim
 from bftkit.replica.records import RecordKind, StepRecord, split_body
 from bftkit.replica.recovery import LoggedRecord, recover
 from bftkit.replica.reports import (
@@ -204,6 +205,31 @@ def test_after_two_snapshots_the_log_is_trimmed_and_what_is_left_suffices_for_ei
         assert late.ref in again.uncommitted
 
 
+@pytest.mark.parametrize("has_waiting_body", [False, True])
+def test_runs_with_one_snapshot_each_trim_the_log_and_keep_the_older_snapshot_usable(has_waiting_body):
+    host, lengths = fresh(snapshot_positions=4), []
+    waiting = body_of("waiting", origin=2)
+    if has_waiting_body:
+        host.hear(1, waiting)
+    execute_some(host, 1)
+    for stable in range(4, 64, 4):
+        older = host.saved
+        execute_some(host, 4)
+        host.do(Persist(Mark(stable), replaces_earlier=True))
+        make_stable(host, stable)
+        assert host.saved is not older
+        kept = [record for record in host.records if record.index >= max(trims(host), default=1)]
+        lengths.append(len(kept))
+        assert sum(record.kind == RecordKind.COMMIT for record in kept) >= 5, "those behind the older snapshot"
+        roots = host.executor.roots()
+        for snapshot in (older, host.saved):
+            host = Host(host.settings, records=kept, snapshot=snapshot)
+            host.start()
+            assert host.executor.roots() == roots
+            assert (waiting.ref in host.uncommitted) == has_waiting_body
+    assert max(lengths[8:]) <= max(lengths[:8]), "what is kept does not grow"
+
+
 def test_trimming_spares_the_newest_complete_step_record():
     host = fresh(snapshot_positions=4)
     host.do(Persist(Mark(1), replaces_earlier=True))
@@ -337,6 +363,22 @@ def test_handoffs_that_were_recorded_together_count_only_where_the_last_one_is_t
     for kept, links in ((1, ()), (2, ()), (3, (out, back))):
         replica = recover(place(4, genesis), None, records[:kept], kept + 1, find_engine=SPECS.__getitem__)
         assert (replica.settings.epoch, replica.transitions) == (len(links), links)
+
+
+def test_a_snapshot_needs_each_transition_behind_it_even_without_a_decision():
+    genesis = governed(5)
+    out = link_from(genesis, change_of(genesis, next_config(genesis, members=genesis.config.members[:4])))
+    back = link_from(
+        out.genesis(), change_of(out.genesis(), next_config(out.genesis(), members=genesis.config.members))
+    )
+    records = [
+        LoggedRecord(index, RecordKind.EPOCH_TRANSITION, 0, canonical(link))
+        for index, link in enumerate((out, back), 7)
+    ]
+    snapshot = certified(checkpoint_at(4, 4)), MerkleRoot(100, 262_144, bytes(32))
+    replica = recover(place(4, genesis), snapshot, records, 9, find_engine=SPECS.__getitem__)
+    replica.checkpointing.trim(back.start.position)
+    assert replica.context._outputs == [Trim(7)]
 
 
 def test_bodies_are_requested_from_a_later_member_after_a_restart_too():

@@ -93,18 +93,21 @@ def recover(
     incarnations = IncarnationTracker(*history.lives)
     # Without a step record the engine needs nothing from the log, so it does not keep the log from being trimmed.
     step_index = history.step_index if history.step_index is not None else next_index
+    context = ReplicaContext(settings, history.links, incarnations, next_index, step_index, first)
+    bodies = history.bodies(settings)
     replica = Replica(
-        ReplicaContext(settings, history.links, incarnations, next_index, step_index, first),
+        context,
         incarnations,
         engine,
         guard,
         history.commits,
-        history.bodies(settings),
+        bodies,
         Checkpoints(settings, stable),
         ChangeStateMachine(changes),
     )
     if snapshot is not None and snapshot[1] is not None:
-        replica.checkpointing.note_snapshot(snapshot[0], snapshot[1])
+        needed = min(history.continued_at or next_index, context.needed_from)
+        replica.checkpointing.restart_from(snapshot[0], snapshot[1], bodies.note_needed(needed))
     for ref in history.undecided(settings):
         replica.tracks.add(ref)
     return replica
@@ -139,9 +142,12 @@ class _History:
         """Transitions after `links`, to epochs in which this replica has no place."""
         self.commits = CommitLog(base.checkpoint, settings.limits.checkpoint_interval)
         self.step_index: int | None = None
+        self.continued_at: int | None = None
+        """Index of the first decision, checkpoint or epoch transition that the snapshot does not have."""
         self.lives: tuple[IncarnationsRecord | None, int | None] = (None, None)
         """The newest `IncarnationsRecord` and its index."""
         self._epoch = len(links)
+        self._start = base.position, self._epoch
         self._config = links[-1].config if links else settings.genesis.config
         self._steps: dict[int, StepRecord] = {}
         """Step records of the current epoch that were not replaced, by log index."""
@@ -159,6 +165,11 @@ class _History:
                 self._take(record)
         except (msgspec.DecodeError, ValueError) as error:
             raise CorruptLog(f"record {record.index} of the log cannot be read: {error}") from error
+        if self.continued_at is None and (self.commits.position, self._newest_epoch()) != self._start:
+            self.continued_at = record.index
+
+    def _newest_epoch(self) -> int:
+        return max(self._epoch, self._skipped[-1].config.epoch) if self._skipped else self._epoch
 
     def _take(self, record: LoggedRecord) -> None:
         match record.kind:

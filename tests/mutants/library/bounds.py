@@ -9,7 +9,8 @@ from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, rewriting
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.replica import test_recovery
 from tests.replica.parts import settings_of
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
@@ -105,6 +106,16 @@ MUTANTS = (
         "bftkit.replica.sync.checkpointing:Checkpointing.trim",
         _never_trimmed,
         (Schedules(profile=msgspec.structs.replace(_LONG, envelopes=240, think_ms=2, duration_ms=8_000)),),
+    ),
+    *(
+        Mutant(
+            f"sizes: the first snapshot after a restart trims {what}",
+            "The log keeps what the snapshot of the earlier run needs, and no more.",
+            "bftkit.replica.sync.checkpointing:Checkpointing.restart_from",
+            rewriting("= needed_from", f"= {index}"),
+            fails(test_recovery.test_runs_with_one_snapshot_each_trim_the_log_and_keep_the_older_snapshot_usable, True),
+        )
+        for what, index in (("nothing", "0"), ("too much", "self._context.needed_from"))
     ),
     Mutant(
         "sizes: votes for any checkpoint are counted",

@@ -159,9 +159,11 @@ def test_old_bodies_are_rewritten_a_few_at_a_time():
     large = [BatchRef(number.to_bytes(32, "big"), 1, 1, RENEWED_BYTES // 2) for number in range(1, 5)]
     for index, ref in enumerate(large, 1):
         payloads.store(BatchBody(ref, b"", b""), index)
-    assert payloads.stale_bodies(100) == (), "everything else was needed from the beginning until now"
-    assert payloads.stale_bodies(200) == tuple(large[:2])
+    assert payloads.stale_bodies() == (), "everything else was needed from the beginning until now"
+    payloads.note_needed(100)
+    assert payloads.stale_bodies() == tuple(large[:2])
     for index, ref in enumerate(large[:2], 200):
         payloads.rewritten(ref.digest, index)
     assert payloads.oldest_index == 3
-    assert payloads.stale_bodies(300) == tuple(large[2:])
+    payloads.note_needed(200)
+    assert payloads.stale_bodies() == tuple(large[2:])

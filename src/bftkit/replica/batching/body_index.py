@@ -55,7 +55,7 @@ class BodyIndex:
         self._decided_at: dict[bytes, int] = {}
         """Position of each decided batch that is not void."""
         self._needed_before = 0
-        """Lowest log index that anything but bodies needed at the last call of `stale_bodies`."""
+        """Lowest log index that anything but bodies needed at the last snapshot."""
 
     def enter_epoch(self, settings: ReplicaSettings) -> tuple[bytes, ...]:
         """Discard the undecided batches, and return the digests of those that were here."""
@@ -202,13 +202,17 @@ class BodyIndex:
         """Return the lowest log index of a body that is here."""
         return next(iter(self._index.values()), None)
 
-    def stale_bodies(self, needed: int) -> tuple[BatchRef, ...]:
+    def note_needed(self, needed: int) -> int:
+        """Record the lowest log index that anything but bodies needs; return the lowest one with the bodies."""
+        self._needed_before = needed
+        return min(needed, self.oldest_index or needed)
+
+    def stale_bodies(self) -> tuple[BatchRef, ...]:
         """Return old bodies that alone keep the log from being trimmed, at most `RENEWED_BYTES`.
 
-        `needed` is the lowest log index that anything else needs. A body is stale if it is older than `needed` was at
-        the last call: its batch has waited for long.
+        A body is stale if it is older than all else that the last snapshot needed: its batch has waited for long.
         """
-        before, self._needed_before = self._needed_before, needed
+        before = self._needed_before
         refs = [self._held[digest] for digest in takewhile(lambda digest: self._index[digest] < before, self._index)]
         sizes = accumulate(ref.size for ref in refs)
         return tuple(ref for ref, size in zip(refs, sizes, strict=True) if size <= RENEWED_BYTES)

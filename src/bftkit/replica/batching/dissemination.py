@@ -237,12 +237,11 @@ class Dissemination:
         Everything else is needed from index `needed` on. Without this, a batch behind a gap in its track could make the
         log grow without bound.
         """
-        for ref in self._bodies.stale_bodies(needed):
+        for ref in self._bodies.stale_bodies():
             # The new record is a barrier, so the `Trim` that deletes the old copy cannot become effective before it.
             self._bodies.rewritten(ref.digest, self._context.next_index)
             self._context.append_body(ref)
-        oldest = self._bodies.oldest_index
-        return needed if oldest is None else min(needed, oldest)
+        return self._bodies.note_needed(needed)
 
     # -- Inform the engine --------------------------------------------------------------------------
 

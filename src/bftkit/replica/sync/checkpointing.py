@@ -168,6 +168,14 @@ class Checkpointing:
         self._serving.add_snapshot(certificate, head)
         self._commits.note_snapshot(head.size)
 
+    def restart_from(self, certificate: CheckpointCertificate, head: MerkleRoot, needed_from: int) -> None:
+        """Take over the snapshot of an earlier run, which needs the log from an index on.
+
+        It is the older one at the next snapshot. Otherwise runs with only one snapshot each would never trim the log.
+        """
+        self.note_snapshot(certificate, head)
+        self._needed_from = needed_from
+
     def continue_from(self, event: SnapshotInstalled) -> None:
         """Continue from an installed snapshot: its position is the stable checkpoint, and the log begins there."""
         commits, certificate, position = self._commits, event.certificate, event.certificate.position
