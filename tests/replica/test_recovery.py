@@ -349,13 +349,19 @@ def test_a_log_that_leads_to_an_epoch_whose_engine_is_another_one_here_is_a_matt
         recover(place(0), None, records, 2)
 
 
-def test_handoffs_that_were_recorded_together_count_only_where_the_last_one_is_there():
-    """A member that was taken out and let in again goes on over the epoch without it, and power may fail meanwhile."""
+def removed_and_added_again():
+    """Return a genesis of five, the transition that removes the last member, and the one that adds it again."""
     genesis = governed(5)
     out = link_from(genesis, change_of(genesis, next_config(genesis, members=genesis.config.members[:4])))
     back = link_from(
         out.genesis(), change_of(out.genesis(), next_config(out.genesis(), members=genesis.config.members))
     )
+    return genesis, out, back
+
+
+def test_handoffs_that_were_recorded_together_count_only_where_the_last_one_is_there():
+    """A member that was taken out and let in again goes on over the epoch without it, and power may fail meanwhile."""
+    genesis, out, back = removed_and_added_again()
     records = [
         LoggedRecord(index, RecordKind.EPOCH_TRANSITION, 0, canonical(link))
         for index, link in enumerate((out, out, back), 1)
@@ -366,11 +372,7 @@ def test_handoffs_that_were_recorded_together_count_only_where_the_last_one_is_t
 
 
 def test_a_snapshot_needs_each_transition_behind_it_even_without_a_decision():
-    genesis = governed(5)
-    out = link_from(genesis, change_of(genesis, next_config(genesis, members=genesis.config.members[:4])))
-    back = link_from(
-        out.genesis(), change_of(out.genesis(), next_config(out.genesis(), members=genesis.config.members))
-    )
+    genesis, out, back = removed_and_added_again()
     records = [
         LoggedRecord(index, RecordKind.EPOCH_TRANSITION, 0, canonical(link))
         for index, link in enumerate((out, back), 7)
