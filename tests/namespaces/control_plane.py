@@ -80,7 +80,8 @@ class ControlPlane:
         self._start(
             f"kube-controller-manager {options} --root-ca-file=ca.crt --controllers={CONTROLLERS},{VOLUME_CONTROLLERS}"
         )
-        self._start(f"kube-scheduler {options}")
+        # The scheduler can miss that a pod's claim has been bound, and by default looks again only after 5 minutes.
+        self._start(f"kube-scheduler {options} --pod-max-in-unschedulable-pods-duration=10s")
 
     def _start(self, command: str) -> None:
         with (self._folder / f"{command.partition(' ')[0]}.log").open("w") as log:
