@@ -49,7 +49,7 @@ CODE_LINES = {
     "bftkit.failpoints": 400,
     "bftkit.member": 2_800,
     "bftkit.network": 2_600,
-    "bftkit.node": 9_310,
+    "bftkit.node": 9_320,
     "bftkit.observability": 850,
     "bftkit.observer": 1_100,
     "bftkit.reconfig": 700,
@@ -274,6 +274,20 @@ def test_product_code_asserts_nothing():
             if isinstance(node, ast.Assert)
         ),
         "Product code raises an error of its own; only `bftkit.testing` asserts.",
+    )
+
+
+def test_a_handler_for_malformed_bytes_catches_all_errors_of_a_decoder():
+    """Except where a command reads its own state: there a `RecursionError` is the command's, and no damage."""
+    check(
+        (
+            source.at(node)
+            for source in product()
+            if source.module not in ("bftkit.core.ids", "bftkit.state.nodes", "bftkit.typed.transaction")
+            for node in source.nodes
+            if isinstance(node, ast.Attribute) and node.attr == "DecodeError"
+        ),
+        "Catch `bftkit.core.ids.DECODE_ERRORS`.",
     )
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import canonical, number_problem
+from bftkit.core.ids import DECODE_ERRORS, canonical, number_problem
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import Commit, EngineOutput
 from bftkit_hotstuff.block_sync import report_behind, want_block
@@ -152,7 +152,7 @@ def headers_of(links: bytes) -> tuple[Header, ...] | None:
     """Decode `CommitProof.links`; None unless `links_of` would make exactly these bytes."""
     try:
         chain = _links.decode(links)
-    except msgspec.DecodeError:
+    except DECODE_ERRORS:
         return None
     return chain if canonical(chain) == links else None
 

@@ -10,7 +10,7 @@ import msgspec
 
 from bftkit.core.batch import BatchRef, refs_problem
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex, canonical, number_problem
+from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, ReplicaIndex, canonical, number_problem
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import MemberSignature
 from bftkit_raft.messages import (
@@ -153,7 +153,7 @@ def term_of_proof(proof: CommitProof) -> int:
     """Return the term in the proof of a committed entry; 0 if it has none."""
     try:
         term = _terms.decode(proof.links)
-    except msgspec.DecodeError:
+    except DECODE_ERRORS:
         return 0
     return term if 0 < term < LARGEST_NUMBER and canonical(term) == proof.links else 0
 

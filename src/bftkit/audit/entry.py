@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
-from bftkit.core.ids import ZERO_DIGEST
+from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 
 STANDARD = "ISO/IEC 27001:2022"
 """The standard whose controls the entries refer to."""
@@ -288,7 +288,7 @@ def decode_line(line: bytes) -> ChainedEntry:
     body = line[:-_DIGEST_BYTES] + b"}"
     try:
         entry = _entries.decode(body)
-    except (msgspec.DecodeError, RecursionError) as error:
+    except DECODE_ERRORS as error:
         raise BrokenLine(f"it is not an audit entry: {error}", is_entry=False) from error
     digest = sha256(body).hexdigest()
     if digest != found[1].decode():

@@ -10,6 +10,7 @@ from bftkit.audit.entry import Actor, Anchor, AuditAction, Event
 from bftkit.core.batch import BatchBody, batch_statement, decode_header
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.membership import sorted_by_name
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
@@ -160,7 +161,7 @@ def _options_of(config: EpochConfig) -> dict[str, Any]:
     """Return the options of an engine by name, or all of them encoded if one is not a plain value."""
     try:
         return _options.decode(config.options)
-    except msgspec.DecodeError:
+    except DECODE_ERRORS:
         return {"encoded": config.options.hex()}
 
 
@@ -197,7 +198,7 @@ def batch_problem(chain: Sequence[Genesis], actor: Actor, details: Mapping[str, 
     try:
         header, blob_digest = decode_header(bytes.fromhex(details["header"])), bytes.fromhex(details["blob"])
         member = chain[header.epoch].config.membership().replicas[header.origin]
-    except (LookupError, TypeError, ValueError, msgspec.DecodeError):
+    except (LookupError, TypeError, ValueError, *DECODE_ERRORS):
         return "the batch cannot be read"
     statement = batch_statement(chain[header.epoch].domain(), header, blob_digest)
     is_signed = verify(member.public_key, statement, header.signature)

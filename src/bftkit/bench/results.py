@@ -9,6 +9,7 @@ from typing import Any, Literal
 import msgspec
 
 from bftkit.bench.experiment.network import Topology
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
 Mode = Literal["clients", "in-process", "cluster", "simulated"]
@@ -309,6 +310,6 @@ def read_result(path: Path) -> Result:
             case {"runs": [{"mode": mode}, *_]}:
                 content = {"kind": "runs", "mode": mode} | content  # version 0.1 wrote neither
         result: Result = msgspec.convert(content, Result)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except DECODE_ERRORS as error:
         raise ConfigurationError(f"{path} is no output of `bftkit bench run --json` or the like: {error}") from error
     return result

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import CommandFailed, MalformedMessage, Rejected
 from bftkit.execution.requests import (
     Busy,
@@ -41,8 +42,7 @@ def decode_reply(payload: bytes | memoryview) -> AnyReplyHead:
     """Decode a reply; raises `MalformedMessage` for any other bytes."""
     try:
         head: AnyReplyHead = _decode_head(payload)
-    except (msgspec.DecodeError, RecursionError) as error:
-        # The decoder raises `RecursionError` for deeply nested values, which a Byzantine replica may send.
+    except DECODE_ERRORS as error:
         raise MalformedMessage(f"not a reply: {error}") from None
     return head
 
@@ -58,7 +58,7 @@ def answer_in(body: bytes) -> bytes:
     """Return the answer in a response to "query" or "read"; raise as `value_of`, or `MalformedMessage`."""
     try:
         return value_of(decode_result(body))
-    except (msgspec.DecodeError, RecursionError) as error:
+    except DECODE_ERRORS as error:
         raise MalformedMessage(f"not an answer to a query: {error}") from None
 
 
@@ -66,5 +66,5 @@ def results_of(reply: ReplyHead) -> tuple[Result, ...]:
     """Decode the results; returns an empty tuple if they are malformed."""
     try:
         return _decode_results(reply.results)
-    except msgspec.DecodeError:
+    except DECODE_ERRORS:
         return ()

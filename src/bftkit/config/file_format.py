@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from bftkit.config.schema import CONFIGURATION_FORMAT
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.storage.file_header import other_format
 
@@ -33,7 +34,7 @@ def has_kind(path: Path, own: str) -> bool:
     """Return whether a file is JSON of the same kind as the format `own`, in any version."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=_Head).format.rpartition(" ")[0] == own.rpartition(" ")[0]
-    except (OSError, msgspec.DecodeError, RecursionError):
+    except (OSError, *DECODE_ERRORS):
         return False
 
 
@@ -42,7 +43,7 @@ def read_json_file(path: Path, own: str) -> bytes:
 
     Raises:
         ConfigurationError: it is another version of that kind of file.
-        OSError, msgspec.DecodeError: it cannot be read, or holds no JSON object.
+        OSError, `DECODE_ERRORS`: it cannot be read, or holds no JSON object.
     """
     data = path.read_bytes()
     kind, _, version = own.rpartition(" ")

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.epoch import Limits
-from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_LENGTHS, ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, SIGNATURE_LENGTHS, ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.statement import Statement
 
 REF_BYTES = 111
@@ -187,7 +187,7 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     """
     try:
         parsed = _header_decoder.decode(header)
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise ValueError(f"batch header: {error}") from error
     # Msgpack can encode one number in several ways. Replicas accept only the shortest one, so the
     # same header always has the same digest.
@@ -219,7 +219,7 @@ def matches_digest(ref: BatchRef) -> bool:
 
 
 def decode_header(header: bytes | memoryview) -> BatchHeader:
-    """Return the fields of a batch's header; raise msgspec.DecodeError if it is malformed."""
+    """Return the fields of a batch's header; raise `DECODE_ERRORS` if it is malformed."""
     return _header_decoder.decode(header)
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from bftkit.core.batch import BatchRef, CommittedBatch
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, fallback_config
-from bftkit.core.ids import DIGEST_BYTES, canonical
+from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
@@ -247,7 +247,7 @@ class Executor:
         return answers
 
     def claims_in(self, blob: bytes | memoryview) -> Iterator[SignedBytes]:
-        """Return the signatures to verify in a batch; raise msgspec.DecodeError if it is malformed."""
+        """Return the signatures to verify in a batch; raise `DECODE_ERRORS` if it is malformed."""
         return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
 
     def read(self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool = False) -> list[Answer] | None:
@@ -461,7 +461,7 @@ class Executor:
         self.require_version(header.changes)
         try:
             self.sessions.load(header.sessions)
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             raise StorageError(f"the sessions of the state cannot be decoded: {error}") from error
         application, unreadable = self.application, list[BaseException]()
         try:

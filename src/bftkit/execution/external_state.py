@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from bftkit.core.checkpoint import Checkpoint
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.execution.blocks import LastBlock
 from bftkit.execution.state_machine import DurableStateMachine
@@ -83,7 +83,7 @@ class DurableState:
                 for name in notes
                 if name.startswith(_ROOTS)
             }
-        except (KeyError, ValueError, msgspec.DecodeError) as error:
+        except (KeyError, ValueError, *DECODE_ERRORS) as error:
             raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
         # With the height of another cluster, this replica would skip the first batches of its own.
         if self._last_commit is not None and self._last_commit.genesis != self._genesis:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from bftkit.core.checkpoint import Checkpoint
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StateDamaged
 from bftkit.execution.blocks import LastBlock
 from bftkit.execution.requests import SessionId
@@ -48,7 +48,7 @@ class LibraryRows(NamedTuple):
         try:
             height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[int, ChangeState])
             last_block = msgspec.msgpack.decode(rows.pop(_BLOCK, b""), type=LastBlock)
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             raise StateDamaged(f"the state has no height: {error}") from error
         return cls(height, changes, rows, last_block)
 

@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 
 from bftkit.core.epoch import Genesis, Limits
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.core.limits import excess
 from bftkit.core.statement import SignedBytes
 
@@ -297,7 +297,7 @@ def encode_result(result: Result) -> bytes:
 
 
 def decode_result(data: bytes) -> Result:
-    """Decode the answer to a query; raise msgspec.DecodeError if it is malformed."""
+    """Decode the answer to a query; raise `DECODE_ERRORS` if it is malformed."""
     return _result.decode(data)
 
 
@@ -372,12 +372,12 @@ def request_key(request: AnyRequest) -> bytes:
 
 
 def decode_request(data: bytes | memoryview) -> AnyRequest:
-    """Decode one request from a client; raise msgspec.DecodeError if it is malformed."""
+    """Decode one request from a client; raise `DECODE_ERRORS` if it is malformed."""
     return _request.decode(data)
 
 
 def decode_batch(blob: bytes | memoryview) -> list[AnyRequest]:
-    """Decode all requests of a batch; raise msgspec.DecodeError if it is malformed or has more than `MAX_REQUESTS`."""
+    """Decode all requests of a batch; raise `DECODE_ERRORS` if it is malformed or has more than `MAX_REQUESTS`."""
     return _requests.decode(blob)
 
 
@@ -395,7 +395,7 @@ def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> 
         commands = [
             decode_commands(request.commands) if isinstance(request, SignedCommands) else [] for request in requests
         ]
-    except (msgspec.DecodeError, RecursionError):
+    except DECODE_ERRORS:
         return []
     # The node plans its work by the count in the reference, so a batch must not hold more commands than that.
     held = sum([request.count if isinstance(request, SignedCommands) else 1 for request in requests])
@@ -413,5 +413,5 @@ def length_problem(envelope: SignedCommands, commands: list[bytes], limits: Limi
 
 
 def decode_commands(commands: msgspec.Raw | bytes) -> list[bytes]:
-    """Decode the commands of an envelope; raise msgspec.DecodeError if they are malformed."""
+    """Decode the commands of an envelope; raise `DECODE_ERRORS` if they are malformed."""
     return _commands.decode(commands)

@@ -322,11 +322,11 @@ class SessionTable:
         return canonical([_store(entries[session_id]) for session_id in sorted(entries)])
 
     def load(self, data: bytes | memoryview) -> None:
-        """Replace all sessions by those of a snapshot; raise msgspec.DecodeError if it is malformed."""
+        """Replace all sessions by those of a snapshot; raise `DECODE_ERRORS` if it is malformed."""
         self._load(_stored.decode(data))
 
     def load_each(self, data: Iterable[bytes]) -> None:
-        """Replace all sessions by sessions encoded one by one; raise msgspec.DecodeError if one is malformed."""
+        """Replace all sessions by sessions encoded one by one; raise `DECODE_ERRORS` if one is malformed."""
         self._load(sorted((_stored_one.decode(session) for session in data), key=lambda session: session.id))
 
     def _load(self, stored: list[_StoredSession]) -> None:

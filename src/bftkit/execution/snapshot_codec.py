@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ApplicationError, StorageError
 from bftkit.execution.blocks import LastBlock
 from bftkit.reconfig.commands import ChangeState
@@ -72,7 +72,7 @@ def open_image(stream: Iterable[bytes | memoryview]) -> tuple[SnapshotHeader, It
         if header is None:
             raise StorageError("the state is empty")
         return msgspec.msgpack.decode(header, type=SnapshotHeader), iter(reader.part, None)
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise StorageError(f"the state cannot be decoded: {error}") from error
 
 

@@ -10,10 +10,8 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
-import msgspec
-
 from bftkit.core.batch import FULL_US, BatchBody, decode_header, price_us, request_count
-from bftkit.core.ids import ReplicaIndex
+from bftkit.core.ids import DECODE_ERRORS, ReplicaIndex
 from bftkit.core.inputs import Received, SuspectLeader
 from bftkit.core.membership import Membership
 from bftkit.errors import WireError
@@ -265,7 +263,7 @@ class Ingress:
         settings = self._context.settings
         sender = settings.membership.index(peer)
         for frame in frames if sender is not None else ():
-            with suppress(WireError, msgspec.DecodeError, RecursionError):
+            with suppress(WireError, *DECODE_ERRORS):
                 if frame.type is FrameType.BODY:
                     header, blob = decode_body(frame.payload)
                     made = decode_header(header)

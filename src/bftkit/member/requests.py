@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.epoch import EpochConfig, Limits
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import Rejected
 from bftkit.execution.checks import state_check_of
 from bftkit.execution.executor import Executor
@@ -298,7 +299,7 @@ class ClientRequests(ABC):
             data = client.requests.popleft()
             try:
                 request = decode_request(data)
-            except (msgspec.DecodeError, RecursionError) as error:
+            except DECODE_ERRORS as error:
                 client.requests.clear()
                 if client.connection is not None:
                     self._context.effects.append(Disconnect(client.connection, f"not a request: {error}"))
@@ -360,7 +361,7 @@ class ClientRequests(ABC):
             return Reason.invalid("the sequences are out of range")
         try:
             commands = decode_commands(envelope.commands)
-        except (msgspec.DecodeError, RecursionError):
+        except DECODE_ERRORS:
             return Reason.invalid("the commands are not a list of byte strings")
         if len(commands) != envelope.count:
             return Reason.invalid("the envelope does not hold as many commands as it says")
@@ -473,7 +474,7 @@ class Requests(ClientRequests):
     def _items(self, client: ConnectedClient) -> Iterator[Item]:
         """Yield the signatures of short requests that are not refused for overload: only those repay a lane."""
         for data in client.requests:
-            with suppress(msgspec.DecodeError, RecursionError):  # `_check_some` finds that too
+            with suppress(*DECODE_ERRORS):  # `_check_some` finds that too
                 request = decode_request(data) if len(data) <= LITTLE_BYTES else None
                 if request is not None and not self._overload_ms(client, request_key(request), 0):
                     for claim in request_claims((request,), self.domain, self._executor.sessions.owner_of):

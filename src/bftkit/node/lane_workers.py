@@ -12,6 +12,7 @@ import msgspec
 from anyio.abc import ByteSendStream
 from anyio.streams.buffered import BufferedByteReceiveStream
 
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.statement import SignedBytes
 from bftkit.member.effects import Verified, Verify
 from bftkit.node.lane_process import LENGTH_BYTES, LaneJob, with_length
@@ -73,7 +74,7 @@ class LaneWorkers:
         """Restart one worker whenever it ends. If no worker has ever started, this program cannot start any: stop."""
         await self._wanted[lane].wait()
         while True:
-            with suppress(OSError, anyio.IncompleteRead, anyio.BrokenResourceError, msgspec.DecodeError):
+            with suppress(OSError, anyio.IncompleteRead, anyio.BrokenResourceError, *DECODE_ERRORS):
                 # In a session of its own: Ctrl-C in a terminal must reach it only through the node.
                 async with await anyio.open_process(
                     COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=None, start_new_session=True

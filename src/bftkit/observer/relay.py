@@ -8,8 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from hashlib import sha256
 
-import msgspec
-
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import OBSERVERS_HOLDER, AnyRequest, ReadRequest, Reason, decode_request
 from bftkit.member.checks import Checks
@@ -133,6 +132,6 @@ def _is_request(data: bytes) -> bool:
     """Return whether a request can be decoded. For any other, a member would drop all that wait behind it."""
     try:
         decode_request(data)
-    except (msgspec.DecodeError, RecursionError):
+    except DECODE_ERRORS:
         return False
     return len(data) <= SUPPLY_BYTES + 2 * ITEM_BYTES

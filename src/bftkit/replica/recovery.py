@@ -9,6 +9,7 @@ import msgspec
 from bftkit.core.batch import BatchBody, BatchRef, parse_body
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ConfigurationError, CorruptLog
@@ -163,7 +164,7 @@ class _History:
         try:
             if record.epoch == self._epoch or record.kind in _CROSS_EPOCH_KINDS:
                 self._take(record)
-        except (msgspec.DecodeError, ValueError) as error:
+        except (ValueError, *DECODE_ERRORS) as error:
             raise CorruptLog(f"record {record.index} of the log cannot be read: {error}") from error
         if self.continued_at is None and (self.commits.position, self._newest_epoch()) != self._start:
             self.continued_at = record.index
@@ -251,7 +252,7 @@ class _History:
         for index, step in self._steps.items():
             try:
                 records.extend(decoder.decode(data) for data in step.records)
-            except msgspec.DecodeError as error:
+            except DECODE_ERRORS as error:
                 raise CorruptLog(f"record {index} of the log is not a record of {spec.name}: {error}") from error
         return records
 

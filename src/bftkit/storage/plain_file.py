@@ -13,6 +13,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.storage.files import sync_directory
 
@@ -126,7 +127,7 @@ def decoding_file(path: Path, content: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-    except (ValueError, msgspec.DecodeError, OverflowError, RecursionError) as error:
+    except (ValueError, OverflowError, *DECODE_ERRORS) as error:
         raise ConfigurationError(f"{path} holds no {content}: {error}") from error
 
 

@@ -4,8 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast
 
-import msgspec
-
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.typed.procedures import Procedure, procedure_of
 from bftkit.typed.routing import Routed, in_all
@@ -124,5 +123,5 @@ def value_in(procedure: Procedure, result: bytes) -> Any:
     """Decode the result of a call; raise ApplicationError if it does not fit the method's annotation."""
     try:
         return procedure.decode_result(result)
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise ApplicationError(f"{procedure.method.__qualname__} has returned another type: {error}") from None

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.execution.events import BlockEvent, current_events
 from bftkit.typed.transaction import nest
@@ -64,5 +65,5 @@ def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
     decode: Callable[[bytes], Any] = _codec_of(cls).decode if name else bytes
     try:
         return [decode(event.data) for event in events if event.kind == name]
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise ApplicationError(f"the application has emitted a {name} of another form: {error}") from None

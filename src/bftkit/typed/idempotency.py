@@ -10,6 +10,7 @@ from hashlib import sha256
 
 import msgspec
 
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.execution.blocks import block
 from bftkit.execution.context import caller
 from bftkit.execution.requests import CommandFailure
@@ -97,7 +98,7 @@ def keyed_call_in(command: bytes) -> KeyedCall | None:
         return None
     try:
         return _decode_call(command)
-    except msgspec.DecodeError:
+    except DECODE_ERRORS:
         return None
 
 

@@ -311,7 +311,7 @@ class TypedMachine:
         return msgspec.msgpack.encode(list(_all_rows(self.rows)))
 
     def restore(self, data: bytes) -> None:
-        """Replace all rows, in memory; raise msgspec.DecodeError if `snapshot` has not returned these bytes."""
+        """Replace all rows, in memory; raise `DECODE_ERRORS` if `snapshot` has not returned these bytes."""
         self._fill(msgspec.msgpack.decode(data, type=list[tuple[bytes, bytes]]))
 
     def _fill(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:

@@ -237,7 +237,7 @@ class Procedure:
         return result
 
     def decode_result(self, data: bytes) -> Any:
-        """Decode the result of a call; raise msgspec.DecodeError if it does not fit the annotation."""
+        """Decode the result of a call; raise `DECODE_ERRORS` if it does not fit the annotation."""
         return self.results.decode(data)
 
     def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:

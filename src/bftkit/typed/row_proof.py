@@ -14,7 +14,7 @@ from bftkit.config.file_format import read_json_file
 from bftkit.config.loader import GENESIS_FILE
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ConfigurationError, StateDamaged
 from bftkit.execution.command_proof import NotProved
 from bftkit.execution.shard import Shard
@@ -121,7 +121,7 @@ class RowProof(Generic[V]):
                 self._field.row_of(self.key)
             decode = decode_plain if self._field is None else self._field.values.decode
             return None if data is None else cast(V, decode(data))
-        except (msgspec.DecodeError, TypeError) as error:
+        except (TypeError, *DECODE_ERRORS) as error:
             raise NotProved(f"the key or the row has another type: {error}") from error
 
     def encode(self) -> bytes:

@@ -10,6 +10,7 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect as types
 
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import Rejected
 from bftkit.typed.procedures import Procedure
 
@@ -138,5 +139,5 @@ def _value(word: str, annotation: Any, name: str) -> Any:
     except msgspec.ValidationError as error:
         try:
             return msgspec.json.decode(word.encode(), type=annotation, strict=False)
-        except msgspec.DecodeError:
+        except DECODE_ERRORS:
             raise Rejected(f"{name.upper()}: {error}") from None

@@ -17,6 +17,7 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 import msgspec
 from msgspec import inspect as types
 
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.execution.user_code import is_local
 
@@ -59,7 +60,7 @@ class ValueCodec:
         self._simple = annotation if annotation in _SIMPLE else str if takes_text else None
         """A type whose values need no check."""
         self.decode: Callable[[bytes], Any] = _decoder(annotation)
-        """Return a new copy of an encoded value; raises msgspec.DecodeError if it does not fit."""
+        """Return a new copy of an encoded value; raises `DECODE_ERRORS` if it does not fit."""
         self.compact: Any = compact_type(annotation)
         """The type of the encoded values."""
         self._decode_compact = None if self.compact == annotation else _decoder(self.compact)
@@ -117,7 +118,7 @@ def _big_integer(code: int, data: memoryview) -> int:
 
 
 decode_plain: Callable[[bytes], Any] = msgspec.msgpack.Decoder(ext_hook=_big_integer).decode
-"""Decode a value without a type; raises msgspec.DecodeError."""
+"""Decode a value without a type; raises `DECODE_ERRORS`."""
 
 
 def _decoder(annotation: Any) -> Callable[[bytes], Any]:
@@ -192,7 +193,7 @@ def is_nested_too_deep(data: bytes) -> bool:
     """Return whether an encoded value is nested more than `MAX_DEPTH` deep, also in parts that its type ignores."""
     try:
         level = [decode_plain(data)]
-    except (msgspec.DecodeError, RecursionError, TypeError):
+    except (TypeError, *DECODE_ERRORS):
         return True
     for _ in range(MAX_DEPTH + 2):
         level = [inner for item in level if isinstance(item, dict | list | tuple) for inner in _contents(item)]
@@ -249,7 +250,7 @@ def _compact_class(owner: Any) -> Any:
         default = field.default_factory() if field.default_factory in (list, dict) else field.default
         if _is_mutable(field.default):
             continue  # decoding would put that one object into all rows
-        with suppress(TypeError, msgspec.DecodeError):
+        with suppress(TypeError, *DECODE_ERRORS):
             value = _decoder(kind)(_dump(default))
             is_comparable = value == _decoder(kind)(_dump(default))  # NaN is not
             defaults[name] = f"_{number}", value if is_comparable else msgspec.NODEFAULT, _dump(value)

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import inspect as types
 
 from bftkit.client.following.subscriptions import Block
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError
 from bftkit.execution.events import BlockEvent
 from bftkit.execution.requests import CommandFailure
@@ -218,7 +219,7 @@ class BlockDocuments:
         if event.kind in self._classes:
             with suppress(ApplicationError, TypeError):  # another class has the same name
                 return EventDocument(event.command, event.kind, _shown(*events_of(self._classes[event.kind], [event])))
-        with suppress(msgspec.DecodeError, TypeError):
+        with suppress(TypeError, *DECODE_ERRORS):
             if event.kind:
                 return EventDocument(event.command, event.kind, _shown(decode_plain(event.data)))
         return EventDocument(event.command, event.kind, event.data)

@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.wire.framing import Buffer, FrameType, frame_header
 
 STATE_CHARACTERS: Final = 512
@@ -56,7 +57,7 @@ def decode_note(payload: Buffer) -> TraceNote | None:
     """Return a note; None if it is malformed or its call is not sampled. An invalid `tracestate` alone is removed."""
     try:
         note = _decode(payload)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except DECODE_ERRORS:
         return None
     context = note.context
     if not _SAMPLED_PARENT.fullmatch(context.traceparent):

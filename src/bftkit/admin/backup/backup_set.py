@@ -13,6 +13,7 @@ from bftkit.admin.backup.writing import SavedBackup
 from bftkit.admin.each_group import named_groups
 from bftkit.config.file_format import read_json_file
 from bftkit.core.epoch import Genesis
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.node.backup.file import BackupFile
 from bftkit.storage.files import sync_directory
@@ -45,7 +46,7 @@ class BackupSet:
         if path.is_file():
             try:
                 self._list = msgspec.json.decode(read_json_file(path, LIST_FORMAT), type=_SavedGroups)
-            except msgspec.DecodeError as error:
+            except DECODE_ERRORS as error:
                 raise ConfigurationError(f"{path} is no list of backups: {error}") from error
         elif first is None or folder.is_file() or any(folder.glob("*")):
             raise ConfigurationError(f"{folder} is no backup of a sharded cluster, which is a folder with {LIST_FILE}")

@@ -13,7 +13,7 @@ from bftkit.config.groups import group_folder, group_folders, group_genesis
 from bftkit.config.loader import NODE_FILE, NodeConfig, first_genesis, group_config, load_genesis, load_node_config
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import ZERO_DIGEST
+from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.execution.executor import Executor
@@ -93,7 +93,7 @@ def _save_snapshot(node: _Survivor, name: str, path: Path, application: str, sou
         raise UnusableSnapshot(info)
     try:
         stored = msgspec.msgpack.decode(info.manifest, type=SnapshotManifest)
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise UnusableSnapshot(f"its manifest cannot be read: {error}") from error
     with ExitStack() as opened:
         if stored.database:

@@ -16,6 +16,7 @@ from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.config.errors import Problem
 from bftkit.config.loader import NODE_FILE, load_genesis
 from bftkit.config.node_schema import UNIX
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.network.certificate_watch import has_issued
 from bftkit.network.credentials import (
@@ -223,7 +224,7 @@ def backup(site: Site) -> Iterator[Observation]:
     except FileNotFoundError:
         yield Observation("WARN", "none was saved from this folder", way_out)
         return
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         yield Observation("WARN", f"{path} cannot be read: {error}", way_out)
         return
     age = datetime.now(UTC) - (last.at if last.at.tzinfo else last.at.replace(tzinfo=UTC))

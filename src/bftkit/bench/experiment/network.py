@@ -8,6 +8,7 @@ from zlib import crc32
 import msgspec
 
 from bftkit.core.engine import EngineSpec
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
 LONGEST_DELAY_MS = 1_000.0
@@ -126,7 +127,7 @@ def load_network(source: str) -> Topology:
         network = msgspec.toml.decode(Path(source).read_bytes(), type=Topology)
     except OSError as error:
         raise ConfigurationError(f"{source}: {error.strerror}; give a TOML file, or {FIVE_REGIONS.name}") from None
-    except (msgspec.DecodeError, UnicodeDecodeError, ConfigurationError) as error:
+    except (ConfigurationError, *DECODE_ERRORS) as error:
         raise ConfigurationError(f"{source} describes no network: {error}") from None
     # Results are compared by this name, so an edited file must get another one.
     checksum = crc32(msgspec.json.encode(network))

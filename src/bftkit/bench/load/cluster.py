@@ -25,6 +25,7 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench.load.forked_process import ForkedProcess, can_fork
 from bftkit.config.loader import NODE_FILE, refuse_retired
 from bftkit.config.observer_file import refuse_observer
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.node import process as node_process
 from bftkit.node.safety.data_folder import prepare_data_folder
@@ -136,7 +137,7 @@ def read_record(folder: Path) -> ProcessRecord | None:
     for place in (folder, data_folder(folder)):
         try:
             record = msgspec.json.decode((place / PID_FILE).read_bytes(), type=ProcessRecord)
-        except (OSError, msgspec.DecodeError):
+        except (OSError, *DECODE_ERRORS):
             continue
         if record.is_alive:
             return record
@@ -192,7 +193,7 @@ class NodeProcess:
             last = file.read().decode(errors="replace").splitlines()[-1:]
         try:
             reason = f": {msgspec.json.decode(last[0])['reason']}"
-        except (IndexError, KeyError, TypeError, msgspec.DecodeError):
+        except (IndexError, KeyError, TypeError, *DECODE_ERRORS):
             # The node was killed before it could log a reason.
             reason = ""
         return f"{self.name} ended with code {self.exit_code}{reason}; see {path}"

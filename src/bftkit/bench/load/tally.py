@@ -35,7 +35,7 @@ class Tally:
         return _encode(sorted(self.counts.items()))
 
     def restore(self, data: bytes) -> None:
-        """Replace all counts; raise msgspec.DecodeError if the data is no snapshot."""
+        """Replace all counts; raise `DECODE_ERRORS` if the data is no snapshot."""
         self.counts = dict(_decode_state(data))
 
     def state_root(self) -> bytes:

@@ -19,7 +19,7 @@ import msgspec
 
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import DIGEST_BYTES, canonical
+from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, StorageError
 from bftkit.execution.blocks import LastBlock
@@ -98,7 +98,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         header, _ = open_image(chunks)
         try:
             sessions.load(header.sessions)
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             raise StorageError(f"its client sessions cannot be decoded: {error}") from error
         found = header.height, sessions_root_of(sessions, header.changes, header.last_block)
         if found != (self.checkpoint.height, self.checkpoint.sessions_root):
@@ -167,7 +167,7 @@ class BackupFile:
                 raise self._unusable("its manifest is damaged")
         try:
             manifest = msgspec.msgpack.decode(data, type=BackupManifest)
-        except (msgspec.DecodeError, RecursionError) as error:
+        except DECODE_ERRORS as error:
             raise self._unusable(f"its manifest is damaged: {error}") from error
         expected = state_at + manifest.head.size
         if size != expected or manifest.head.chunk_bytes < SHORTEST_CHUNK_BYTES:

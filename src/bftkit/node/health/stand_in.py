@@ -17,6 +17,7 @@ import anyio.to_thread
 import msgspec
 
 from bftkit.client.admin_messages import AVAILABILITY, AdminRequest, AdminResponse
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import WireError
 from bftkit.execution.requests import Reason, RefusalCode, decode_request
 from bftkit.member.requests import CLOSED_RETRY_MS, request_id
@@ -95,7 +96,7 @@ class StandIn:
     def _refuse(self, connection: FramedConnection, frames: list[Frame]) -> None:
         try:
             connection.send([self._answer(frame) for frame in frames])
-        except (msgspec.DecodeError, RecursionError) as error:
+        except DECODE_ERRORS as error:
             raise WireError(str(error)) from error
 
     def _answer(self, frame: Frame) -> bytes:

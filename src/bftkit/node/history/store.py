@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StorageError
 from bftkit.execution.blocks import BlockSummary
 from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
@@ -220,7 +220,7 @@ class BlockStore:
                 break
             try:
                 summary = _decode_summary(head)
-            except msgspec.DecodeError:  # zeros have a valid checksum
+            except DECODE_ERRORS:  # zeros have a valid checksum
                 break
             if summary.header.height != first + len(segment.blocks):
                 break

@@ -7,6 +7,7 @@ import msgspec
 
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import EngineError
 from bftkit.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
@@ -96,7 +97,7 @@ def engine_problem(config: EpochConfig) -> str | None:
     try:
         spec = load_engine(config.engine)
         options = msgspec.msgpack.decode(config.options, type=spec.options_type)
-    except (EngineError, msgspec.DecodeError):
+    except (EngineError, *DECODE_ERRORS):
         return None
     membership = config.membership()
     return spec.leaders_problem(membership, options) or spec.window_problem(

@@ -21,6 +21,7 @@ import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError, StorageError, StorageFull, UnsupportedFormat
 from bftkit.execution.requests import SignedCommands, decode_batch, decode_commands
 from bftkit.storage.atomic_write import join, make_durable_directory, remove_leftovers, replace_file
@@ -178,7 +179,7 @@ class Bundle:
             if version != FORMAT:
                 raise UnsupportedFormat(f"the bundle has format {version}, and this version reads {FORMAT}", path)
             self.report: DivergenceReport = msgspec.json.decode(text, type=DivergenceReport)
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             raise ConfigurationError(f"{REPORT} cannot be read: {error}") from error
         for name, digest in self.report.files.items():
             self._verify(name, digest)

@@ -16,6 +16,7 @@ import anyio
 import msgspec
 
 from bftkit.core.epoch import Genesis
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.execution.executor import Executor
 from bftkit.execution.first_state import begin
@@ -209,7 +210,7 @@ async def find_first_difference(bundle: str) -> FirstDifference:
         return FirstDifference(outcome="unknown", problem=f"no process can be started: {error}")
     try:
         return msgspec.json.decode(done.stdout, type=FirstDifference)
-    except msgspec.DecodeError:
+    except DECODE_ERRORS:
         return FirstDifference(outcome="unknown", problem=f"the process for it has ended with code {done.returncode}")
 
 

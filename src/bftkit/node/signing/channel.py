@@ -18,6 +18,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from anyio.streams.tls import TLSStream
 
 from bftkit.config.node_schema import UNIX, SignerSection
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import HandshakeRefused
 from bftkit.network.credentials import client_context, read_credentials, tls_refusal
 from bftkit.network.listener import host_and_port, stream_of
@@ -68,7 +69,7 @@ class SignerChannel:
             raise ChannelLost(f"a message has {length} bytes")
         try:
             return decoder.decode(await self._reader.receive_exactly(length))
-        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        except (ValueError, *DECODE_ERRORS) as error:
             raise ChannelLost(f"a message cannot be read: {printable(str(error)[:200])}") from error
 
 

@@ -10,7 +10,7 @@ from hashlib import sha256
 
 import msgspec
 
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import CorruptLog, StorageError
 from bftkit.plugins import load_engine
 from bftkit.signer.machine import SignerMachine, SignerRecord, SignerVerdict
@@ -54,7 +54,7 @@ class GuardLog:
             self.machine: SignerMachine = SignerMachine(member, records, keys, load_engine, verify)
         except BaseException as error:
             self._log.close()
-            if isinstance(error, ValueError | msgspec.DecodeError):
+            if isinstance(error, (ValueError, *DECODE_ERRORS)):
                 raise CorruptLog(f"the guard of group {group} cannot be read: {error}") from error
             raise
 

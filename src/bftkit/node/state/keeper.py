@@ -6,6 +6,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import StorageError
 from bftkit.reconfig.epoch_chain import EpochTransition
@@ -43,7 +44,7 @@ def manifest_of(snapshot: SnapshotInfo) -> SnapshotManifest:
     """Return what was stored with a snapshot; raise StorageError if it cannot be read."""
     try:
         return msgspec.msgpack.decode(snapshot.manifest, type=SnapshotManifest)
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise StorageError(f"the manifest of the snapshot at height {snapshot.height} cannot be read") from error
 
 
@@ -119,7 +120,10 @@ class StateKeeper(Protocol):
         """Return the positions whose states are in memory, ascending."""
 
     def hold(self, position: int) -> None:
-        """Keep the state at a position until `save` is called for it; the event loop may call this at any time."""
+        """Keep the state at a position until `save` is called for it; the event loop may call this at any time.
+
+        If several states wait for that, at least one of them stays.
+        """
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
         """Make a kept state a durable snapshot; None if it is gone. Another thread may do this beside the execution."""

@@ -13,6 +13,7 @@ from typing import TypeVar
 import msgspec
 
 from bftkit.core.engine import EngineSpec
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.testing.campaign.journal import Journal
 from bftkit.testing.engine_specs import Settings, named, spec_of
@@ -77,7 +78,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         try:
             case = msgspec.json.decode(Path(path).read_bytes(), type=cls)
-        except (OSError, msgspec.DecodeError) as error:
+        except (OSError, *DECODE_ERRORS) as error:
             raise ConfigurationError(f"{path} is not a recorded case: {error}") from error
         whole = msgspec.structs.replace(case, spec=engine, workload=workload, needs=())
         missing = [name for name in case.needs if name not in whole.data().needs]

@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 
 from bftkit.core.engine import EngineSpec
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.storage.plain_file import replace_file
 from bftkit.testing.campaign.replay import as_python, replay_line
@@ -152,7 +153,7 @@ def read_state(path: Path, plan: Plan, program: str, seeds: range) -> CampaignSt
         return CampaignState(plan, program)
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise ConfigurationError(f"{path} is not the state of a campaign: {error}") from error
     problem = _difference(state, plan, program, seeds)
     if problem is not None:

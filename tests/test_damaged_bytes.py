@@ -1,0 +1,43 @@
+"""With any value in any one byte, what a peer sends is either read or refused with the documented error."""
+
+from contextlib import suppress
+from itertools import product
+
+import msgspec
+import pytest
+
+from bftkit.client.replies import ReplyHead, answer_in, decode_reply, results_of
+from bftkit.core.ids import canonical
+from bftkit.errors import CommandFailed, MalformedMessage, Rejected, StorageError
+from bftkit.execution.blocks import LastBlock
+from bftkit.execution.requests import CommandFailure, Reason, Refusal
+from bftkit.execution.snapshot_codec import _LENGTH_BYTES, SnapshotHeader, open_image
+from bftkit.reconfig.commands import ChangeState
+
+FAILURE = CommandFailure("KeyError", "why")
+
+
+def results_in(data: bytes):
+    return results_of(ReplyHead((1, 1), 1, 1, 1, msgspec.Raw(data)))
+
+
+def snapshot_with(header: bytes):
+    return open_image([len(header).to_bytes(_LENGTH_BYTES) + header])
+
+
+@pytest.mark.parametrize(
+    ("read", "value", "errors"),
+    [
+        (decode_reply, Refusal((1, 1), 1, 1, Reason.invalid("why")), (MalformedMessage,)),
+        (answer_in, FAILURE, (MalformedMessage, CommandFailed, Rejected)),
+        (results_in, [FAILURE], ()),
+        (snapshot_with, SnapshotHeader(1, b"", ChangeState(group=("n0",)), LastBlock()), (StorageError,)),
+    ],
+)
+def test_one_changed_byte_raises_no_other_error(read, value, errors):
+    data = canonical(value)
+    with suppress(CommandFailed):
+        assert read(data)
+    for place, byte in product(range(len(data)), range(256)):
+        with suppress(*errors):
+            read(data[:place] + bytes([byte]) + data[place + 1 :])
