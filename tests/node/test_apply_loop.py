@@ -202,6 +202,27 @@ def test_a_discarded_state_is_not_saved():
     assert rig.snapshots.heights() == []
 
 
+def test_snapshots_are_saved_although_each_waits_until_many_newer_states_are_kept():
+    rig, waiting, saved = filled(4), [], []
+    for position in range(5, 25):
+        rig.stage.work([rig.job(position, roots=True, snapshot=True)])
+        waiting.append(SaveSnapshot(rig.certificate(position)))
+        rig.stage.enqueue(waiting[-1])
+        assert len(rig.stage.kept) <= STATES_KEPT
+        if len(waiting) > STATES_KEPT:
+            saved += [event.certificate.position for event in rig.stage.work([waiting.pop(0)]).events]
+    assert saved == [5, 9, 13, 17, 21]
+
+
+def test_a_state_that_does_not_fit_on_the_disk_gives_way_to_newer_ones():
+    rig = filled(4)
+    job, rig.state.snapshots = SaveSnapshot(rig.certificate(4)), Full(rig.snapshots)
+    rig.stage.enqueue(job)
+    assert rig.stage.work([job]).is_full
+    rig.stage.work([rig.job(position, roots=True, snapshot=True) for position in range(5, 5 + STATES_KEPT)])
+    assert 4 not in rig.stage.kept
+
+
 def test_the_certified_one_of_the_kept_states_is_saved():
     rig = filled(4)
     certificates = [rig.certificate(4)]

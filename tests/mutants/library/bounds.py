@@ -10,6 +10,7 @@ from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.node import test_apply_loop
 from tests.replica import test_recovery
 from tests.replica.parts import settings_of
 
@@ -116,6 +117,13 @@ MUTANTS = (
             fails(test_recovery.test_runs_with_one_snapshot_each_trim_the_log_and_keep_the_older_snapshot_usable, True),
         )
         for what, index in (("nothing", "0"), ("too much", "self._context.needed_from"))
+    ),
+    Mutant(
+        "sizes: newer states displace the one that waits to be saved",
+        "A member whose snapshots wait for long still saves some, so that its log is trimmed.",
+        "bftkit.node.state.in_files:StateInFiles.checkpoint",
+        rewriting(" - {self._held}", ""),
+        fails(test_apply_loop.test_snapshots_are_saved_although_each_waits_until_many_newer_states_are_kept),
     ),
     Mutant(
         "sizes: votes for any checkpoint are counted",

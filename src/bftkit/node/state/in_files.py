@@ -32,6 +32,8 @@ class StateInFiles:
         self._hit = hit
         self._kept: dict[int, Iterable[bytes]] = {}
         """States by position that are in memory until a quorum certifies one of them."""
+        self._held: int | None = None
+        """Position of a certified state that waits for `save`; newer states do not displace it."""
         self._durable = 0
         """Position of the newest snapshot written or installed since the start."""
 
@@ -128,7 +130,7 @@ class StateInFiles:
         if job.snapshot and job.position > self._durable:
             self._kept[job.position] = executor.snapshot()
             if len(self._kept) > STATES_KEPT:
-                self._kept.pop(min(self._kept))
+                self._kept.pop(min(self._kept.keys() - {self._held}))
         return roots
 
     def roots_at(self, position: int) -> Roots | None:
@@ -143,11 +145,15 @@ class StateInFiles:
         return tuple(sorted(self._kept))
 
     def hold(self, position: int) -> None:
-        """Do nothing: a copy stays until a snapshot is durable."""
+        """Keep a copy until `save`, unless an earlier one waits: holding only the newest might never save any."""
+        if self._held not in self._kept:
+            self._held = position
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
         """Write the copy of a state to its file."""
         state, height = self._kept.get(job.certificate.position), job.certificate.checkpoint.height
+        if self._held == job.certificate.position:
+            self._held = None  # also if the disk is full: a newer state may be smaller
         if state is None:
             return None
         self._hit("application.before_snapshot")

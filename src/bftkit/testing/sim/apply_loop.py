@@ -10,6 +10,7 @@ from bftkit.member.effects import Applied
 from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_TAKEN, ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replica.outputs import SaveSnapshot
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 from bftkit.testing.sim.processor import TURN_US
 from bftkit.testing.sim.run_context import RunContext
@@ -44,6 +45,8 @@ class SimulatedApplyLoop:
 
     def put(self, job: Any) -> None:
         """Queue a job."""
+        if isinstance(job, SaveSnapshot):
+            self._stage.state.hold(job.certificate.position)
         self._jobs.append(job)
         self._work_if_idle()
 
