@@ -1,11 +1,14 @@
-"""With any value in any one byte, what a peer sends is either read or refused with the documented error."""
+"""Damaged bytes from a peer or a client are either read or refused with the documented error."""
 
+import struct
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import product
 
 import msgspec
 import pytest
 
+from bftkit import Replicated, command
 from bftkit.client.replies import ReplyHead, answer_in, decode_reply, results_of
 from bftkit.core.ids import canonical
 from bftkit.errors import CommandFailed, MalformedMessage, Rejected, StorageError
@@ -13,6 +16,7 @@ from bftkit.execution.blocks import LastBlock
 from bftkit.execution.requests import CommandFailure, Reason, Refusal
 from bftkit.execution.snapshot_codec import _LENGTH_BYTES, SnapshotHeader, open_image
 from bftkit.reconfig.commands import ChangeState
+from bftkit.typed.machine import Interface
 
 FAILURE = CommandFailure("KeyError", "why")
 
@@ -41,3 +45,23 @@ def test_one_changed_byte_raises_no_other_error(read, value, errors):
     for place, byte in product(range(len(data)), range(256)):
         with suppress(*errors):
             read(data[:place] + bytes([byte]) + data[place + 1 :])
+
+
+@dataclass
+class Point:
+    x: int
+
+
+class Plotter(Replicated):
+    x: int = 0
+
+    @command
+    def move(self, point: Point) -> None:
+        self.x = point.x
+
+
+@pytest.mark.parametrize(("nanoseconds", "is_call"), [(0, True), (999_999_999, False)])
+def test_a_time_that_rounds_to_the_year_10000_is_malformed_also_in_an_unknown_field(nanoseconds, is_call):
+    time = msgspec.msgpack.Ext(-1, struct.pack(">Iq", nanoseconds, 253_402_300_799))
+    procedure, _ = Interface(Plotter).commands.decode(canonical(["move", {"x": 1, "unknown": time}]))
+    assert (procedure is not None) is is_call

@@ -45,7 +45,7 @@ CODE_LINES = {
     "bftkit.config": 2_000,
     "bftkit.core": 1_150,
     "bftkit.embedding": 300,
-    "bftkit.execution": 2_100,
+    "bftkit.execution": 2_110,
     "bftkit.failpoints": 400,
     "bftkit.member": 2_800,
     "bftkit.network": 2_600,

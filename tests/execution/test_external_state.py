@@ -14,6 +14,7 @@ from bftkit.batteries.sqlite_kv import SqliteKeyValue
 from bftkit.core.epoch import Limits
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.execution.executor import Executor
+from bftkit.execution.external_state import _SESSION
 from bftkit.execution.state_machine import StateMachine
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.testing.checks.tagged_machine import TaggedMachine
@@ -236,6 +237,21 @@ async def test_a_database_that_is_ahead_of_the_log_is_refused(tmp_path):
         storage._files = {path: bytearray(content) for path, content in files.items()}
         with pytest.raises(ConfigurationError, match="remove the database"):
             await lone.cluster.start("n0")
+
+
+def test_a_damaged_session_in_the_database_is_named():
+    class Damaged(SqliteKeyValue):
+        def commit(self, height: int, notes: Mapping[str, bytes | None]) -> None:
+            self.notes = {**notes, _SESSION: b"nonsense"}
+
+        def last_commit(self) -> Mapping[str, bytes]:
+            return self.notes
+
+    durable = Executor(Damaged(), genesis_of(), lambda *_: True).durable
+    durable.commit()
+    durable.load_commit()
+    with pytest.raises(ApplicationError, match="notes of the last commit are damaged"):
+        durable.resume(0)
 
 
 def test_a_machine_that_cannot_commit_or_recall_is_named():

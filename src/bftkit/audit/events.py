@@ -198,7 +198,7 @@ def batch_problem(chain: Sequence[Genesis], actor: Actor, details: Mapping[str, 
     try:
         header, blob_digest = decode_header(bytes.fromhex(details["header"])), bytes.fromhex(details["blob"])
         member = chain[header.epoch].config.membership().replicas[header.origin]
-    except (LookupError, TypeError, ValueError, *DECODE_ERRORS):
+    except (LookupError, TypeError, *DECODE_ERRORS):
         return "the batch cannot be read"
     statement = batch_statement(chain[header.epoch].domain(), header, blob_digest)
     is_signed = verify(member.public_key, statement, header.signature)

@@ -37,8 +37,8 @@ ZERO_DIGEST = bytes(DIGEST_BYTES)
 ReplicaIndex = int
 """Index of a replica in the membership of one epoch, from 0. It may have another index in the next epoch."""
 
-DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""What msgspec raises for malformed bytes: text that is no UTF-8 and deep nesting are no `DecodeError`."""
+DECODE_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
+"""What msgspec raises for malformed bytes: invalid UTF-8, the year 10000 and deep nesting give no `DecodeError`."""
 
 # Sets and dictionaries have no order that is the same on every replica. "deterministic" sorts them.
 _encoder = msgspec.msgpack.Encoder(order="deterministic")

@@ -83,7 +83,7 @@ class DurableState:
                 for name in notes
                 if name.startswith(_ROOTS)
             }
-        except (KeyError, ValueError, *DECODE_ERRORS) as error:
+        except (KeyError, *DECODE_ERRORS) as error:
             raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
         # With the height of another cluster, this replica would skip the first batches of its own.
         if self._last_commit is not None and self._last_commit.genesis != self._genesis:
@@ -127,7 +127,10 @@ class DurableState:
             executor = self._executor
             executor.height, executor.changes = commit.height, ChangeStateMachine(commit.changes)
             executor.last_block = commit.last_block
-            executor.sessions.load_each(self._sessions)
+            try:
+                executor.sessions.load_each(self._sessions)
+            except DECODE_ERRORS as error:
+                raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
             # Loading has marked every session as changed. The database holds them already, so the record of changes
             # starts again.
             executor.sessions.watch()

@@ -11,11 +11,11 @@ import msgspec
 from bftkit.core.batch import BatchBody, BatchRef, parse_body
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import canonical
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.core.log import extend_log_root
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
-from bftkit.errors import BftkitError, ConfigurationError
+from bftkit.errors import BftkitError, ConfigurationError, CorruptLog
 from bftkit.member.gossip.messages import CommitRun, FetchSupply, Reached, Supply
 from bftkit.member.gossip.server import has_byzantine_successor
 from bftkit.observer.checkpoints import ComparedCheckpoints
@@ -74,13 +74,19 @@ class ObservedChain:
         records: Iterable[LoggedRecord],
         next_index: int,
     ) -> None:
-        """Continue from a state and the log; `head` is None without a snapshot. Raises ConfigurationError."""
+        """Continue from a state and the log; `head` is None without a snapshot.
+
+        Raises ConfigurationError and CorruptLog.
+        """
         self.commits: CommitLog = CommitLog(certificate.checkpoint, self.newest.config.limits.checkpoint_interval)
         self._begin_at(certificate, head, changes)
         if head is None:
             self.commits.lose_state(certificate.position)
         for record in () if self.halted else records:
-            self._replay(record)
+            try:
+                self._replay(record)
+            except DECODE_ERRORS as error:
+                raise CorruptLog(f"record {record.index} of the log cannot be read: {error}") from error
             self._advance()
         self._next_index = next_index
         if self.halted:

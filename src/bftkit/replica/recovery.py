@@ -164,7 +164,7 @@ class _History:
         try:
             if record.epoch == self._epoch or record.kind in _CROSS_EPOCH_KINDS:
                 self._take(record)
-        except (ValueError, *DECODE_ERRORS) as error:
+        except DECODE_ERRORS as error:
             raise CorruptLog(f"record {record.index} of the log cannot be read: {error}") from error
         if self.continued_at is None and (self.commits.position, self._newest_epoch()) != self._start:
             self.continued_at = record.index

@@ -127,7 +127,7 @@ def decoding_file(path: Path, content: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-    except (ValueError, OverflowError, *DECODE_ERRORS) as error:
+    except (OverflowError, *DECODE_ERRORS) as error:
         raise ConfigurationError(f"{path} holds no {content}: {error}") from error
 
 

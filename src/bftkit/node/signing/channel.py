@@ -69,7 +69,7 @@ class SignerChannel:
             raise ChannelLost(f"a message has {length} bytes")
         try:
             return decoder.decode(await self._reader.receive_exactly(length))
-        except (ValueError, *DECODE_ERRORS) as error:
+        except DECODE_ERRORS as error:
             raise ChannelLost(f"a message cannot be read: {printable(str(error)[:200])}") from error
 
 

@@ -54,7 +54,7 @@ class GuardLog:
             self.machine: SignerMachine = SignerMachine(member, records, keys, load_engine, verify)
         except BaseException as error:
             self._log.close()
-            if isinstance(error, (ValueError, *DECODE_ERRORS)):
+            if isinstance(error, DECODE_ERRORS):
                 raise CorruptLog(f"the guard of group {group} cannot be read: {error}") from error
             raise
 

@@ -166,7 +166,10 @@ class PendingSnapshots:
         self._positions.append(position)
 
     def executed(self, position: int) -> None:
-        """Record the last executed position: up to there the application keeps its `STATES_KEPT` newest states."""
+        """Record the last executed position: up to there the application keeps its `STATES_KEPT` newest states.
+
+        While an older one waits to be saved, it keeps one less. A newer snapshot then stands in for the missing one.
+        """
         while len(self._positions) > STATES_KEPT and self._positions[STATES_KEPT] <= position:
             self._positions.popleft()
 
