@@ -8,12 +8,15 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.core.log import CommitEntry, CommitProof, extend_log_root
 from bftkit.core.statement import Statement
+from bftkit.errors import CorruptLog
 from bftkit.member.gossip.messages import CommitRun, Supply
 from bftkit.observer.chain import ObservedChain
 from bftkit.observer.evidence import FORGED, KnownEpochs
 from bftkit.reconfig.commands import ChangeState, CommitChange, ProposeChange, encode_control, ready_statement
 from bftkit.replica.inputs import Executed
 from bftkit.replica.outputs import Execute
+from bftkit.replica.records import RecordKind
+from bftkit.replica.recovery import LoggedRecord
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.wire.auth import verify
 from tests.replica.epochs.changes import OPERATOR, SPECS, change_of, governed, link_from, request_of, signed
@@ -51,6 +54,13 @@ def ending(genesis):
 
 def executed(chain) -> list:
     return [ref for job in chain.outputs if isinstance(job, Execute) for ref in job.refs + job.reads]
+
+
+@pytest.mark.parametrize("kind", [RecordKind.RUN, RecordKind.EPOCH_TRANSITION, RecordKind.STABLE])
+def test_a_record_that_cannot_be_read_is_named(kind):
+    records = [LoggedRecord(7, kind, 0, b"nonsense")]
+    with pytest.raises(CorruptLog, match="record 7 of the log cannot be read"):
+        chain_of(CRASH).recover(CheckpointCertificate(CRASH.start, None), None, ChangeState(), records, 8)
 
 
 def test_a_crash_tolerant_run_needs_the_signature_of_a_member():
