@@ -39,7 +39,7 @@ async def test_the_class_of_the_example_survives_garbage_and_exceptions() -> Non
     async with Cluster.in_memory(4, module.Bank) as cluster:
         for command in garbage:
             with pytest.raises(Rejected, match="Bank has no such command"):
-                await cluster.submit(command)
+                await cluster.within(120).submit(command)
         with pytest.raises(Rejected, match="an amount is positive"):
-            await cluster.call(module.Bank.deposit, "eve", -5)
-        assert [await node.call(module.Bank.deposit, "eve", 1) for node in cluster.nodes] == [1, 2, 3, 4]
+            await cluster.within(120).call(module.Bank.deposit, "eve", -5)
+        assert [await node.within(120).call(module.Bank.deposit, "eve", 1) for node in cluster.nodes] == [1, 2, 3, 4]

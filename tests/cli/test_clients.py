@@ -238,6 +238,7 @@ async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_
                 tasks.start_soon(put, web)
                 tasks.start_soon(Client.open(folder, open_timeout_s=PATIENCE_S).__aenter__)
                 await until(lambda: mempool.known_requests >= 2)
+                await until(lambda: sum(each.name == "web" for each in port.connections) >= 2)
                 assert lagging.settings.epoch == 0
                 accepted = [each for each in port.connections if each.name == "web"]
                 assert len(accepted) == 2

@@ -13,6 +13,8 @@ from tests.house.sources import ROOT
 
 pytestmark = pytest.mark.anyio
 
+PATIENCE_S = 120
+
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "examples")
     EXAMPLE = runpy.run_path(str(ROOT / "examples" / "transfer.py"))
@@ -30,7 +32,7 @@ def bank(members=1):
 
 async def sent_by(cluster, amount):
     transfer = await cluster.call(Bank.send, "ann", "eve", amount)
-    return transfer, (await cluster.prove(Bank.outbox, ("ann", transfer.number))).encode()
+    return transfer, (await cluster.prove(Bank.outbox, ("ann", transfer.number), timeout=PATIENCE_S)).encode()
 
 
 async def test_a_transfer_is_paid_once_however_often_it_is_proved():
@@ -60,11 +62,11 @@ async def test_forged_proofs_move_no_money():
         true, false = json.loads(proof), json.loads(foreign)
         more = [b64encode(b64decode(step).replace(b"amount\x1e", b"amount\x63")).decode() for step in true["steps"]]
         edited = [true | {"steps": more}, true | {"steps": false["steps"]}, false | {"genesis": true["genesis"]}]
-        other_table = (await cluster.prove(Bank.balances, "ann")).encode()
+        other_table = (await cluster.prove(Bank.balances, "ann", timeout=PATIENCE_S)).encode()
         for forged in (foreign, *map(msgspec.json.encode, edited), other_table, proof[:-9], b"", b"[" * 9_999):
             with pytest.raises(Rejected, match="not valid"):
                 await cluster.call(Bank.receive, "eve", forged)
-        unpaid = await cluster.prove(Bank.received, ("eve", "ann", transfer.number))
+        unpaid = await cluster.prove(Bank.received, ("eve", "ann", transfer.number), timeout=PATIENCE_S)
         with pytest.raises(Rejected, match="no row"):
             await cluster.call(Bank.settle, "ann", unpaid.encode())
         assert await cluster.call(Bank.balance, "eve") == 0

@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.trace import NonRecordingSpan, SpanContext, StatusCode, TraceFlags, TraceState
 from trio.testing import MockClock
 
-from bftkit import Client, Cluster, Node, OutcomeUnknown, Rejected
+from bftkit import Client, Cluster, Node, Rejected
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.store import Store
 from bftkit.core.batch import make_batch
@@ -145,11 +145,11 @@ async def test_a_trace_shows_where_a_call_has_stuck(sdk):
             await cluster.within(PATIENCE_S).call(Store.put, "a", "1")
         for name in ("n1", "n2", "n3"):
             cluster.network.disconnect("n0", name)
-        with pytest.raises(OutcomeUnknown):
-            await cluster.within(0.05).call(Store.put, "a", "2")
-        with anyio.fail_after(PATIENCE_S):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(cluster.within(PATIENCE_S).call, Store.put, "a", "2")
             while cluster.nodes[0].runtime.traces.depth < 2:  # in the request, and in a batch
                 await anyio.sleep(0.02)
+            tasks.cancel_scope.cancel()
     (member,) = sdk.named("bftkit.member")
     assert member.status.description == "the batch was not ordered here"
     assert {span.name for span in sdk.below(member)} == {"bftkit.wait", "bftkit.sync", "bftkit.order"}

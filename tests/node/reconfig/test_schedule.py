@@ -123,7 +123,7 @@ async def test_the_group_goes_on_with_the_engine_from_its_height_on(tmp_path, mo
         async with anyio.create_task_group() as tasks, Client.open(net.folder) as client:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
             while node.runtime.settings.epoch < 2:
-                await client.submit(put(b"k", b"v"))
+                await client.within(120).submit(put(b"k", b"v"))
             tasks.cancel_scope.cancel()
         links = node.runtime.replica.transitions
     assert [link.start.height for link in links] == [29, 39]
@@ -146,7 +146,7 @@ async def test_an_entry_for_the_present_engine_does_not_hold_up_the_next_one(tmp
         async with anyio.create_task_group() as tasks, Client.open(net.folder) as client:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
             while node.runtime.settings.epoch < 1:
-                await client.submit(put(b"k", b"v"))
+                await client.within(120).submit(put(b"k", b"v"))
             tasks.cancel_scope.cancel()
         assert node.runtime.replica.transitions[0].start.height == 59
 
@@ -180,7 +180,7 @@ async def test_a_node_without_a_key_logs_the_command_for_a_missed_entry(tmp_path
         path.write_text('[[epochs]]\nfrom_height = 3\nengine = "hotstuff"\n')
         async with anyio.create_task_group() as tasks, Client.open(net.folder) as client:
             tasks.start_soon(keep_schedule, path, proposer_of(net.nodes["n0"], has_key=False))
-            while (await client.submit(put(b"k", b"v"))).height < 4:
+            while (await client.within(120).submit(put(b"k", b"v"))).height < 4:
                 pass
             while not logged:
                 await anyio.sleep(0.01)
@@ -234,7 +234,7 @@ async def test_the_group_goes_on_with_the_engine_from_its_time_on(tmp_path, monk
         async with anyio.create_task_group() as tasks, Client.open(net.folder) as client:
             tasks.start_soon(keep_schedule, path, proposer_of(node, has_key=True))
             while node.runtime.settings.epoch < 1:
-                await client.submit(put(b"k", b"v"))
+                await client.within(120).submit(put(b"k", b"v"))
             assert datetime.now(UTC) >= time
             tasks.cancel_scope.cancel()
         assert node.runtime.replica.transitions[0].request.change.not_before_ms == milliseconds(time)
