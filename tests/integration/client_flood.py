@@ -76,6 +76,8 @@ class Flood:
 
     async def _listen(self, pouring: anyio.CancelScope) -> None:
         with anyio.open_signal_receiver(ENOUGH) as signals:
+            sys.stdout.write("\n")  # until now the signal would have killed this process
+            sys.stdout.flush()
             async for _ in signals:
                 self._meanwhile = self.counts["executed"] * ENVELOPE
                 pouring.cancel()

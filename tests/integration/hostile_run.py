@@ -151,10 +151,11 @@ class ClientAttack(Attack):
         write_signing_key(key, SigningKey.generate())
 
     def begin(self, throughput: float) -> None:
-        """Start a client that submits a multiple of the throughput."""
+        """Start a client that submits a multiple of the throughput, and wait until it does."""
         module = [sys.executable, "-m", client_flood.__name__, "--parent", str(os.getpid())]
         command = [*module, str(self._folder), str(throughput * self._times)]
         self._process = subprocess.Popen(command, stdout=subprocess.PIPE)
+        assert self._process.stdout is not None and self._process.stdout.readline(), "the client has not begun"
 
     def end(self) -> None:
         """Let the client submit nothing more."""

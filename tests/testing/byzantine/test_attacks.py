@@ -32,12 +32,14 @@ def cases(names):
 
 @pytest.mark.parametrize(("engine", "replicas", "name"), cases(ATTACKS))
 @pytest.mark.quick("*just in time")
+@pytest.mark.timeout(1500)
 def test_correct_members_with_a_backlog_get_two_thirds_of_their_fair_share(engine, replicas, name):
     assert fair_share(engine, replicas, alone(name, replicas)) >= 2 / 3
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("engine", "replicas", "seed"), cases(range(5)))
+@pytest.mark.timeout(1500)
 def test_they_do_so_under_combined_attacks_too(engine, replicas, seed):
     assert fair_share(engine, replicas, combination(seed, replicas), seed) >= 2 / 3
 
