@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.trace import NonRecordingSpan, SpanContext, StatusCode, TraceFlags, TraceState
 from trio.testing import MockClock
 
-from bftkit import Client, Cluster, Node, Rejected
+from bftkit import Client, Cluster, Node, OutcomeUnknown, Rejected
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.store import Store
 from bftkit.core.batch import make_batch
@@ -140,16 +140,19 @@ async def test_a_context_follows_its_command_out_of_a_refused_envelope(sdk):
 
 @pytest.mark.anyio
 async def test_a_trace_shows_where_a_call_has_stuck(sdk):
-    async with Cluster.in_memory(4, Store) as cluster:
+    async def stuck() -> None:
+        with pytest.raises(OutcomeUnknown):  # once the cluster closes: a timeout could end it before it is sent
+            await cluster.within(PATIENCE_S).call(Store.put, "a", "2")
+
+    async with anyio.create_task_group() as tasks, Cluster.in_memory(4, Store) as cluster:
         with remote(is_sampled=False):
             await cluster.within(PATIENCE_S).call(Store.put, "a", "1")
         for name in ("n1", "n2", "n3"):
             cluster.network.disconnect("n0", name)
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(cluster.within(PATIENCE_S).call, Store.put, "a", "2")
+        tasks.start_soon(stuck)
+        with anyio.fail_after(PATIENCE_S):
             while cluster.nodes[0].runtime.traces.depth < 2:  # in the request, and in a batch
                 await anyio.sleep(0.02)
-            tasks.cancel_scope.cancel()
     (member,) = sdk.named("bftkit.member")
     assert member.status.description == "the batch was not ordered here"
     assert {span.name for span in sdk.below(member)} == {"bftkit.wait", "bftkit.sync", "bftkit.order"}
