@@ -42,6 +42,9 @@ def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path, m
         for wrong in ((), ("--set=image.repository=shop",), ("--set=image=shop,node.env.BFTKIT_NODE__DATA=/log",)):
             with pytest.raises(AssertionError, match=r"name your image|must not set"):
                 plane.run("helm", "template", *chart[:-2], *wrong)
+        for key in ("nodes", "node.spreadby", "node.storage.class", "gateway.tls", "backup.operatorsecret"):
+            with pytest.raises(AssertionError, match=rf"(?s)schema.*\b{key.rpartition('.')[2]}\b"):
+                plane.run("helm", "template", *chart, f"--set={key}=x")
         metadata = {"name": "shop", "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
         plane.api.post("/api/v1/namespaces", json={"metadata": metadata}).raise_for_status()
         plane.api.post(f"{SHOP}/serviceaccounts", json={"metadata": {"name": "default"}}).raise_for_status()
