@@ -39,7 +39,11 @@ GROUPS = 6
 WORKERS = 4
 """Workers in each group."""
 LEAST_PER_SECOND = 20.0
-"""A run with fewer known outcomes proves nothing."""
+"""A run with fewer known outcomes for each planned second proves nothing."""
+OVERTIME_S = 120.0
+"""How much longer a run may take to get them, and the faults."""
+LEAST_KINDS = 5
+"""Kinds of faults that a run waits for."""
 LONG_S = 240.0
 """A run of so long must have done everything at least once."""
 BRISK: dict[str, dict[str, object]] = {"pbft": {"view_timeout_ms": 400}}
@@ -51,7 +55,7 @@ FEWEST = 3
 async def hurt(
     folder: Path, seconds: float, seed: int, say: Callable[[str], None], engine: str = "pbft", **how: Any
 ) -> dict[str, Any]:
-    """Run for so long; return what is to be reported."""
+    """Run for so long, and on a slow machine until enough has happened; return what is to be reported."""
     chance = random.Random(seed)
     history, over = History(), anyio.Event()
     groups = [Group(number, number % 3 == 2) for number in range(GROUPS)]
@@ -59,6 +63,10 @@ async def hurt(
                for number in range(GROUPS * WORKERS)]  # fmt: skip
     cluster = ProxiedCluster(folder, engine=engine, **how, **BRISK.get(engine, {}))
     nemesis = ProcessNemesis(cluster, chance)
+
+    def is_enough() -> bool:
+        return history.answers >= LEAST_PER_SECOND * seconds and len(+nemesis.hits) >= LEAST_KINDS
+
     async with anyio.create_task_group() as tasks:
         await cluster.put_proxies(tasks)
         with cluster:
@@ -68,7 +76,7 @@ async def hurt(
                 for worker in workers:
                     load.start_soon(worker.work, client, over)
                 load.start_soon(nemesis.run, over)
-                while time.monotonic() < started + seconds:
+                while time.monotonic() < started + seconds + (0 if is_enough() else OVERTIME_S):
                     await anyio.sleep(min(10.0, seconds / 4))
                     passed = time.monotonic() - started
                     say(f"{passed:6.0f} s  {len(history.operations)} calls, {sum(nemesis.hits.values())} faults")
@@ -80,20 +88,22 @@ async def hurt(
                 await read_back(client, history, groups)
             cluster.ended()
         tasks.cancel_scope.cancel()
-    return _report(history, nemesis, elapsed, equal, [*cluster.unexcused, *cluster.complaints()])
+    return _report(history, nemesis, seconds, elapsed, equal, [*cluster.unexcused, *cluster.complaints()])
 
 
-def _report(history: History, nemesis: ProcessNemesis, elapsed: float, equal: bool, wrong: list[str]) -> dict[str, Any]:
+def _report(
+    history: History, nemesis: ProcessNemesis, planned: float, elapsed: float, equal: bool, wrong: list[str]
+) -> dict[str, Any]:
     operations = history.load
     known = sum(one.returned is not None for one in operations)
     begun = time.monotonic()
     verdict = history.judge()
     lost = 0 if verdict.ok else history.lost
     missing = sorted(nemesis.missing)
-    problem = history_problem(operations, seconds=elapsed, least_per_second=LEAST_PER_SECOND)
+    problem = history_problem(operations, seconds=planned, least_per_second=LEAST_PER_SECOND)
     if history.unread:
         problem = f"{history.unread} keys were not read in the end"
-    if elapsed >= LONG_S and missing:
+    if planned >= LONG_S and missing:
         problem = f"no {', no '.join(missing)}"
     return {
         "seconds": round(elapsed, 1),
