@@ -12,12 +12,15 @@ import pytest
 
 from bftkit.cli.main import FINE, run
 from tests.integration import process_nemesis
-from tests.integration.fault_run import hurt
+from tests.integration.fault_run import LEAST_KINDS, OVERTIME_S, hurt
 from tests.integration.link_proxy import LinkProxy
 from tests.integration.process_nemesis import ProcessNemesis
 from tests.integration.proxied_cluster import ProxiedCluster
+from tests.integration.workload import HEAL_S
 
 SECONDS = 35.0
+LIMIT_S = SECONDS + OVERTIME_S + 3 * HEAL_S
+"""The load, and then three steps that may wait: to connect, to compare the states, to read back."""
 
 
 @pytest.fixture
@@ -26,7 +29,7 @@ def anyio_backend() -> str:
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(290)
+@pytest.mark.timeout(LIMIT_S)
 @pytest.mark.anyio
 @pytest.mark.slow
 async def test_nobody_can_tell_that_the_nodes_are_hurt(tmp_path: Path) -> None:
@@ -40,7 +43,7 @@ async def test_nobody_can_tell_that_the_nodes_are_hurt(tmp_path: Path) -> None:
     assert report["lost"] == report["unread"] == 0
     assert report["queries"] > 0
     assert report["unknown"] <= 0.2 * report["operations"]
-    assert len(report["faults"]) > 4
+    assert len(report["faults"]) >= LEAST_KINDS
     assert all(report["faults"].values())
     assert run(["audit", "verify", str(tmp_path / "net")]) == FINE
 
