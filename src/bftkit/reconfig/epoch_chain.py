@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
-from bftkit.core.checkpoint import Checkpoint
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import EpochConfig, Genesis, fallback_config
 from bftkit.core.ids import DIGEST_BYTES, ReplicaIndex
 from bftkit.core.quorum import FaultModel, Quorum
@@ -81,6 +81,14 @@ def epoch_at(links: Sequence[EpochTransition], position: int) -> int:
     # A transition starts from the last position of the epoch that ended, so that position still belongs to the earlier
     # epoch.
     return sum(1 for link in links if link.start.position < position)
+
+
+def links_to(links: Sequence[EpochTransition], checkpoint: CheckpointCertificate) -> tuple[EpochTransition, ...]:
+    """Return the transitions up to the epoch of a checkpoint, given all of them from the first epoch on.
+
+    That is the epoch whose members signed it; without signatures, the epoch that starts there.
+    """
+    return tuple(links[: epoch_at(links, checkpoint.position + (checkpoint.certificate is None))])
 
 
 class KeySignature(NamedTuple):

@@ -14,7 +14,7 @@ from bftkit.core.certificate import certificate_problem
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.log import extend_log_root
-from bftkit.reconfig.epoch_chain import EpochTransition, certificate_claims, epoch_at
+from bftkit.reconfig.epoch_chain import EpochTransition, certificate_claims, links_to
 
 
 class InclusionPath(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -46,11 +46,8 @@ def genesis_for_checkpoint(
 
     It is that of the epoch whose members signed the checkpoint; without signatures, of the epoch that starts there.
     """
-    # At the cut between two epochs, both a signed checkpoint of the old epoch and the start of the new one have the
-    # same position. The certificate tells them apart.
-    signed = checkpoint.certificate is not None
-    epoch = epoch_at(links, checkpoint.position if signed else checkpoint.position + 1)
-    return links[epoch - 1].genesis() if epoch else genesis
+    links = links_to(links, checkpoint)
+    return links[-1].genesis() if links else genesis
 
 
 def inclusion_problem(

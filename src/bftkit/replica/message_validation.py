@@ -163,7 +163,7 @@ def _verify_links(genesis: Genesis, links: Sequence[EpochTransition], verify: Ve
 def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature, message: SnapshotAvailable) -> Any:
     """Return the offer of a snapshot if the members of its epoch certified it, or if it is the start of that epoch.
 
-    The certificate of an earlier epoch cannot be verified here: `StateTransfer` wants the word of f + 1 members for it.
+    The certificate of an earlier epoch cannot be verified here: `StateTransfer` decides whether to believe it.
     """
     malformed = head_problem(message)
     if malformed is not None:

@@ -468,10 +468,10 @@ class Replica:
             # The replica skipped to a later epoch during the installation, or its own snapshot of this one was damaged.
             # The state helps to execute up to there.
             commits.skip_execution_to(certificate.position)
+            self.checkpointing.note_snapshot(certificate, event.head)
             self.decisions.execute_ready()
         elif not event.problem:
-            checkpoint, roots = certificate.checkpoint, commits.roots_at(certificate.position)
-            if roots is None or roots[:2] == (checkpoint.height, checkpoint.log_root):
+            if commits.roots_at(certificate.position) is None or commits.passes_through(certificate.checkpoint):
                 self._continue_from(event, source)
             else:
                 self.context.stop(

@@ -21,7 +21,7 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
-from tests.replica.epochs import test_unproven_log
+from tests.replica.epochs import test_epochs_gone_wrong, test_unproven_log
 from tests.replica.sync import test_withheld_chunks
 
 FETCHING = msgspec.structs.replace(AWAY, duration_ms=500, crashes=1, down_ms=(1_500, 100), clients=6, envelopes=30)
@@ -268,6 +268,36 @@ MUTANTS = (
         "bftkit.replica.sync.state_transfer:StateTransfer._size_limit",
         lambda original: lambda self: MAX_SNAPSHOT_BYTES,
         (DirectCheck(_look_at_a_boast),),
+    ),
+    Mutant(
+        "states: one member is believed about an earlier epoch",
+        "A checkpoint that can be neither verified nor found in the log needs f + 1 equal offers (decision 0032).",
+        "bftkit.replica.sync.state_transfer:StateTransfer._is_certified",
+        lambda original: lambda self, offer: True,
+        fails(test_epochs_gone_wrong.test_an_unknown_checkpoint_of_an_earlier_epoch_needs_the_word_of_an_honest_member),
+    ),
+    Mutant(
+        "states: the own log proves no checkpoint",
+        "One intact snapshot of an earlier epoch is enough, if the log has its checkpoint (decision 0032).",
+        "bftkit.replica.sync.state_transfer:StateTransfer._known",
+        doing_nothing,
+        fails(
+            test_epochs_gone_wrong.test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_before_it, 1
+        ),
+    ),
+    Mutant(
+        "states: a checkpoint of a discarded log is believed",
+        "A snapshot of an earlier epoch must lie on the log that continues it (decisions 0032 and 0053).",
+        "bftkit.replica.sync.commit_log:CommitLog.passes_through",
+        lambda original: lambda self, checkpoint: True,
+        fails(test_unproven_log.test_a_checkpoint_of_a_discarded_log_is_not_installed_in_a_later_epoch, 1),
+    ),
+    Mutant(
+        "states: a snapshot is saved with later transitions",
+        "A restart would skip the commits between the snapshot and the start of the present epoch.",
+        "bftkit.replica.sync.state_transfer:links_to",
+        lambda original: lambda links, checkpoint: links,
+        fails(test_epochs_gone_wrong.test_a_member_serves_a_snapshot_of_an_earlier_epoch_and_restarts_from_it),
     ),
     Mutant(
         "states: what is kept is never let go",

@@ -25,6 +25,7 @@ from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.inputs import EngineLoaded, LinkDown, LinkUp, OrderControlCommand
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, LoadEngine, SaveSnapshot
 from bftkit.replica.recovery import LoggedRecord, recover
+from bftkit.replica.recovery_check import start_problem
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.testing.sim.codec import SimulatedCodec
@@ -138,7 +139,11 @@ class Traveller(Host):
 
     def restarted(self, records: int | None = None) -> Traveller:
         kept = self.records if records is None else self.records[:records]
-        return Traveller(self.first, records=kept, snapshot=self.saved, links=self.links)
+        host = Traveller(self.first, records=kept, snapshot=self.saved, links=self.links)
+        replica, snapshot = host.replica, self.saved[0] if self.saved else None
+        problem = start_problem(self.first.genesis, replica.context, replica.commits, snapshot, 0, host.executor)
+        assert problem is None, problem
+        return host
 
     def _go_to(self, settings: ReplicaSettings) -> None:
         self.settings = settings

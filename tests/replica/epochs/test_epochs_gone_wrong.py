@@ -14,6 +14,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.inputs import ChainProvided, EngineLoaded
 from bftkit.replica.messages import EpochTransitions, FetchCommits, SnapshotAvailable, SnapshotChunk, TransitionVote
+from bftkit.replica.outputs import InstallSnapshot
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.epochs.changes import (
     OPERATOR,
@@ -81,8 +82,8 @@ def test_a_commit_behind_the_end_does_not_count_for_a_member_without_a_snapshot(
     assert [net[own].replica.commits.position for own in THERE] == [cut] * 3, "nothing is decided in epoch 2"
 
 
-def test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_before_it():
-    """Nothing is decided any more, so there will be no newer one. Its certificate cannot be verified in this epoch."""
+def damaged_after_a_change() -> tuple[Journey, Traveller, SnapshotAvailable]:
+    """Return an idle group, its member 3 without the snapshot from before the change, and an offer of that snapshot."""
     net = Journey(tuning=ReplicaTuning(snapshot_positions=4))
     net.away(3)
     for number in range(9):
@@ -92,18 +93,66 @@ def test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_bef
     net.away(3)
     damaged = Traveller(net[3].first, records=net[3].records)
     assert (damaged.epoch, damaged.replica.commits.lacks_state) == (1, True)
-    one = damaged.restarted()
-    one.start()
     snapshot = net[0].replica.serving.snapshot
     assert snapshot is not None
-    offer = SnapshotAvailable(*snapshot, epoch=0)
-    one.hear(0, net[0].wrap(offer))
-    assert one.replica.state_transfer.download is None, "one member may have invented it"
-    one.hear(1, net[1].wrap(offer))
-    assert one.replica.state_transfer.download is not None
+    return net, damaged, SnapshotAvailable(*snapshot, epoch=0)
+
+
+@pytest.mark.parametrize("sources", [1, 3])
+def test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_before_it(sources):
+    """Nothing is decided any more, so there will be no newer one. One intact copy is enough."""
+    net, damaged, _ = damaged_after_a_change()
+    for member in THERE[sources:]:
+        net[member].replica.serving.snapshot = net[member].replica.serving.older_snapshot = None
     net.back(3, damaged)
     assert not damaged.replica.commits.lacks_state
     assert net.agree()
+
+
+def test_a_member_serves_a_snapshot_of_an_earlier_epoch_and_restarts_from_it():
+    net, damaged, offer = damaged_after_a_change()
+    net.back(3, damaged)
+    assert damaged.replica.serving.snapshot == (offer.certificate, offer.head)
+    net.gone(3)
+    net.back(3, damaged.restarted())
+    net.fill("after the restart")
+    assert (net.epochs, net.agree()) == ([1] * 4, True)
+    assert net[3].of(InstallSnapshot) == []
+
+
+def test_an_unknown_checkpoint_of_an_earlier_epoch_needs_the_word_of_an_honest_member():
+    net, damaged, offer = damaged_after_a_change()
+    unknown = replace(offer.certificate.checkpoint, state_root=bytes(32))
+    offer = replace(offer, certificate=replace(offer.certificate, checkpoint=unknown))
+    damaged.start()
+    damaged.hear(0, net[0].wrap(offer))
+    assert damaged.replica.state_transfer.download is None, "one member may have invented it"
+    damaged.hear(1, net[1].wrap(offer))
+    assert damaged.replica.state_transfer.download is not None
+
+
+def test_the_signatures_in_an_offer_of_an_earlier_epoch_give_way_to_those_in_the_log():
+    net, damaged, offer = damaged_after_a_change()
+    genuine = offer.certificate
+    assert genuine.certificate is not None
+    forged = replace(genuine, certificate=replace(genuine.certificate, signatures=()))
+    damaged.start()
+    damaged.hear(0, net[0].wrap(replace(offer, certificate=forged)))
+    download = damaged.replica.state_transfer.download
+    assert download is not None
+    assert download.certificate == genuine
+
+
+def test_one_member_is_believed_that_offers_the_start_of_an_earlier_epoch():
+    net, _, offer = damaged_after_a_change()
+    net.back(3)
+    net.change()
+    damaged = Traveller(net[3].first, records=net[3].records)
+    damaged.start()
+    assert (damaged.epoch, damaged.replica.commits.lacks_state) == (2, True)
+    start = CheckpointCertificate(net[0].replica.transitions[0].start, None)
+    damaged.hear(0, net[0].wrap(SnapshotAvailable(start, offer.head, epoch=1)))
+    assert damaged.replica.state_transfer.download is not None
 
 
 def test_a_replica_that_skips_epochs_on_the_word_of_a_byzantine_member_still_gets_a_snapshot():

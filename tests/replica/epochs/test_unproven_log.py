@@ -5,14 +5,15 @@ from __future__ import annotations
 import pytest
 
 from bftkit.client.reconfigure import with_engine
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.replica.inputs import EngineLoaded
-from bftkit.replica.messages import Commits, EpochTransitions, SnapshotChunk
+from bftkit.replica.messages import Commits, EpochTransitions, SnapshotAvailable, SnapshotChunk, StableCheckpoint
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, LoadEngine
 from bftkit.replica.reports import (
     RejectedReport,
 )
-from tests.replica.epochs.changes import SPECS, Journey, bare
+from tests.replica.epochs.changes import SPECS, Journey, Traveller, bare, signed
 
 THERE = (0, 1, 2)
 """Who goes on while member 3 is away."""
@@ -117,3 +118,33 @@ def test_several_changes_in_a_row_are_followed():
     net.back(3)
     assert (net.epochs, net.agree()) == ([3] * 4, True)
     assert [output.settings.epoch for output in net[3].of(EnterEpoch)] == [3]
+
+
+@pytest.mark.parametrize("offers", [1, 2])
+def test_a_checkpoint_of_a_discarded_log_is_not_installed_in_a_later_epoch(offers):
+    """Member 0 has told the same lie to members 1 and 3, so a majority has certified the false state."""
+    net = without_three()
+    host = net[3]
+    lie(net, 7)
+    checkpoint = host.replica.checkpoints.own_checkpoint(8)
+    assert checkpoint is not None
+    votes = signed(net.genesis, net.genesis.config, checkpoint.statement(), (0, 1, 3))
+    false = SnapshotAvailable(
+        CheckpointCertificate(checkpoint, votes), host.cut(b"".join(host.executor.snapshot())).head, epoch=0
+    )
+    host.hear(0, host.wrap(StableCheckpoint(false.certificate)))
+    assert host.replica.checkpoints.stable == false.certificate
+    net.back(3)
+    for number in range(4):
+        net.fill(f"true {number}")
+    net.change(config=with_engine(net[0].replica.settings.genesis.config, SPECS["scripted"]))
+    net.away(3)
+
+    damaged = Traveller(host.first, records=host.records)
+    damaged.start()
+    assert (damaged.epoch, damaged.replica.state_transfer.is_useful(8)) == (2, True)
+    for member in range(offers):
+        damaged.hear(member, net[member].wrap(false))
+    assert damaged.replica.state_transfer.download is None
+    net.back(3, damaged.restarted())
+    assert net.agree()

@@ -6,6 +6,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.merkle import MerkleRoot
+from bftkit.reconfig.epoch_chain import links_to
 from bftkit.replica.batching.dissemination import Dissemination
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
@@ -155,7 +156,9 @@ class Checkpointing:
         """Have the snapshot saved that this step has made due."""
         if self._snapshot_due is not None:
             # After the engine's records: a replica that restarts from this snapshot needs what the engine knew then.
-            self._context.emit(SaveSnapshot(self._snapshot_due, self._context.transitions))
+            self._context.emit(
+                SaveSnapshot(self._snapshot_due, links_to(self._context.transitions, self._snapshot_due))
+            )
             self._snapshot_due = None
 
     def on_snapshot_saved(self, event: SnapshotSaved) -> None:

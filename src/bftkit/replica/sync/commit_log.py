@@ -282,6 +282,11 @@ class CommitLog:
         """Return height, log root and used numbers at a checkpoint position, or None if they are discarded."""
         return self._roots.get(position)
 
+    def passes_through(self, checkpoint: Checkpoint) -> bool:
+        """Return whether this log has a checkpoint's height and log root at its position."""
+        roots = self._roots.get(checkpoint.position)
+        return roots is not None and roots[:2] == (checkpoint.height, checkpoint.log_root)
+
     def path(self, height: int, checkpoint: Checkpoint) -> InclusionPath | None:
         """Return the proof that a batch is in the log below a checkpoint, or None if a part of it is discarded."""
         begin = max((known for known, (at, *_) in self._roots.items() if at < height), default=None)

@@ -8,7 +8,7 @@ from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Send
 from bftkit.core.quorum import FaultModel
-from bftkit.reconfig.epoch_chain import epoch_at
+from bftkit.reconfig.epoch_chain import links_to
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.messages import (
     Commits,
@@ -107,8 +107,7 @@ class SyncServer:
         if self.snapshot is None or not self._context.settings.has_vote:
             return
         certificate, head = self.snapshot
-        # The initial state of an epoch has no checkpoint certificate: the transition to that epoch certifies it.
-        epoch = epoch_at(self._context.transitions, certificate.position + (certificate.certificate is None))
+        epoch = len(links_to(self._context.transitions, certificate))
         links = self._context.transitions[self._peers.epochs[peer] : epoch]
         fitting = first_links(links)
         if len(fitting) == len(links):

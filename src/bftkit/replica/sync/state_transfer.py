@@ -6,7 +6,8 @@ trust:
 
 * If f + 1 members offer the same encoding, one of them is honest. Each chunk is verified on arrival, from any sender.
 * A replica whose own snapshot is damaged may need one from before its epoch, from which its log leads on. It cannot
-  verify that certificate, so it fetches only what f + 1 members offer.
+  verify that certificate. So its log must pass through the checkpoint, and either have it as stable, or f + 1 members
+  must offer it.
 * Otherwise the replica must trust one member until the whole snapshot is here and can be compared with the certificate.
   Members may have snapshots of different positions, or encode equal states differently. Such a download must not be
   larger than twice what f + 1 members offer, and must not stay idle for `MAX_IDLE_TICKS` while others have offers.
@@ -22,9 +23,12 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from bftkit.core.checkpoint import Checkpoint
+import msgspec
+
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
+from bftkit.reconfig.epoch_chain import links_to
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.inputs import ChunksLost, SnapshotInstalled
@@ -77,6 +81,8 @@ class StateTransfer:
         """An abandoned download that can be continued, perhaps from before a restart."""
         self.earlier_installs: tuple[MerkleRoot, ...] = ()
         """Snapshots whose installation began in an earlier epoch; they are not fetched again."""
+        self.logged: dict[Checkpoint, CheckpointCertificate] = {}
+        """The stable checkpoints on the disk, if the replica has started without a state; also of a discarded log."""
         self._begin_epoch()
 
     def _begin_epoch(self) -> None:
@@ -128,7 +134,7 @@ class StateTransfer:
 
     def on_snapshot_available(self, sender: ReplicaIndex, message: SnapshotAvailable) -> None:
         """Record an offer; start a download if none is running and the member has not failed."""
-        position = message.certificate.position
+        position, checkpoint = message.certificate.position, message.certificate.checkpoint
         if (
             sender == self._context.settings.own
             or position <= self.untrusted_until[sender]
@@ -139,9 +145,15 @@ class StateTransfer:
         if head.size < 1 or head.chunk_bytes != self._context.settings.tuning.snapshot_chunk_bytes:
             self._context.emit(RejectedReport("a snapshot of impossible size", sender))
             return
-        if self._context.settings.is_typed != is_stream_of(message.certificate.checkpoint, head):
+        if self._context.settings.is_typed != is_stream_of(checkpoint, head):
             self._context.emit(RejectedReport("a snapshot of another kind of application", sender))
             return
+        if message.epoch < self._context.settings.epoch:
+            # Even f + 1 offers may be of a log that was discarded: that of a crash-tolerant epoch (decision 0053).
+            if not self._commits.passes_through(checkpoint):
+                return
+            # The signatures in the offer were not verified, and this replica will pass the certificate on.
+            message = msgspec.structs.replace(message, certificate=self._known(checkpoint) or message.certificate)
         self.offers[sender] = message
         # The offer is stored all the same, in case the installation fails.
         if self.installing is not None:
@@ -205,8 +217,14 @@ class StateTransfer:
         return alike >= self._context.settings.membership.quorum.weak
 
     def _is_certified(self, offer: SnapshotAvailable) -> bool:
-        """Return whether an offer's certificate was verified: not if it is of an earlier epoch."""
-        return offer.epoch == self._context.settings.epoch
+        """Return whether an offer's checkpoint was verified: on its arrival, or in its own epoch if that is over."""
+        return offer.epoch == self._context.settings.epoch or self._known(offer.certificate.checkpoint) is not None
+
+    def _known(self, checkpoint: Checkpoint) -> CheckpointCertificate | None:
+        """Return this replica's own certificate of a checkpoint: it was stable here, or an epoch has begun with it."""
+        if any(link.start == checkpoint for link in self._context.transitions):
+            return CheckpointCertificate(checkpoint, None)
+        return self.logged.get(checkpoint)
 
     def _candidates(self) -> list[ReplicaIndex]:
         """Return the members to fetch from, best first.
@@ -350,7 +368,9 @@ class StateTransfer:
             self._request_chunks(download)
             return
         self.download, self.installing, self.partial = None, download, None
-        self._context.emit(InstallSnapshot(certificate, head, self._context.transitions, self._commits.lacks_state))
+        # A restart finds later transitions in the log, together with the commits that lead to them.
+        links = links_to(self._context.transitions, certificate)
+        self._context.emit(InstallSnapshot(certificate, head, links, self._commits.lacks_state))
 
     def on_chunks_lost(self, event: ChunksLost) -> None:
         """Restart a download whose stored chunks were lost, after a pause that doubles with each attempt."""
