@@ -93,7 +93,7 @@ def test_an_idle_member_notices_that_its_signer_is_gone():
 def test_a_new_connection_gets_the_open_request_at_once():
     driven = WithSigner()
     driven.turn(SignerConnection("refused"))
-    assert driven.queue.status().problem == "its signer cannot be reached: refused"
+    assert driven.queue.status().problem == "its signer is not available: refused"
     requests = only(SignRequest, driven.vote(1))
     driven.wait(2 * SILENT_MS)
     assert only(SignRequest, driven.turn(SignerConnection())) == requests

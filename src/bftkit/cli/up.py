@@ -48,8 +48,8 @@ def down(directory: Path, kill: bool, as_json: bool) -> None:
 def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> int:
     """Start the nodes in DIRECTORY, each as a process, and stop them on Ctrl-C.
 
-    DIRECTORY is the folder of a cluster or of one node. Nodes that are running already are left alone, and the
-    folders of members that have left are retired. On a machine without the cluster's client folder, use `node run`.
+    DIRECTORY is the folder of a cluster or of one node. Nodes that an earlier `up` has started are left alone, and
+    the folders of members that have left are retired. On a machine without the cluster's client folder, use `node run`.
     """
     from bftkit.bench.load.cluster import NodeProcess, node_folders, read_record
     from bftkit.errors import ConfigurationError

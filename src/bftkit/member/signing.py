@@ -146,7 +146,7 @@ class SigningQueue:
     def on_connection(self, event: SignerConnection) -> None:
         """Note that the signer is gone, or ask it at once if it is back."""
         if event.problem:
-            self._enter(SignerState.SILENT, f"its signer cannot be reached: {event.problem}")
+            self._enter(SignerState.SILENT, f"its signer is not available: {event.problem}")
         else:
             self._asked_at, self._must_ask = self._context.now, True
             self._retry()

@@ -207,7 +207,7 @@ class SignerService:
             if len(connections) > MOST_CONNECTIONS:
                 connections[-MOST_CONNECTIONS - 1].cancel()
             number = await worker.do_in_thread(self._runs.next)
-            text = f"its signer certifies run {number} of group {hello.group}, with the key {hello.run_key.hex()[:16]}"
+            text = f"its signer certifies run {number} of group {hello.group} (run key {hello.run_key.hex()[:16]})"
             tried, certified, retry_at, answer = 0, 0, 0.0, None
             while True:
                 self._find_keys()
