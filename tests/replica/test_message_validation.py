@@ -81,7 +81,7 @@ def test_proofs_of_an_epoch_that_is_not_the_own_are_left_to_others():
     assert validate_message(HERE, verify, 1, Commits(entries, 1, 1)) is None
     certificate = certified(FIRST, THERE.start - 1)
     earlier = replace(offer(FIRST), certificate=certificate)
-    assert validate_message(THERE, verify, 1, earlier) == earlier, "f + 1 equal offers will prove it"
+    assert validate_message(THERE, verify, 1, earlier) == earlier
     assert validate_message(THERE, verify, 1, replace(earlier, epoch=-1)) is None
     assert validate_message(THERE, verify, 1, offer(FIRST)) is None, "it is not from before this epoch"
     with pytest.raises(MalformedMessage, match="a bad proof"):
@@ -94,7 +94,6 @@ REFUSED = {
     "a chain that is too long": (EpochTransitions((CHAIN[0],) * (MAX_LINKS + 1)), "too many"),
     "invalid signers, where no other signature is needed": (EpochTransitions((TWICE,)), "signed twice"),
     "a state with half a digest": (replace(offer(FIRST), head=MerkleRoot(100, 10, bytes(31))), "malformed digest"),
-    "a state of a later epoch to which nothing leads": (offer(LATER), "do not lead"),
     "a state of a later epoch than the chain leads to": (offer(LATER, CHAIN[:1]), "do not lead"),
     "a state of an earlier epoch than the chain leads to": (offer(FIRST, CHAIN[:1]), "do not lead"),
     "a state behind a broken chain": (offer(LATER, (CHAIN[0], CHAIN[0])), "does not follow"),
@@ -111,6 +110,33 @@ def test_what_proves_nothing_is_refused(message, reason):
 
 def test_a_chain_that_begins_behind_a_later_epoch_is_not_for_this_one():
     assert validate_message(HERE, verify, 1, offer(LATER, CHAIN[1:2])) is None
+
+
+def test_an_offer_for_a_replica_that_has_lost_its_epochs_is_no_lie():
+    """The sender leaves out the transitions that the receiver knew before its disk was replaced."""
+    assert validate_message(HERE, verify, 1, offer(LATER)) is None
+
+
+EARLIER = certified(FIRST, THERE.start - 1)
+FORGERIES = {
+    "no signatures": replace(EARLIER, certificate=None),
+    "too few": certified(FIRST, EARLIER.position, range(2)),
+    "those of another epoch": certified(THERE.genesis, EARLIER.position),
+}
+
+
+@pytest.mark.parametrize("certificate", FORGERIES.values(), ids=FORGERIES.keys())
+def test_the_certificate_of_an_earlier_epoch_is_verified(certificate):
+    """The receiver saves it and passes it on, even if f + 1 members offer the same checkpoint."""
+    with pytest.raises(MalformedMessage):
+        validate_message(THERE, verify, 1, replace(offer(FIRST), certificate=certificate))
+
+
+def test_an_offer_of_an_earlier_epoch_brings_no_transitions():
+    """A replica without a state would follow them."""
+    invented = replace(CHAIN[1], certificate=CHAIN[0].certificate)
+    with pytest.raises(MalformedMessage):
+        validate_message(THERE, verify, 1, replace(offer(FIRST, (invented,)), certificate=EARLIER))
 
 
 # --- Bodies ----------------------------------------------------------------------------------------------------------

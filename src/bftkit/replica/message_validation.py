@@ -163,14 +163,17 @@ def _verify_links(genesis: Genesis, links: Sequence[EpochTransition], verify: Ve
 def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature, message: SnapshotAvailable) -> Any:
     """Return the offer of a snapshot if the members of its epoch certified it, or if it is the start of that epoch.
 
-    The certificate of an earlier epoch cannot be verified here: `StateTransfer` decides whether to believe it.
+    The signers of an earlier epoch may have left since: `StateTransfer` decides whether to believe them.
     """
     malformed = head_problem(message)
     if malformed is not None:
         raise MalformedMessage(malformed)
-    if message.epoch < settings.epoch:
-        return message if message.epoch >= 0 and message.certificate.position < settings.start else None
-    genesis = _verify_links(settings.genesis, message.links, verify)
+    if message.epoch > settings.epoch and not message.links:
+        return None  # the sender takes this replica to be further than it is: it has lost its data, for example
+    known = settings.genesis if message.epoch >= settings.epoch else settings.earlier.get(message.epoch)
+    if known is None or (message.epoch < settings.epoch and message.certificate.position >= settings.start):
+        return None
+    genesis = _verify_links(known, message.links, verify)
     if genesis.config.epoch != message.epoch:
         raise MalformedMessage("the epoch transitions do not lead to the epoch of a certificate")
     # No checkpoint certifies the start of an epoch. The transition to that epoch does, and `_verify_links` has verified

@@ -109,8 +109,6 @@ def recover(
     if snapshot is not None and snapshot[1] is not None:
         needed = min(history.continued_at or next_index, context.needed_from)
         replica.checkpointing.restart_from(snapshot[0], snapshot[1], bodies.note_needed(needed))
-    if history.commits.lacks_state:
-        replica.state_transfer.logged = {known.checkpoint: known for known in history.all_stables}
     for ref in history.undecided(settings):
         replica.tracks.add(ref)
     return replica
@@ -125,8 +123,9 @@ def _settings_behind(
     last = links[-1]
     if find_engine is None:
         raise ConfigurationError(f"the log leads to epoch {last.config.epoch}, but no engine can be found for it")
+    between = [link.genesis() for link in links[settings.epoch : -1]]
     try:
-        return settings.after(last.genesis(), find_engine(last.config.engine))
+        return settings.after(last.genesis(), find_engine(last.config.engine), between)
     except ValueError as error:
         raise ConfigurationError(f"the log leads to epoch {last.config.epoch}: {error}") from error
 
@@ -156,8 +155,6 @@ class _History:
         """Step records of the current epoch that were not replaced, by log index."""
         self._stables: list[CheckpointCertificate] = [base] if base.certificate is not None else []
         """Stable checkpoints of the current epoch."""
-        self.all_stables: list[CheckpointCertificate] = [base]
-        """Those of all epochs, and the checkpoint at which the log begins."""
         self._bodies: dict[bytes, tuple[BatchBody, int]] = {}
         """Each batch with its last index. Only control batches keep their blob."""
 
@@ -199,7 +196,6 @@ class _History:
             case RecordKind.STABLE:
                 stable = _stables.decode(record.payload)
                 self._stables.append(stable)
-                self.all_stables.append(stable)
                 if stable.position > self.commits.position:
                     # The replica had installed a snapshot here, which is damaged or deleted by now.
                     self.commits.skip_to_checkpoint(stable.checkpoint)

@@ -462,6 +462,7 @@ class Replica:
     def _on_snapshot_installed(self, event: inputs.SnapshotInstalled) -> None:
         """Continue from the state of an installed snapshot, including a reconfiguration that was open there."""
         certificate, commits = event.certificate, self.commits
+        is_of_ended_epoch = event.head in self.state_transfer.earlier_installs
         source = self.state_transfer.on_snapshot_installed(event)
         self.catch_up.forget_request()
         if certificate.position < self.settings.start and not event.problem:
@@ -471,7 +472,9 @@ class Replica:
             self.checkpointing.note_snapshot(certificate, event.head)
             self.decisions.execute_ready()
         elif not event.problem:
-            if commits.roots_at(certificate.position) is None or commits.passes_through(certificate.checkpoint):
+            # A state behind the end of its epoch is false: a crash-tolerant epoch may have certified it.
+            is_ahead = commits.roots_at(certificate.position) is None and not is_of_ended_epoch
+            if is_ahead or commits.passes_through(certificate.checkpoint):
                 self._continue_from(event, source)
             else:
                 self.context.stop(

@@ -87,6 +87,8 @@ class ReplicaSettings:
         self.own = own
         self.spec = spec
         self.genesis = genesis
+        self.earlier: dict[int, Genesis] = {}
+        """The genesis of earlier epochs, by number: a snapshot of one may be needed. `after` fills it."""
         self.tuning: ReplicaTuning = tuning or ReplicaTuning()
         self.application = application
         """None until it is known: then it counts as able to run every epoch."""
@@ -157,13 +159,15 @@ class ReplicaSettings:
             return LearnerEngine(stable.position)
         return self.spec.build(self.context, self.genesis, stable, records)
 
-    def after(self, genesis: Genesis, spec: EngineSpec) -> "ReplicaSettings":
-        """Return the settings of this replica in a later epoch.
+    def after(self, genesis: Genesis, spec: EngineSpec, between: Sequence[Genesis] = ()) -> "ReplicaSettings":
+        """Return the settings of this replica in a later epoch; `between` are the epochs that its log leads through.
 
         Raise ValueError if it has no place there, if another version of the engine or an older one of the application
         is installed, or if the engine rejects its options.
         """
-        return ReplicaSettings.of(self.name, genesis, spec, self.tuning, self.application)
+        settings = ReplicaSettings.of(self.name, genesis, spec, self.tuning, self.application)
+        settings.earlier = self.earlier | {known.config.epoch: known for known in (self.genesis, *between)}
+        return settings
 
     def running(self, application: InstalledApplication) -> "ReplicaSettings":
         """Return the same settings with a node's application; raise ValueError if it cannot run the epoch."""

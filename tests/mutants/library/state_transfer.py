@@ -21,6 +21,7 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import finish, seeded_world
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.replica import test_message_validation
 from tests.replica.epochs import test_epochs_gone_wrong, test_unproven_log
 from tests.replica.sync import test_withheld_chunks
 
@@ -270,20 +271,54 @@ MUTANTS = (
         (DirectCheck(_look_at_a_boast),),
     ),
     Mutant(
-        "states: one member is believed about an earlier epoch",
-        "A checkpoint that can be neither verified nor found in the log needs f + 1 equal offers (decision 0032).",
+        "states: former members are believed",
+        "A checkpoint of an earlier epoch needs the word of f + 1 present members (decision 0032).",
         "bftkit.replica.sync.state_transfer:StateTransfer._is_certified",
         lambda original: lambda self, offer: True,
-        fails(test_epochs_gone_wrong.test_an_unknown_checkpoint_of_an_earlier_epoch_needs_the_word_of_an_honest_member),
+        fails(
+            test_epochs_gone_wrong.test_a_checkpoint_of_an_earlier_epoch_needs_the_word_of_an_honest_present_member,
+            1,
+            2,
+        ),
     ),
     Mutant(
-        "states: the own log proves no checkpoint",
-        "One intact snapshot of an earlier epoch is enough, if the log has its checkpoint (decision 0032).",
-        "bftkit.replica.sync.state_transfer:StateTransfer._known",
-        doing_nothing,
+        "states: no certificate of an earlier epoch is believed",
+        "One intact snapshot of an earlier epoch is enough, if f + 1 present members have signed it (decision 0032).",
+        "bftkit.replica.sync.state_transfer:StateTransfer._is_certified",
+        lambda original: lambda self, offer: offer.epoch == self._context.settings.epoch,
         fails(
             test_epochs_gone_wrong.test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_before_it, 1
         ),
+    ),
+    Mutant(
+        "states: the certificate of an earlier epoch is not verified",
+        "A replica would count forged signatures, save them and pass them on.",
+        "bftkit.replica.message_validation:_validate_snapshot_offer",
+        lambda original: (
+            lambda settings, verify, message: (
+                message if message.epoch < settings.epoch else original(settings, verify, message)
+            )
+        ),
+        fails(
+            test_message_validation.test_the_certificate_of_an_earlier_epoch_is_verified,
+            test_message_validation.FORGERIES["those of another epoch"],
+        ),
+    ),
+    Mutant(
+        "states: the transitions in an offer of an earlier epoch are not verified",
+        "One member could lead a replica without a state into an invented epoch.",
+        "bftkit.replica.message_validation:_verify_links",
+        lambda original: (
+            lambda genesis, links, verify: original(genesis, links if genesis.config.epoch else (), verify)
+        ),
+        fails(test_message_validation.test_an_offer_of_an_earlier_epoch_brings_no_transitions),
+    ),
+    Mutant(
+        "states: an installation that outlasts its epoch counts in the next",
+        "A crash-tolerant epoch may have certified a false state behind its end (decision 0053).",
+        "bftkit.replica.replica:Replica._on_snapshot_installed",
+        lambda original: lambda self, event: (self.state_transfer.finish_install(event.head), original(self, event)),
+        fails(test_unproven_log.test_a_false_snapshot_whose_installation_outlasts_its_epoch_halts_the_replica),
     ),
     Mutant(
         "states: a checkpoint of a discarded log is believed",

@@ -9,6 +9,7 @@ from bftkit.client.reconfigure import prepare, with_engine
 from bftkit.core.batch import BatchBody
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
+from bftkit.core.inputs import Received
 from bftkit.core.membership import Member
 from bftkit.core.merkle import MerkleRoot
 from bftkit.reconfig.epoch_chain import EpochTransition
@@ -120,27 +121,20 @@ def test_a_member_serves_a_snapshot_of_an_earlier_epoch_and_restarts_from_it():
     assert net[3].of(InstallSnapshot) == []
 
 
-def test_an_unknown_checkpoint_of_an_earlier_epoch_needs_the_word_of_an_honest_member():
-    net, damaged, offer = damaged_after_a_change()
-    unknown = replace(offer.certificate.checkpoint, state_root=bytes(32))
-    offer = replace(offer, certificate=replace(offer.certificate, checkpoint=unknown))
+@pytest.mark.parametrize(("retained", "offers"), [(2, 1), (1, 2)])
+def test_a_checkpoint_of_an_earlier_epoch_needs_the_word_of_an_honest_present_member(retained, offers):
+    _, damaged, offer = damaged_after_a_change()
+    votes, earlier = offer.certificate.certificate, damaged.replica.settings.earlier
+    assert votes is not None
+    members = list(earlier[0].config.members)
+    for signer in votes.signers[retained:]:  # as if these had left with the change
+        members[signer] = replace(members[signer], public_key=KEYS[4 + signer].public_key)
+    earlier[0] = replace(earlier[0], config=replace(earlier[0].config, members=tuple(members)))
     damaged.start()
-    damaged.hear(0, net[0].wrap(offer))
-    assert damaged.replica.state_transfer.download is None, "one member may have invented it"
-    damaged.hear(1, net[1].wrap(offer))
+    for member in range(offers):
+        assert damaged.replica.state_transfer.download is None, "former members may have invented it"
+        damaged.step(Received(damaged.now, member, offer, 1))
     assert damaged.replica.state_transfer.download is not None
-
-
-def test_the_signatures_in_an_offer_of_an_earlier_epoch_give_way_to_those_in_the_log():
-    net, damaged, offer = damaged_after_a_change()
-    genuine = offer.certificate
-    assert genuine.certificate is not None
-    forged = replace(genuine, certificate=replace(genuine.certificate, signatures=()))
-    damaged.start()
-    damaged.hear(0, net[0].wrap(replace(offer, certificate=forged)))
-    download = damaged.replica.state_transfer.download
-    assert download is not None
-    assert download.certificate == genuine
 
 
 def test_one_member_is_believed_that_offers_the_start_of_an_earlier_epoch():

@@ -148,3 +148,25 @@ def test_a_checkpoint_of_a_discarded_log_is_not_installed_in_a_later_epoch(offer
     assert damaged.replica.state_transfer.download is None
     net.back(3, damaged.restarted())
     assert net.agree()
+
+
+def test_a_false_snapshot_whose_installation_outlasts_its_epoch_halts_the_replica():
+    deceived = without_three()
+    lie(deceived, 7)
+    checkpoint = deceived[3].replica.checkpoints.own_checkpoint(8)
+    assert checkpoint is not None
+    net = without_three()
+    host = net[3]
+    votes = signed(net.genesis, net.genesis.config, checkpoint.statement(), (0, 1, 3))
+    chunks = host.cut(b"".join(deceived[3].executor.snapshot()))
+    host.executing = False
+    host.hear(0, host.wrap(SnapshotAvailable(CheckpointCertificate(checkpoint, votes), chunks.head)))
+    for number in range(chunks.head.chunks):
+        host.hear(0, host.wrap(chunks.message(8, number)))
+    host.hear(1, net[1].wrap(EpochTransitions(net[1].replica.transitions)))
+    assert (host.epoch, host.replica.halted) == (1, "")
+    (install,) = host.jobs
+    for event in host.run(install):
+        host.step(event)
+    assert "differs from the one that a quorum certified" in host.replica.halted
+    assert host.replica.commits.lacks_state

@@ -5,9 +5,8 @@ the state, but not its encoding in bytes, so the Merkle root that verifies the c
 trust:
 
 * If f + 1 members offer the same encoding, one of them is honest. Each chunk is verified on arrival, from any sender.
-* A replica whose own snapshot is damaged may need one from before its epoch, from which its log leads on. It cannot
-  verify that certificate. So its log must pass through the checkpoint, and either have it as stable, or f + 1 members
-  must offer it.
+* A replica whose own snapshot is damaged may need one from before its epoch, from which its log leads on. Its log must
+  pass through that checkpoint, and f + 1 present members must have signed it, or offer it.
 * Otherwise the replica must trust one member until the whole snapshot is here and can be compared with the certificate.
   Members may have snapshots of different positions, or encode equal states differently. Such a download must not be
   larger than twice what f + 1 members offer, and must not stay idle for `MAX_IDLE_TICKS` while others have offers.
@@ -23,11 +22,11 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import msgspec
-
-from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex
+from bftkit.core.membership import sorted_by_name
 from bftkit.core.merkle import MerkleRoot
+from bftkit.reconfig.change import retained_members
 from bftkit.reconfig.epoch_chain import links_to
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.context import ReplicaContext
@@ -81,8 +80,6 @@ class StateTransfer:
         """An abandoned download that can be continued, perhaps from before a restart."""
         self.earlier_installs: tuple[MerkleRoot, ...] = ()
         """Snapshots whose installation began in an earlier epoch; they are not fetched again."""
-        self.logged: dict[Checkpoint, CheckpointCertificate] = {}
-        """The stable checkpoints on the disk, if the replica has started without a state; also of a discarded log."""
         self._begin_epoch()
 
     def _begin_epoch(self) -> None:
@@ -148,12 +145,8 @@ class StateTransfer:
         if self._context.settings.is_typed != is_stream_of(checkpoint, head):
             self._context.emit(RejectedReport("a snapshot of another kind of application", sender))
             return
-        if message.epoch < self._context.settings.epoch:
-            # Even f + 1 offers may be of a log that was discarded: that of a crash-tolerant epoch (decision 0053).
-            if not self._commits.passes_through(checkpoint):
-                return
-            # The signatures in the offer were not verified, and this replica will pass the certificate on.
-            message = msgspec.structs.replace(message, certificate=self._known(checkpoint) or message.certificate)
+        if message.epoch < self._context.settings.epoch and not self._commits.passes_through(checkpoint):
+            return  # it may be of a log that was discarded at the end of a crash-tolerant epoch (decision 0053)
         self.offers[sender] = message
         # The offer is stored all the same, in case the installation fails.
         if self.installing is not None:
@@ -217,14 +210,14 @@ class StateTransfer:
         return alike >= self._context.settings.membership.quorum.weak
 
     def _is_certified(self, offer: SnapshotAvailable) -> bool:
-        """Return whether an offer's checkpoint was verified: on its arrival, or in its own epoch if that is over."""
-        return offer.epoch == self._context.settings.epoch or self._known(offer.certificate.checkpoint) is not None
-
-    def _known(self, checkpoint: Checkpoint) -> CheckpointCertificate | None:
-        """Return this replica's own certificate of a checkpoint: it was stable here, or an epoch has begun with it."""
-        if any(link.start == checkpoint for link in self._context.transitions):
-            return CheckpointCertificate(checkpoint, None)
-        return self.logged.get(checkpoint)
+        """Return whether an offer's certificate proves its checkpoint. Former members could have signed anything."""
+        settings, votes = self._context.settings, offer.certificate.certificate
+        if offer.epoch == settings.epoch or votes is None:  # a transition certifies the start of an epoch
+            return True
+        if (then := settings.earlier.get(offer.epoch)) is None:
+            return False  # the replica has skipped that epoch since the offer was verified
+        members, retained = sorted_by_name(then.config.members), retained_members(then.config, settings.genesis.config)
+        return sum(members[signer].name in retained for signer in votes.signers) >= settings.membership.quorum.weak
 
     def _candidates(self) -> list[ReplicaIndex]:
         """Return the members to fetch from, best first.
