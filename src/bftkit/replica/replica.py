@@ -469,7 +469,8 @@ class Replica:
             # The replica skipped to a later epoch during the installation, or its own snapshot of this one was damaged.
             # The state helps to execute up to there.
             commits.skip_execution_to(certificate.position)
-            self.checkpointing.note_snapshot(certificate, event.head)
+            if commits.passes_through(certificate.checkpoint):
+                self.checkpointing.note_snapshot(certificate, event.head)
             self.decisions.execute_ready()
         elif not event.problem:
             # A state behind the end of its epoch is false: a crash-tolerant epoch may have certified it.

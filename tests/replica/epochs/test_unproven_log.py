@@ -19,12 +19,13 @@ THERE = (0, 1, 2)
 """Who goes on while member 3 is away."""
 
 
-def without_three() -> Journey:
+def without_three(missed: int = 1) -> Journey:
     """Member 3 is away while a group with a crash-tolerant engine gets a Byzantine fault-tolerant one."""
     net = Journey(engine="trusting")
     net.fill("before")
     net.away(3)
-    net.fill("missed", THERE)
+    for number in range(missed):
+        net.fill(f"missed {number}", THERE)
     net.change(THERE, allow_missing=True)
     assert net.epochs == [1, 1, 1, 0]
     return net
@@ -150,12 +151,13 @@ def test_a_checkpoint_of_a_discarded_log_is_not_installed_in_a_later_epoch(offer
     assert net.agree()
 
 
-def test_a_false_snapshot_whose_installation_outlasts_its_epoch_halts_the_replica():
+def deceived_during_a_change(missed: int) -> Traveller:
+    """Return member 3, which has learned of the next epoch while it installed a false snapshot of position 8."""
     deceived = without_three()
     lie(deceived, 7)
     checkpoint = deceived[3].replica.checkpoints.own_checkpoint(8)
     assert checkpoint is not None
-    net = without_three()
+    net = without_three(missed)
     host = net[3]
     votes = signed(net.genesis, net.genesis.config, checkpoint.statement(), (0, 1, 3))
     chunks = host.cut(b"".join(deceived[3].executor.snapshot()))
@@ -168,5 +170,14 @@ def test_a_false_snapshot_whose_installation_outlasts_its_epoch_halts_the_replic
     (install,) = host.jobs
     for event in host.run(install):
         host.step(event)
-    assert "differs from the one that a quorum certified" in host.replica.halted
     assert host.replica.commits.lacks_state
+    return host
+
+
+def test_a_false_snapshot_whose_installation_outlasts_its_epoch_halts_the_replica():
+    assert "differs from the one that a quorum certified" in deceived_during_a_change(missed=1).replica.halted
+
+
+def test_a_false_snapshot_from_before_the_end_of_its_epoch_is_not_served():
+    replica = deceived_during_a_change(missed=9).replica
+    assert (replica.halted, replica.serving.snapshot) == ("", None)

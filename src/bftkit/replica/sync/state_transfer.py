@@ -6,7 +6,7 @@ trust:
 
 * If f + 1 members offer the same encoding, one of them is honest. Each chunk is verified on arrival, from any sender.
 * A replica whose own snapshot is damaged may need one from before its epoch, from which its log leads on. Its log must
-  pass through that checkpoint, and f + 1 present members must have signed it, or offer it.
+  pass through that checkpoint, and f + 1 present members must have signed it or offer it, unless an epoch began there.
 * Otherwise the replica must trust one member until the whole snapshot is here and can be compared with the certificate.
   Members may have snapshots of different positions, or encode equal states differently. Such a download must not be
   larger than twice what f + 1 members offer, and must not stay idle for `MAX_IDLE_TICKS` while others have offers.
