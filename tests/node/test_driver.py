@@ -415,6 +415,9 @@ async def test_requests_that_are_readable_in_one_pass_are_one_batch_one_sync_and
             for channel in channels:
                 tasks.start_soon(serve, channel)
             await come_to_rest(cluster, clock)
+            # The event loop's own clock goes on, and trio would run a turn that is due among the connections' tasks.
+            runtime.driver._next_turn.schedule_after(3_600)
+            await anyio.sleep(0.001)
             runtime.member.turn, before = turn, counts(runtime)
             readable.set()
         await wait_for(lambda: all(only(Reply, channel.replies) for channel in channels))
