@@ -286,8 +286,12 @@ MUTANTS = (
         "One intact snapshot of an earlier epoch is enough, if f + 1 present members have signed it (decision 0032).",
         "bftkit.replica.sync.state_transfer:StateTransfer._is_certified",
         lambda original: lambda self, offer: offer.epoch == self._context.settings.epoch,
-        fails(
-            test_epochs_gone_wrong.test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_before_it, 1
+        (
+            Schedules("pbft", 4, "all", 808_465, 1),
+            GroupTest(
+                test_epochs_gone_wrong.test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_before_it,
+                (1,),
+            ),
         ),
     ),
     Mutant(
@@ -314,6 +318,21 @@ MUTANTS = (
         fails(test_message_validation.test_an_offer_of_an_earlier_epoch_brings_no_transitions),
     ),
     Mutant(
+        "states: an offer without transitions is taken for a lie",
+        "A correct member cannot know that its peer has lost its data, and its epochs with it.",
+        "bftkit.replica.message_validation:_validate_snapshot_offer",
+        lambda original: (
+            lambda settings, verify, message: original(
+                settings,
+                verify,
+                message
+                if message.links
+                else msgspec.structs.replace(message, epoch=min(message.epoch, settings.epoch)),
+            )
+        ),
+        (Schedules("pbft", 4, "all", 902_114, 1),),
+    ),
+    Mutant(
         "states: an installation that outlasts its epoch counts in the next",
         "A crash-tolerant epoch may have certified a false state behind its end (decision 0053).",
         "bftkit.replica.replica:Replica._on_snapshot_installed",
@@ -325,14 +344,14 @@ MUTANTS = (
         "A snapshot of an earlier epoch must lie on the log that continues it (decisions 0032 and 0053).",
         "bftkit.replica.sync.commit_log:CommitLog.passes_through",
         lambda original: lambda self, checkpoint: True,
-        fails(test_unproven_log.test_a_checkpoint_of_a_discarded_log_is_not_installed_in_a_later_epoch, 1),
+        (GroupTest(test_unproven_log.test_a_checkpoint_of_a_discarded_log_is_not_installed_in_a_later_epoch, (1,)),),
     ),
     Mutant(
         "states: a snapshot is saved with later transitions",
         "A restart would skip the commits between the snapshot and the start of the present epoch.",
         "bftkit.replica.sync.state_transfer:links_to",
         lambda original: lambda links, checkpoint: links,
-        fails(test_epochs_gone_wrong.test_a_member_serves_a_snapshot_of_an_earlier_epoch_and_restarts_from_it),
+        (GroupTest(test_epochs_gone_wrong.test_a_member_serves_a_snapshot_of_an_earlier_epoch_and_restarts_from_it),),
     ),
     Mutant(
         "states: what is kept is never let go",
