@@ -9,10 +9,11 @@ from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.sync.read_index import ReadQueue
 from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.node import test_apply_loop
 from tests.replica import test_recovery
 from tests.replica.parts import settings_of
+from tests.replica.sync import test_pending_snapshots
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -107,6 +108,13 @@ MUTANTS = (
         "bftkit.replica.sync.checkpointing:Checkpointing.trim",
         _never_trimmed,
         (Schedules(profile=msgspec.structs.replace(_LONG, envelopes=240, think_ms=2, duration_ms=8_000)),),
+    ),
+    Mutant(
+        "sizes: only the newest certificate ahead is kept",
+        "A member that always lags never reaches that one, so it saves no snapshot and trims nothing.",
+        "bftkit.replica.sync.checkpoints:Checkpoints.note_ahead",
+        rewriting("{min(known), max(known)}", "{max(known)}"),
+        (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_trims_its_log, (41, 4)),),
     ),
     *(
         Mutant(

@@ -167,7 +167,7 @@ def test_a_certificate_that_is_ahead_makes_a_replica_ask_its_signers():
     host.hear(3, StableCheckpoint(certified(checkpoint_at(8), signers=(1, 2, 3))))
     host.fire("replica/sync")
     assert [to for to, _ in host.messages(FetchCommits)] == [1]
-    assert host.replica.checkpoints.ahead is not None
+    assert host.replica.checkpoints.ahead
 
 
 def test_a_byzantine_member_that_claims_to_be_ahead_only_wastes_requests():

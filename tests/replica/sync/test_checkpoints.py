@@ -109,16 +109,19 @@ def test_own_votes_are_repeated_until_they_are_stable():
     assert checkpoints.own_checkpoint(8) is None
 
 
-def test_the_newest_certificate_ahead_is_remembered_until_it_is_reached():
+def test_the_oldest_and_the_newest_certificate_ahead_are_remembered_until_they_are_reached():
     checkpoints = fresh()
-    eight, four = certified(checkpoint_at(8)), certified(checkpoint_at(4))
-    checkpoints.note_ahead(eight)
-    checkpoints.note_ahead(four)
-    assert checkpoints.ahead == eight
-    checkpoints.mark_stable(four)
-    assert checkpoints.ahead == eight
+    four, eight, twelve, sixteen = (certified(checkpoint_at(position)) for position in (4, 8, 12, 16))
+    for certificate in (eight, eight):
+        checkpoints.note_ahead(certificate)
+    assert checkpoints.ahead == (eight,)
+    for certificate in (sixteen, four, twelve):
+        checkpoints.note_ahead(certificate)
+    assert checkpoints.ahead == (four, sixteen)
     checkpoints.mark_stable(eight)
-    assert checkpoints.ahead is None
+    assert checkpoints.ahead == (sixteen,)
+    checkpoints.mark_stable(sixteen)
+    assert checkpoints.ahead == ()
 
 
 def test_the_members_whose_votes_are_missing_are_reported():

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from bftkit.replica.messages import CheckpointVote, StableCheckpoint
 from bftkit.replica.outputs import STATES_KEPT
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.replica.sync.checkpoints import PendingSnapshots
-from tests.replica.parts import Host, certified, settings_of
+from tests.replica.parts import Host, Net, certified, settings_of
 from tests.replica.sync.test_catch_up import decide, host_of
 
 
@@ -57,3 +59,24 @@ def test_a_snapshot_whose_checkpoint_was_skipped_is_taken_again():
     host.hear(1, StableCheckpoint(certified(votes[12].checkpoint)))
     assert host.saved is not None
     assert host.saved[0].position == 12
+
+
+@pytest.mark.parametrize(("lag", "snapshot_positions"), [(41, 4), (70, 28)])
+def test_a_member_that_always_lags_trims_its_log(lag, snapshot_positions):
+    """It lags too far to count votes, and a newer certificate always comes before it has reached the last one."""
+    *others, slow = hosts = [host_of(own, snapshot_positions=snapshot_positions) for own in range(4)]
+    net, commits, most = Net(hosts), slow.replica.commits, 0
+    net.start()
+    slow.executing = False
+    for position in range(1, 600):
+        for host in hosts:
+            decide(host, 1)
+        net.run()
+        if position % 10 == 0:
+            net.tick()
+        while position - commits.executed > lag:
+            for event in slow.run(slow.jobs.pop(0)):
+                slow.step(event)
+        most = max(most, commits.executed - commits.base)
+    assert others[0].replica.checkpoints.stable.position == 596
+    assert most <= snapshot_positions + 4 * lag

@@ -106,9 +106,9 @@ class Checkpointing:
 
     def on_executed(self) -> None:
         """Make a certified checkpoint stable that was ahead until now."""
-        ahead = self._checkpoints.ahead
-        if ahead is not None and ahead.position <= self._commits.executed:
-            self.on_certificate(ahead)
+        for certificate in self._checkpoints.ahead:
+            if certificate.position <= self._commits.executed:
+                self.on_certificate(certificate)
 
     def _mark_stable(self, certificate: CheckpointCertificate) -> None:
         """Log a stable checkpoint. A learner has no votes to remember, so it needs no step record before it."""

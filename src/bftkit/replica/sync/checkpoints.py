@@ -36,8 +36,8 @@ class Checkpoints:
         self._interval = settings.limits.checkpoint_interval
         self.stable: CheckpointCertificate = stable
         """Newest certificate for a position that this replica has executed."""
-        self.ahead: CheckpointCertificate | None = None
-        """Newest certificate for a position that it has not executed yet."""
+        self.ahead: tuple[CheckpointCertificate, ...] = ()
+        """The oldest and the newest certificate for positions that it has not executed yet, in this order."""
         self.divergence: str = ""
         """Why the replica takes no commands: so many members have different states that no state can get a quorum.
         Empty again once a later checkpoint is stable."""
@@ -120,13 +120,15 @@ class Checkpoints:
         # The vote at the stable position itself stays: it shows whether this replica's state is the certified one.
         for position in [known for known in self._own if known < certificate.position]:
             del self._own[position]
-        if self.ahead is not None and self.ahead.position <= certificate.position:
-            self.ahead = None
+        self.ahead = tuple(known for known in self.ahead if known.position > certificate.position)
 
     def note_ahead(self, certificate: CheckpointCertificate) -> None:
-        """Store a certificate until this replica has executed its position."""
-        if self.ahead is None or certificate.position > self.ahead.position:
-            self.ahead = certificate
+        """Store a certificate until this replica has executed its position, if it is the oldest or the newest.
+
+        A replica that always lags never reaches the newest one. Without the oldest, it would never save a snapshot.
+        """
+        known = {each.position: each for each in (certificate, *self.ahead)}
+        self.ahead = tuple(known[position] for position in sorted({min(known), max(known)}))
 
     def waiting_on(self) -> tuple[int, tuple[ReplicaIndex, ...]] | None:
         """Return the lowest own position without a quorum, and the members whose votes are missing there."""
