@@ -214,12 +214,21 @@ def test_snapshots_are_saved_although_each_waits_until_many_newer_states_are_kep
     assert saved == [5, 9, 13, 17, 21]
 
 
+def test_a_kept_state_is_reported_before_the_next_position_is_executed():
+    """Otherwise a member that catches up would displace each state before the replica could have it saved."""
+    rig = Rig()
+    jobs = [rig.job(position, roots=True, snapshot=position > 1) for position in range(1, 9)]
+    outcome = rig.stage.work(jobs)
+    assert (outcome.events[-1].position, rig.stage.kept, outcome.undone) == (2, (2,), jobs[2:])
+
+
 def test_a_state_that_does_not_fit_on_the_disk_gives_way_to_newer_ones():
     rig = filled(4)
     job, rig.state.snapshots = SaveSnapshot(rig.certificate(4)), Full(rig.snapshots)
     rig.stage.enqueue(job)
     assert rig.stage.work([job]).is_full
-    rig.stage.work([rig.job(position, roots=True, snapshot=True) for position in range(5, 5 + STATES_KEPT)])
+    for position in range(5, 5 + STATES_KEPT):
+        rig.stage.work([rig.job(position, roots=True, snapshot=True)])
     assert 4 not in rig.stage.kept
 
 
@@ -541,6 +550,29 @@ def test_nothing_is_committed_while_a_state_waits_for_its_certificate():
     later.executor.durable.resume(5)
     assert later.executor.height == 5
     assert later.executor.roots() == rig.executor.roots()
+
+
+def test_each_snapshot_allows_a_commit_although_some_state_always_waits():
+    rig = filled(4, machine=Lasting())
+    for position in (5, 6, 7):
+        save = SaveSnapshot(rig.certificate(position - 1))
+        rig.stage.work([rig.job(position, roots=True, snapshot=True)])
+        assert rig.machine.committed[-1] < position
+        rig.stage.work([save])
+        assert (rig.machine.committed[-1], rig.stage.kept) == (position, (position,))
+
+
+def test_no_commit_passes_the_end_of_an_epoch_before_its_state_is_saved():
+    """After a crash of all members, none could give that state to the new ones."""
+    rig = filled(4, machine=Lasting())
+    older = SaveSnapshot(rig.certificate(4))
+    rig.executor.enter_epoch(1)  # as the last batch of an epoch does
+    rig.stage.work([rig.job(5, roots=True, snapshot=True)])
+    final = SaveSnapshot(rig.certificate(5))
+    rig.stage.work([replace(rig.job(6), epoch=1), older])
+    assert rig.machine.committed == [3]
+    rig.stage.work([final])
+    assert rig.machine.committed == [3, 6]
 
 
 def test_a_full_disk_postpones_a_commit(monkeypatch):

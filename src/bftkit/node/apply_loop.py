@@ -274,6 +274,10 @@ class ApplyLoop:
             if not is_done:
                 result.undone = jobs[number:]
                 break
+            if type(job) is Execute and job.snapshot:
+                # Report each kept state at once: later ones would displace it before the replica could have it saved.
+                result.undone = jobs[number + 1 :]
+                break
         result.applied = self.executor.applied - applied
         if (not result.undone or result.is_full) and not self._stopped:
             self.state.before_replies(self._payloads.sync)

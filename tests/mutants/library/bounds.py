@@ -12,6 +12,7 @@ from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLI
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.node import test_apply_loop
 from tests.replica import test_recovery
+from tests.replica.epochs import test_lagging_member
 from tests.replica.parts import settings_of
 from tests.replica.sync import test_pending_snapshots
 
@@ -115,6 +116,27 @@ MUTANTS = (
         "bftkit.replica.sync.checkpoints:Checkpoints.note_ahead",
         rewriting("{min(known), max(known)}", "{max(known)}"),
         (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_trims_its_log, (41, 4)),),
+    ),
+    Mutant(
+        "sizes: no snapshot is due at the end of an epoch",
+        "A member that lags by whole epochs gets no other certificates, so it saves no snapshot and trims nothing.",
+        "bftkit.replica.sync.commit_log:CommitLog.execute_next",
+        rewriting("is_needed or self._is_due(", "is_needed or not at_cut and self._is_due("),
+        (GroupTest(test_lagging_member.test_a_member_that_lags_by_more_than_an_epoch_trims_its_log),),
+    ),
+    Mutant(
+        "snapshots: states are not compared once the end of the epoch is decided",
+        "A member that lags saves a state that differs under the certificate of the others, and trims its log.",
+        "bftkit.replica.sync.checkpointing:Checkpointing.vote",
+        rewriting("if roots is None or", "if roots is None or self._host.guard.epoch_closed or"),
+        (GroupTest(test_lagging_member.test_a_state_that_differs_is_not_saved_after_the_epoch_has_ended),),
+    ),
+    Mutant(
+        "snapshots: a database commits past the unsaved end of an epoch",
+        "After a restart the member cannot take the state that new members need.",
+        "bftkit.node.state.in_files:StateInFiles.before_replies",
+        rewriting(" and self._final not in self._kept", ""),
+        fails(test_apply_loop.test_no_commit_passes_the_end_of_an_epoch_before_its_state_is_saved),
     ),
     *(
         Mutant(

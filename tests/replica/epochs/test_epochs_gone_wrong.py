@@ -85,7 +85,7 @@ def test_a_commit_behind_the_end_does_not_count_for_a_member_without_a_snapshot(
 
 def damaged_after_a_change() -> tuple[Journey, Traveller, SnapshotAvailable]:
     """Return an idle group, its member 3 without the snapshot from before the change, and an offer of that snapshot."""
-    net = Journey(tuning=ReplicaTuning(snapshot_positions=4))
+    net = Journey(tuning=ReplicaTuning(snapshot_positions=4, snapshot_spread=0))
     net.away(3)
     for number in range(9):
         net.fill(f"{number}", THERE)

@@ -36,6 +36,10 @@ class StateInFiles:
         """Position of a certified state that waits for `save`; newer states do not displace it."""
         self._durable = 0
         """Position of the newest snapshot written or installed since the start."""
+        self._final: int | None = None
+        """Position of the newest kept state with which an epoch ends."""
+        self._committed_with = 0
+        """What `_durable` was at the last commit of the application's own database."""
 
     # -- at the start -----------------------------------------------------------------------------
 
@@ -108,8 +112,10 @@ class StateInFiles:
         """Commit the database of a state machine that has its own."""
         durable = self._executor.durable
         # While a state waits for its certificate, a restart must execute its position again to get the same state. So
-        # the database must not be past it.
-        if durable is None or self._kept or not durable.has_news:
+        # the database must not be past it. But some state may wait at all times. So each new snapshot allows one
+        # commit, unless that passes the end of an epoch: new members may need exactly this state.
+        is_allowed = not self._kept or (self._committed_with < self._durable and self._final not in self._kept)
+        if durable is None or not is_allowed or not durable.has_news:
             return
         # Sync the log first: the database must never be ahead of it.
         self._hit("application.before_commit")
@@ -119,6 +125,7 @@ class StateInFiles:
             return  # a later call commits
         self._executor.sync_blocks()
         durable.commit()
+        self._committed_with = self._durable
         self._hit("application.after_commit")
 
     def checkpoint(self, job: Execute) -> Roots:
@@ -129,6 +136,8 @@ class StateInFiles:
             executor.durable.record_roots(job.position, *roots)
         if job.snapshot and job.position > self._durable:
             self._kept[job.position] = executor.snapshot()
+            if executor.changes.state.epoch > job.epoch:
+                self._final = job.position
             if len(self._kept) > STATES_KEPT:
                 self._kept.pop(min(self._kept.keys() - {self._held}))
         return roots

@@ -53,7 +53,7 @@ class Checkpointing:
     def vote(self, position: int, state_root: bytes, sessions_root: bytes) -> None:
         """Sign the roots after an executed checkpoint position."""
         roots, stable = self._commits.roots_at(position), self._checkpoints.stable
-        if roots is None or position < stable.position or self._host.guard.epoch_closed:
+        if roots is None or position < stable.position:
             return
         height, log_root, tracks = roots
         vote = CheckpointVote(Checkpoint(position, height, log_root, state_root, sessions_root, tracks))
@@ -65,8 +65,10 @@ class Checkpointing:
                 self.save_stable_state()  # the previous run ended before this snapshot was durable
             return
         self._checkpoints.store_own_vote(vote)
-        self._host.broadcast_signed(vote)
-        arm_progress(self._context)
+        # Once the epoch has ended, the roots only serve to compare this state with the certified one.
+        if not self._host.guard.epoch_closed:
+            self._host.broadcast_signed(vote)
+            arm_progress(self._context)
 
     def on_vote(self, sender: ReplicaIndex, message: CheckpointVote) -> None:
         """Count a vote; report a divergence if no state can get a quorum at its checkpoint any more."""

@@ -225,20 +225,20 @@ class CommitLog:
     ) -> Execute:
         """Return the output that passes the next position to the application, and count it as executing.
 
-        It asks for a snapshot at a checkpoint if enough positions or bytes were committed since the last one, and at
-        the end of an epoch if new members need the state.
+        It asks for a snapshot at a checkpoint or the end of an epoch if enough positions or bytes were committed since
+        the last one: a replica that lags by whole epochs gets certificates for their ends only. It also asks at an end
+        whose state new members need.
         """
         entry, height, _, at_cut, reads = self._waiting.popleft()
         first_height = height + 1
         self.executing = entry.position
-        at_checkpoint = entry.position % self.interval == 0 and not at_cut
+        roots = at_cut or entry.position % self.interval == 0
         is_wanted = self._snapshot_height < self._wanted_height <= height + len(entry.refs)
-        is_due = at_checkpoint and (is_wanted or self._is_due(entry.position, schedule))
-        snapshot = is_due or (at_cut and self.keep_final_state)
+        is_needed = self.keep_final_state if at_cut else is_wanted
+        snapshot = roots and (is_needed or self._is_due(entry.position, schedule))
         if snapshot:
             self._last_snapshot, self._snapshot_height = entry.position, height + len(entry.refs)
             self.bytes_since_snapshot, self.is_snapshot_fetched = 0, False
-        roots = at_checkpoint or at_cut
         certificate = entry.proof.certificate
         return Execute(
             entry.position, first_height, entry.refs, certificate, roots, snapshot, epoch, trusts_members, stable, reads
