@@ -27,7 +27,17 @@ from bftkit.testing.sim.workload import Sum
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish, seeded_world
 from tests.mutants.library.schedules import CHANGING
-from tests.mutants.runner import ArrangedSchedules, DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import (
+    ArrangedSchedules,
+    DirectCheck,
+    GroupTest,
+    Mutant,
+    Schedules,
+    doing_nothing,
+    fails,
+    rewriting,
+)
+from tests.replica.epochs import test_skip_epochs
 
 ONCE = msgspec.structs.replace(CHANGING, swaps=1, clients=2)
 
@@ -187,8 +197,8 @@ def _with_empty_commits(outputs: list[Any]) -> list[Any]:
 
 def _taking_their_word(original: Any) -> Any:
     def go_on(self: Any) -> None:
-        if self.genesis is not None and self._proven:
-            self.genesis = self._proven[0].genesis()
+        if self.genesis is not None and self.proven:
+            self.genesis = self.proven[0].genesis()
         original(self)
 
     return go_on
@@ -272,6 +282,20 @@ MUTANTS = (
         "bftkit.replica.epochs.skip_epochs:path_around_unproven_log",
         lambda original: lambda settings, later: (),
         (ArrangedSchedules(_with_false_commits),),
+    ),
+    Mutant(
+        "handoff: a lagging member waits for all remaining peers",
+        "A smaller group stops after one crash, because its lagging member never skips to the newest epoch.",
+        "bftkit.replica.epochs.skip_epochs:reachable_transitions",
+        rewriting(" - later[-1].config.membership().quorum.faults", ""),
+        (GroupTest(test_skip_epochs.test_a_majority_of_a_smaller_group_brings_back_its_lagging_member, (7,)),),
+    ),
+    Mutant(
+        "handoff: offers of removed members count",
+        "Two Byzantine members lead a lagging one to an epoch for which no correct member has a snapshot.",
+        "bftkit.replica.epochs.skip_epochs:reachable_transitions",
+        rewriting("(offered[peer] for peer in peers)", "offered"),
+        fails(test_skip_epochs.test_the_offer_of_a_removed_member_does_not_count_in_the_smaller_group),
     ),
     Mutant(
         "handoff: changes are not in the root",

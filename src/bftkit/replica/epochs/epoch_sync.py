@@ -6,7 +6,6 @@ from typing import Any
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import Send
-from bftkit.reconfig.change import retained_members
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.epochs.epoch_end import EpochEnd
@@ -79,12 +78,10 @@ class EpochSync:
         self, sender: ReplicaIndex, position: int, later: tuple[EpochTransition, ...]
     ) -> None:
         """Skip to a later epoch once enough members offer no older snapshot: no peer can serve the missing commits."""
-        # Learners, and members whose key has changed since, do not count.
-        settings = self._context.settings
-        retained = retained_members(settings.genesis.config, later[-1].config)
-        if settings.membership.name(sender) in retained and self._state_transfer.is_useful(position):
+        if self._state_transfer.is_useful(position):
             self._oldest_snapshots[sender] = later[-1].config.epoch
-            links = reachable_transitions(settings, self._oldest_snapshots, later)
+            known = max(later, self._next_epoch.proven, key=len)  # the members may have changed since the snapshot
+            links = reachable_transitions(self._context.settings, self._oldest_snapshots, known)
             if links:
                 self._next_epoch.skip_to(links)
 

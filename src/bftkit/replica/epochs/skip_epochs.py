@@ -5,6 +5,7 @@ need a snapshot that no member has, although other members could still serve the
 """
 
 from collections.abc import Sequence
+from heapq import nlargest
 from itertools import pairwise
 
 from bftkit.core.ids import ReplicaIndex
@@ -28,15 +29,18 @@ def reachable_transitions(
 ) -> tuple[EpochTransition, ...]:
     """Return the transitions that are safe to follow; `offered` has the epoch of each peer's oldest snapshot, or 0.
 
-    They end with the last epoch for which an honest member has a snapshot, of this epoch or a later one: f + 1 offers
-    prove that. If fewer than f + 1 peers are left from the present epoch, all of them must have made an offer, and the
-    replica goes only as far as the members who joined since can help.
+    `later` has all known transitions. The result ends with the last epoch for which an honest member has a snapshot, of
+    this epoch or a later one: f + 1 offers prove that. But the replica must not wait for peers that the newest epoch
+    has removed, or may lose. If fewer than f + 1 are left without those, there are two cases:
+
+    * The members have kept a state, as they do for new members. The replica goes no further than to that one.
+    * The group has no new members, and tolerates fewer Byzantine ones. So fewer offers include an honest one.
     """
-    weak, left = settings.membership.quorum.weak, _count_retained_peers(settings, later[-1])
-    # The (f + 1)-th highest offer. Peers without an offer count as epoch 0, so too few offers permit no transition at
-    # all.
-    last = sorted(offered, reverse=True)[min(weak, left) - 1]
-    links = later if left >= weak else _through_last_kept_state(settings, later) or later
+    weak, peers = settings.membership.quorum.weak, _retained_peers(settings, later[-1])
+    needed = min(weak, max(1, len(peers) - later[-1].config.membership().quorum.faults))
+    # Peers without an offer count as epoch 0, so too few offers permit no transition at all.
+    last = min(nlargest(needed, (offered[peer] for peer in peers)), default=0)
+    links = later if needed == weak else _through_last_kept_state(settings, later) or later
     return _through_own_epoch(settings, [link for link in links if link.config.epoch <= last])
 
 
@@ -56,18 +60,19 @@ def path_around_unproven_log(
 def path_after_replacement(settings: ReplicaSettings, links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:
     """Return the transitions to follow on an operator's word alone; none if peers can still show the way.
 
-    That is the case if so few peers are left from the present epoch that all of them may be faulty.
+    That is the case if so few peers are left from the present epoch that all of them may be faulty, then or now.
     """
     later = later_transitions(settings, links)
     if not later or index_after(settings, later[-1]) is None:
         return ()
-    may_be_faulty = _count_retained_peers(settings, later[-1]) <= settings.membership.quorum.faults
-    return _through_last_kept_state(settings, later) if may_be_faulty else ()
+    faults = max(settings.membership.quorum.faults, later[-1].config.membership().quorum.faults)
+    return _through_last_kept_state(settings, later) if len(_retained_peers(settings, later[-1])) <= faults else ()
 
 
-def _count_retained_peers(settings: ReplicaSettings, link: EpochTransition) -> int:
-    """Count the peers of this epoch that are members after a transition: only they have what this replica missed."""
-    return len(retained_members(settings.genesis.config, link.config) - {settings.name})
+def _retained_peers(settings: ReplicaSettings, link: EpochTransition) -> list[ReplicaIndex]:
+    """Return the peers of this epoch that are members after a transition, with the same key."""
+    retained = retained_members(settings.genesis.config, link.config)
+    return [peer for peer in settings.others if settings.membership.name(peer) in retained]
 
 
 def _through_own_epoch(settings: ReplicaSettings, links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:

@@ -88,7 +88,7 @@ class NextEpoch:
         """Learners' votes for it: they count if the learner becomes a member."""
         self._required_engine = ""
         """Engine of a certified next epoch: the replica must halt if it cannot be loaded."""
-        self._proven: tuple[EpochTransition, ...] = ()
+        self.proven: tuple[EpochTransition, ...] = ()
         """Certified transitions after this epoch, received from peers."""
         self._announced_by = 0
         """Bit mask of the members that have sent such transitions."""
@@ -98,13 +98,13 @@ class NextEpoch:
     @property
     def removal(self) -> tuple[EpochTransition, ...]:
         """Return the certified transitions after this epoch if they remove this replica, and else none."""
-        return () if self._removed_since is None else self._proven
+        return () if self._removed_since is None else self.proven
 
     def on_timer(self) -> None:
         """Send the votes of the current phase again: messages may have been lost."""
         self._context.disarm(EPOCH_TIMER)
         if self._removed_since is not None:
-            self._leave_group(self._proven, again=True)
+            self._leave_group(self.proven, again=True)
         if self.genesis is not None:
             self._vote(self.genesis)
         elif self._epoch_end.position is None:
@@ -133,7 +133,7 @@ class NextEpoch:
             self._readiness.engines[event.name] = event.spec
         elif event.name == self._required_engine:
             self._context.stop(HaltedReport(f"the next epoch needs {event.name}: {event.problem}"))
-        if self._proven or self.genesis is not None or self._fallback.has_signed:
+        if self.proven or self.genesis is not None or self._fallback.has_signed:
             self.try_enter()
         else:
             self._readiness.on_engine_loaded(event)
@@ -209,7 +209,7 @@ class NextEpoch:
             return
         if self._skip_unproven_log():
             return
-        link = self._proven[0] if self._proven else self._transition_from_votes()
+        link = self.proven[0] if self.proven else self._transition_from_votes()
         # A certified transition may arrive before this replica has executed the epoch to its end.
         if link is None or (own is None and not link.fell_back):
             return
@@ -222,7 +222,7 @@ class NextEpoch:
             context.stop(DivergedReport(reason, DivergedState(own.start, link.start)))
             return
         if index_after(context.settings, link) is None:
-            self._leave_or_rejoin(self._proven or (link,))
+            self._leave_or_rejoin(self.proven or (link,))
             return
         settings = self._settings_after(link)
         if settings is not None:
@@ -248,14 +248,14 @@ class NextEpoch:
 
     def _enter(self, settings: ReplicaSettings, link: EpochTransition) -> None:
         """Start an epoch: a new engine, with the commit log, the sessions and the waiting requests of the last one."""
-        known, before = later_transitions(settings, self._proven), self._context.settings
+        known, before = later_transitions(settings, self.proven), self._context.settings
         for peer in before.others:
             if settings.membership.index(before.membership.name(peer)) is None:
                 # A removed replica learns of its removal now: after `EnterEpoch` the shell disconnects it.
                 self._context.emit(Send(peer, EpochTransitions((link,))))
         self._context.emit(EnterEpoch(settings, link))
         self._start_epoch(settings, link)
-        self._proven = known
+        self.proven = known
         self._fallback.resume()
         if known:
             self.try_enter()
@@ -266,11 +266,11 @@ class NextEpoch:
         """Record certified transitions after this epoch; return whether they are new and this replica can follow."""
         if later and self._context.settings.membership.has_vote(sender):
             self._announced_by |= 1 << sender
-        is_news = len(later) > len(self._proven)
+        is_news = len(later) > len(self.proven)
         if is_news:
-            self._proven = later
-        if self._proven and all(index_after(self._context.settings, link) is None for link in self._proven):
-            self._leave_group(self._proven)
+            self.proven = later
+        if self.proven and all(index_after(self._context.settings, link) is None for link in self.proven):
+            self._leave_group(self.proven)
             return False
         self._removed_since = None  # a later transition makes this replica a member again
         return is_news
@@ -286,7 +286,7 @@ class NextEpoch:
         if settings is not None:
             self._context.append_transitions(later)
             self._epoch_end.skip_to(settings.genesis.start)
-            self._proven = ()
+            self.proven = ()
             self._enter(settings, later[-1])
             arm_sync(self._context)
 
@@ -296,8 +296,8 @@ class NextEpoch:
         That is the case in a crash-tolerant epoch once a Byzantine fault-tolerant one has begun: a single member could
         forge the missing commits, and may have forged the last ones here.
         """
-        links = path_around_unproven_log(self._context.settings, self._proven)
-        if not links or self._commits.ends_at(self._proven[0].start):
+        links = path_around_unproven_log(self._context.settings, self.proven)
+        if not links or self._commits.ends_at(self.proven[0].start):
             return False
         self._epoch_end.refuse_commits()  # until the engine of the later epoch is loaded
         self.skip_to(links)
@@ -318,7 +318,7 @@ class NextEpoch:
         """
         context = self._context
         if self._removed_since is None:
-            self._removed_since, self._proven = context.now, tuple(links)
+            self._removed_since, self.proven = context.now, tuple(links)
             again = True
         is_late = self._announced_by and context.now - self._removed_since >= LEAVE_TIMEOUT_MS
         if is_late or self._announced_by.bit_count() >= context.settings.membership.quorum.weak:
@@ -326,5 +326,5 @@ class NextEpoch:
                 context.stop(LeftReport(f"it is no member of epoch {context.settings.epoch + 1}"))
             return
         if again:
-            context.emit(Broadcast(EpochTransitions(first_links(self._proven))))
+            context.emit(Broadcast(EpochTransitions(first_links(self.proven))))
         arm_epoch_timer(context)

@@ -1,0 +1,78 @@
+"""A member that has missed changes catches up, although as many peers are down as the newest epoch tolerates."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from bftkit.client.reconfigure import with_engine
+from bftkit.core.membership import Member
+from bftkit.replica.epochs.skip_epochs import path_after_replacement
+from bftkit.replica.messages import EpochTransitions
+from bftkit.replica.settings import ReplicaTuning
+from tests.replica.epochs.changes import SPECS, Journey, chain_from, change_of, governed, link_from, next_config, place
+from tests.replica.epochs.test_epochs_gone_wrong import offered, replacing
+from tests.replica.parts import KEYS
+
+
+@pytest.mark.parametrize("positions", [0, 7], ids=["snapshot at the end", "snapshot in the next epoch"])
+def test_a_majority_of_a_smaller_group_brings_back_its_lagging_member(positions):
+    net = Journey(tuning=ReplicaTuning(snapshot_positions=6, snapshot_spread=0))
+    for number in range(4):
+        net.fill(f"before {number}")
+    config = with_engine(net.genesis.config, SPECS["trusting"])
+    net.ask(allow_downgrade=True, config=replace(config, members=config.members[:3]))
+    seal = net.control()
+    net.away(2)
+    net.lose = lambda sender, to, message: 2 in (sender, to) or (sender == 3 and net[to].epoch > 0)
+    net.decide(seal, by=(0, 1, 3))
+    for number in range(positions):
+        net.fill(f"after {number}", (0, 1))
+    net.tick(3)
+    net.travellers[0] = net.hosts[0] = net[0].restarted()  # without the commits before its snapshot
+    net[0].start()
+    net.lose = lambda sender, to, message: {sender, to} != {0, 2}
+    net.link(0, 2)
+    net.tick(20)
+    assert (net[2].epoch, net[2].executor.roots()) == (1, net[0].executor.roots())
+
+
+def test_one_of_two_remaining_peers_leads_to_the_state_that_was_kept_for_a_new_member():
+    net = Journey()
+    links = replacing(net.genesis, 1)
+    assert offered(net, (0, links)) == 1, "member 2 may be down"
+    assert offered(net, (0, links)) == 1, "member 0 may be Byzantine, and the new member can be asked now"
+
+
+def shrinking(net: Journey):
+    """Return a change of the engine, and one from seven members to the first four."""
+    (swap,) = chain_from(net.genesis, 1)
+    fewer = next_config(swap.genesis(), members=swap.config.members[:4])
+    return swap, link_from(swap.genesis(), change_of(swap.genesis(), fewer, allow_downgrade=True))
+
+
+@pytest.mark.parametrize("epoch", [1, 2])
+def test_two_offers_suffice_once_seven_members_have_become_four(epoch):
+    """Also if the newest snapshot is from before that change."""
+    net = Journey(7)
+    links = shrinking(net)
+    net[3].hear(0, net[0].wrap(EpochTransitions(links)))
+    assert offered(net, (0, links[:epoch])) == 0
+    assert offered(net, (1, links[:epoch])) == epoch
+
+
+def test_the_offer_of_a_removed_member_does_not_count_in_the_smaller_group():
+    """Two of the seven may be Byzantine: one that was removed, and one that is left."""
+    net = Journey(7)
+    links = shrinking(net)
+    assert offered(net, (6, links[:1]), (0, links)) == 0
+
+
+def test_a_supplied_chain_is_followed_if_a_larger_group_tolerates_the_loss_of_all_known_peers():
+    genesis = governed(3, spec=SPECS["trusting"])
+    joining = tuple(Member(f"n{number}", KEYS[number].public_key) for number in (3, 4))
+    added = link_from(genesis, change_of(genesis, replace(genesis.config, epoch=1, learners=joining)))
+    five = replace(genesis.config, epoch=2, members=genesis.config.members + joining)
+    promoted = link_from(added.genesis(), change_of(added.genesis(), five))
+    assert path_after_replacement(place(2, genesis), (added,)) == ()
+    assert path_after_replacement(place(2, genesis), (added, promoted)) == (added,)
