@@ -287,7 +287,7 @@ MUTANTS = (
         "handoff: a lagging member waits for all remaining peers",
         "A smaller group stops after one crash, because its lagging member never skips to the newest epoch.",
         "bftkit.replica.epochs.skip_epochs:reachable_transitions",
-        rewriting(" - later[-1].config.membership().quorum.faults", ""),
+        rewriting(" - newest.faults", ""),
         (GroupTest(test_skip_epochs.test_a_majority_of_a_smaller_group_brings_back_its_lagging_member, (7,)),),
     ),
     Mutant(
@@ -296,6 +296,40 @@ MUTANTS = (
         "bftkit.replica.epochs.skip_epochs:reachable_transitions",
         rewriting("(offered[peer] for peer in peers)", "offered"),
         fails(test_skip_epochs.test_the_offer_of_a_removed_member_does_not_count_in_the_smaller_group),
+    ),
+    Mutant(
+        "handoff: a skip forgets the later transitions",
+        "A member stays in a crash-tolerant epoch whose end it knows, and trusts single peers there (decision 0053).",
+        "bftkit.replica.epochs.transition:NextEpoch.skip_to",
+        rewriting("self._enter(", "self.proven = (); self._enter("),
+        fails(test_skip_epochs.test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_whose_end_it_knows),
+    ),
+    Mutant(
+        "handoff: a larger group needs no more offers",
+        "Its Byzantine members lead a lagging one to an epoch for which no correct member has a snapshot.",
+        "bftkit.replica.epochs.skip_epochs:reachable_transitions",
+        rewriting("newest.weak", "1"),
+        (GroupTest(test_skip_epochs.test_a_larger_group_needs_more_offers),),
+    ),
+    Mutant(
+        "handoff: promoted learners confirm a snapshot",
+        "The f + 1 offers that prove a snapshot may all be Byzantine.",
+        "bftkit.replica.sync.state_transfer:StateTransfer._includes_honest",
+        rewriting("sum(map(membership.has_vote, peers))", "len(list(peers))"),
+        fails(test_skip_epochs.test_promoted_learners_do_not_confirm_a_snapshot_of_the_smaller_group),
+    ),
+    *(
+        Mutant(
+            f"handoff: promoted learners serve no {what}",
+            "A larger group stops when the old members are down, except one that has missed the promotion.",
+            target,
+            change,
+            (GroupTest(test_skip_epochs.test_promoted_learners_alone_bring_back_a_lagging_member, (25,)),),
+        )
+        for what, target, change in (
+            ("bodies", "bftkit.replica.batching.body_index:BodyIndex._sources", rewriting(".others", ".other_members")),
+            ("snapshot", "bftkit.replica.epochs.epoch_sync:EpochSync._is_member", rewriting("bool(known)", "False")),
+        )
     ),
     Mutant(
         "handoff: changes are not in the root",

@@ -202,9 +202,15 @@ def bare(message: Any) -> Any:
 class Journey(Net):
     """Travellers that are all connected."""
 
-    def __init__(self, members: int = 4, tuning: ReplicaTuning | None = None, engine: str = "scripted") -> None:
-        self.genesis = governed(members, spec=SPECS[engine])
-        self.travellers = [Traveller(place(own, self.genesis, tuning)) for own in range(members)]
+    def __init__(
+        self, members: int = 4, tuning: ReplicaTuning | None = None, engine: str = "scripted", learners: int = 0
+    ) -> None:
+        genesis = governed(members + learners, spec=SPECS[engine])
+        peers = genesis.config.members
+        self.genesis = replace(
+            genesis, config=replace(genesis.config, members=peers[:members], learners=peers[members:])
+        )
+        self.travellers = [Traveller(place(own, self.genesis, tuning)) for own in range(len(peers))]
         super().__init__(self.travellers)
         self.start()
         self.run()

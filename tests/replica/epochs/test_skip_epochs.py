@@ -6,9 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.client.reconfigure import with_engine
+from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.inputs import Received
 from bftkit.core.membership import Member
+from bftkit.core.merkle import MerkleRoot
 from bftkit.replica.epochs.skip_epochs import path_after_replacement
-from bftkit.replica.messages import EpochTransitions
+from bftkit.replica.inputs import ChainProvided
+from bftkit.replica.messages import EpochTransitions, SnapshotAvailable
 from bftkit.replica.settings import ReplicaTuning
 from tests.replica.epochs.changes import SPECS, Journey, chain_from, change_of, governed, link_from, next_config, place
 from tests.replica.epochs.test_epochs_gone_wrong import offered, replacing
@@ -76,3 +80,73 @@ def test_a_supplied_chain_is_followed_if_a_larger_group_tolerates_the_loss_of_al
     promoted = link_from(added.genesis(), change_of(added.genesis(), five))
     assert path_after_replacement(place(2, genesis), (added,)) == ()
     assert path_after_replacement(place(2, genesis), (added, promoted)) == (added,)
+
+
+def test_a_supplied_chain_shows_that_the_group_has_shrunk():
+    """Peers send only the first transitions if there are too many for one message."""
+    net = Journey(7)
+    links = shrinking(net)
+    net[3].step(ChainProvided(net[3].now, links))
+    assert offered(net, (0, links[:1]), (1, links[:1])) == 1
+
+
+def test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_whose_end_it_knows():
+    net = Journey()
+    trusting = with_engine(net.genesis.config, SPECS["trusting"])
+    begun = link_from(net.genesis, change_of(net.genesis, trusting, allow_downgrade=True))
+    ended = link_from(begun.genesis())
+    net[3].hear(1, net[1].wrap(EpochTransitions((begun, ended))))
+    assert offered(net, (0, (begun,)), (2, (begun,))) == 2
+
+
+def promoted(net: Journey):
+    """Return the next epoch, in which all learners are members."""
+    config = net.genesis.config
+    return replace(config, epoch=1, members=config.members + config.learners, learners=())
+
+
+def promote(net: Journey, by: tuple[int, ...]) -> None:
+    """Let these members promote all learners, which need some ticks to follow."""
+    net.ask(by, config=promoted(net), allow_missing=True)
+    net.tick(6)
+    net.decide(next(ref for ref in net[0].replica.tracks.undecided if ref.control), by=by)
+    net.tick(6)
+
+
+def test_a_larger_group_needs_more_offers():
+    """Two of the seven offer a snapshot that no member has."""
+    net = Journey(learners=3)
+    net.away(3)
+    promote(net, (0, 1, 2))
+    links = net[0].replica.transitions
+    offered(net, (4, links), (5, links))
+    net.back(3)
+    assert (net.epochs, net.agree()) == ([1] * 7, True)
+
+
+@pytest.mark.parametrize("positions", [1, 25], ids=["commits", "snapshot"])
+def test_promoted_learners_alone_bring_back_a_lagging_member(positions):
+    net = Journey(3, ReplicaTuning(snapshot_positions=8, snapshot_spread=0), "trusting", learners=2)
+    net.away(2)
+    for number in range(positions):
+        net.fill(f"{number}", (0, 1))
+        net.tick(3)
+    promote(net, (0, 1))
+    assert net.epochs == [1, 1, 0, 1, 1]
+    net.lose = lambda sender, to, message: min(sender, to) < 2
+    net.link(2, 3)
+    net.link(2, 4)
+    net.tick(40)
+    assert net.agree()
+
+
+def test_promoted_learners_do_not_confirm_a_snapshot_of_the_smaller_group():
+    """Both may be Byzantine, so their offer must keep to the limit on the size."""
+    net = Journey(learners=3)
+    link = link_from(net.genesis, change_of(net.genesis, promoted(net)))
+    net[3].hear(0, net[0].wrap(EpochTransitions((link,))))
+    huge = SnapshotAvailable(CheckpointCertificate(link.start, None), MerkleRoot(2**40, 262_144, bytes(32)), 0)
+    for peer in (4, 5, 0, 1):
+        assert net[3].replica.state_transfer.download is None
+        net[3].step(Received(net[3].now, peer, huge, 1))
+    assert net[3].replica.state_transfer.download is not None

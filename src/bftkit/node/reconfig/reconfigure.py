@@ -105,15 +105,16 @@ class Changes:
                 self._handle(EngineLoaded(self._parts.clock.now_ms(), name, spec, problem))
 
     async def rejoin(self) -> None:
-        """Start in a later epoch if most members of the one in the log were replaced meanwhile.
+        """Give the replica the operator's chain: it starts in a later epoch if most members were replaced meanwhile.
 
-        The chain of epochs comes from the operator. Raises EngineError where the engine of that epoch is missing.
+        Raises EngineError where the engine of that epoch is missing.
         """
         chain, now_ms = self._parts.chain, self._parts.clock.now_ms
-        links = path_after_replacement(self.replica.settings, chain)
-        if links:
+        if links := path_after_replacement(self.replica.settings, chain):
             engine = links[-1].config.engine
-            self._handle(EngineLoaded(now_ms(), engine, await self.find(engine)), ChainProvided(now_ms(), chain))
+            self._handle(EngineLoaded(now_ms(), engine, await self.find(engine)))
+        if len(chain) > self.replica.settings.epoch:
+            self._handle(ChainProvided(now_ms(), chain))
 
     # -- requests ---------------------------------------------------------------------------------
 

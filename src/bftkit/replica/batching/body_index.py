@@ -122,8 +122,9 @@ class BodyIndex:
         return self._request(missing)
 
     def _sources(self, first: tuple[ReplicaIndex, ...]) -> deque[ReplicaIndex]:
+        """Return the peers to ask in turn. Learners come last: they may be members by now, and all that is up."""
         own = self._settings.own
-        return deque(peer for peer in dict.fromkeys((*first, *self._settings.other_members)) if peer != own)
+        return deque(peer for peer in dict.fromkeys((*first, *self._settings.others)) if peer != own)
 
     def ask_again(self, executed: int, requested: Container[bytes]) -> list[Send]:
         """Request missing bodies from their next source. Call this at every tick.

@@ -9,7 +9,12 @@ from bftkit.core.outputs import Send
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.epochs.epoch_end import EpochEnd
-from bftkit.replica.epochs.skip_epochs import later_transitions, path_after_replacement, reachable_transitions
+from bftkit.replica.epochs.skip_epochs import (
+    later_transitions,
+    path_after_replacement,
+    reachable_transitions,
+    retained_peers,
+)
 from bftkit.replica.epochs.transition import NextEpoch
 from bftkit.replica.inputs import ChainProvided
 from bftkit.replica.messages import EpochTransitions, SnapshotAvailable, first_links
@@ -28,6 +33,8 @@ class EpochSync:
     _next_epoch: NextEpoch
 
     def __post_init__(self) -> None:
+        self._supplied: tuple[EpochTransition, ...] = ()
+        """The operator's chain, which may reach further than one message of a peer."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
@@ -71,8 +78,17 @@ class EpochSync:
         later = later_transitions(settings, message.links)
         if later:
             self._on_snapshot_of_later_epoch(sender, message.certificate.position, later)
-        elif message.epoch <= settings.epoch and settings.membership.has_vote(sender):
+        elif message.epoch <= settings.epoch and self._is_member(sender):
             self._state_transfer.on_snapshot_available(sender, message)
+
+    def _known_transitions(self) -> tuple[EpochTransition, ...]:
+        """Return the certified transitions after this epoch, from peers or from the operator."""
+        return max(self._next_epoch.proven, later_transitions(self._context.settings, self._supplied), key=len)
+
+    def _is_member(self, peer: ReplicaIndex) -> bool:
+        """Return whether a peer has a vote in this epoch or the newest one: promoted learners may be all that is up."""
+        settings, known = self._context.settings, self._known_transitions()
+        return settings.membership.has_vote(peer) or (bool(known) and peer in retained_peers(settings, known[-1]))
 
     def _on_snapshot_of_later_epoch(
         self, sender: ReplicaIndex, position: int, later: tuple[EpochTransition, ...]
@@ -80,13 +96,14 @@ class EpochSync:
         """Skip to a later epoch once enough members offer no older snapshot: no peer can serve the missing commits."""
         if self._state_transfer.is_useful(position):
             self._oldest_snapshots[sender] = later[-1].config.epoch
-            known = max(later, self._next_epoch.proven, key=len)  # the members may have changed since the snapshot
+            known = max(later, self._known_transitions(), key=len)  # the members may have changed since the snapshot
             links = reachable_transitions(self._context.settings, self._oldest_snapshots, known)
             if links:
                 self._next_epoch.skip_to(links)
 
     def on_chain_given(self, event: ChainProvided) -> None:
         """Follow transitions that an operator supplied, if too few peers are left whose word would prove the way."""
+        self._supplied = event.links
         links = path_after_replacement(self._context.settings, event.links)
         if links:
             self._next_epoch.skip_to(links)

@@ -36,8 +36,9 @@ def reachable_transitions(
     * The members have kept a state, as they do for new members. The replica goes no further than to that one.
     * The group has no new members, and tolerates fewer Byzantine ones. So fewer offers include an honest one.
     """
-    weak, peers = settings.membership.quorum.weak, _retained_peers(settings, later[-1])
-    needed = min(weak, max(1, len(peers) - later[-1].config.membership().quorum.faults))
+    newest, peers = later[-1].config.membership().quorum, retained_peers(settings, later[-1])
+    weak = max(settings.membership.quorum.weak, newest.weak)
+    needed = min(weak, max(1, len(peers) - newest.faults))
     # Peers without an offer count as epoch 0, so too few offers permit no transition at all.
     last = min(nlargest(needed, (offered[peer] for peer in peers)), default=0)
     links = later if needed == weak else _through_last_kept_state(settings, later) or later
@@ -66,10 +67,10 @@ def path_after_replacement(settings: ReplicaSettings, links: Sequence[EpochTrans
     if not later or index_after(settings, later[-1]) is None:
         return ()
     faults = max(settings.membership.quorum.faults, later[-1].config.membership().quorum.faults)
-    return _through_last_kept_state(settings, later) if len(_retained_peers(settings, later[-1])) <= faults else ()
+    return _through_last_kept_state(settings, later) if len(retained_peers(settings, later[-1])) <= faults else ()
 
 
-def _retained_peers(settings: ReplicaSettings, link: EpochTransition) -> list[ReplicaIndex]:
+def retained_peers(settings: ReplicaSettings, link: EpochTransition) -> list[ReplicaIndex]:
     """Return the peers of this epoch that are members after a transition, with the same key."""
     retained = retained_members(settings.genesis.config, link.config)
     return [peer for peer in settings.others if settings.membership.name(peer) in retained]

@@ -286,7 +286,6 @@ class NextEpoch:
         if settings is not None:
             self._context.append_transitions(later)
             self._epoch_end.skip_to(settings.genesis.start)
-            self.proven = ()
             self._enter(settings, later[-1])
             arm_sync(self._context)
 

@@ -19,6 +19,7 @@ chunks is verified against the certificate, and a single source can do no more t
 """
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -196,18 +197,19 @@ class StateTransfer:
         """
         if self._context.settings.is_typed:
             return LARGEST_NUMBER  # each chunk proves the size
-        weak = self._context.settings.membership.quorum.weak
-        sizes = sorted(offer.head.size for offer in self.offers if offer is not None)
+        weak, members = self._context.settings.membership.quorum.weak, self._context.settings.other_members
+        sizes = sorted(offer.head.size for member in members if (offer := self.offers[member]) is not None)
         return 2 * max(sizes[:weak]) if 1 < weak <= len(sizes) else MAX_SNAPSHOT_BYTES
 
     def _is_confirmed(self, member: ReplicaIndex) -> bool:
         """Return whether f + 1 members offer the same snapshot as this one: one of them is honest."""
-        offers = self.offers
-        own = offers[member]
-        alike = sum(
-            offer is not None and own is not None and _snapshot_id(offer) == _snapshot_id(own) for offer in offers
-        )
-        return alike >= self._context.settings.membership.quorum.weak
+        offered = {peer: _snapshot_id(offer) for peer, offer in enumerate(self.offers) if offer is not None}
+        return self._includes_honest(peer for peer in offered if offered[peer] == offered.get(member))
+
+    def _includes_honest(self, peers: Iterable[ReplicaIndex]) -> bool:
+        """Return whether f + 1 of these peers are members. Learners of this epoch do not count, even if promoted."""
+        membership = self._context.settings.membership
+        return sum(map(membership.has_vote, peers)) >= membership.quorum.weak
 
     def _is_certified(self, offer: SnapshotAvailable) -> bool:
         """Return whether an offer's certificate proves its checkpoint. Former members could have signed anything."""
@@ -259,9 +261,9 @@ class StateTransfer:
         self._context.emit(*download.request_chunks(self._possible_sources(download)))
 
     def _possible_sources(self, download: Download) -> list[ReplicaIndex]:
-        """Return the members that may have chunks of a snapshot."""
+        """Return the peers that may have chunks of a snapshot."""
         connected, members = self._peers.connected, self._context.settings.other_members
-        return [member for member in members if connected[member] or member in download.sources]
+        return sorted(download.sources.union(member for member in members if connected[member]))
 
     def check_download(self) -> bool:
         """End a download that is useless or stuck, and start the next; return whether a snapshot is still needed."""
@@ -285,7 +287,7 @@ class StateTransfer:
             download.readmit_all()
         self._request_chunks(download)
         others = [member for member in self._candidates() if self._may_replace(download, member)]
-        if len(download.sources) >= self._context.settings.membership.quorum.weak:
+        if self._includes_honest(download.sources):
             # One of the sources is honest, so the snapshot is real: replace it only if no chunk arrives any more.
             return not others or download.idle_ticks < MAX_IDLE_TICKS
         if download.head.size > self._size_limit() or self._is_superseded(download, others):
@@ -300,8 +302,7 @@ class StateTransfer:
 
     def _is_superseded(self, download: Download, others: list[ReplicaIndex]) -> bool:
         """Return whether all sources of a download may be Byzantine, while one of the others has a confirmed offer."""
-        weak = self._context.settings.membership.quorum.weak
-        return len(download.sources) < weak and any(self._is_confirmed(member) for member in others)
+        return not self._includes_honest(download.sources) and any(self._is_confirmed(member) for member in others)
 
     def _may_replace(self, download: Download, member: ReplicaIndex) -> bool:
         """Return whether a member's offer may replace a download; an older snapshot may only if the download is stuck.
