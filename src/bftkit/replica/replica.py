@@ -149,7 +149,7 @@ class Replica:
             context, host, commits, checkpoints, self.epoch_end, self.readiness, self.fallback, self._start_epoch
         )
         self.epoch_sync: EpochSync = EpochSync(
-            context, self.peers, self.state_transfer, self.epoch_end, self.next_epoch
+            context, self.peers, self.commits, self.state_transfer, self.epoch_end, self.next_epoch
         )
         self.detector: RollbackDetector = RollbackDetector(
             context, host, incarnations, checkpoints, self.peers, self.next_epoch

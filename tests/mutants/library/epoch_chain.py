@@ -287,7 +287,7 @@ MUTANTS = (
         "handoff: a lagging member waits for all remaining peers",
         "A smaller group stops after one crash, because its lagging member never skips to the newest epoch.",
         "bftkit.replica.epochs.skip_epochs:reachable_transitions",
-        rewriting(" - newest.faults", ""),
+        rewriting("newest.faults", "0"),
         (GroupTest(test_skip_epochs.test_a_majority_of_a_smaller_group_brings_back_its_lagging_member, (7,)),),
     ),
     Mutant(

@@ -248,8 +248,8 @@ def test_the_remaining_peers_suffice_to_skip_epochs_if_the_group_has_shrunk():
         net.genesis, replace(fewer, members=(fewer.members[3], *fewer.members[5:])), allow_downgrade=True
     )
     links = (link_from(net.genesis, change),)
-    assert offered(net, (0, links)) == 0, "it was removed"
-    assert offered(net, (5, links)) == 1, "member 6 may be down, and no member of this group is Byzantine"
+    assert offered(net, (5, links)) == 0
+    assert offered(net, (5, links), (6, links)) == 1, "whose places are others there"
 
 
 def test_a_replica_skips_no_further_than_an_honest_member_has_a_snapshot():

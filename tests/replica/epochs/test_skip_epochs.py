@@ -19,6 +19,13 @@ from tests.replica.epochs.test_epochs_gone_wrong import offered, replacing
 from tests.replica.parts import KEYS
 
 
+def insisted(net: Journey, *offers) -> int:
+    """Let members make offers to member 3, and again after a minute without progress; return its epoch."""
+    offered(net, *offers)
+    net[3].now += 60_000
+    return offered(net, *offers)
+
+
 @pytest.mark.parametrize("positions", [0, 7], ids=["snapshot at the end", "snapshot in the next epoch"])
 def test_a_majority_of_a_smaller_group_brings_back_its_lagging_member(positions):
     net = Journey(tuning=ReplicaTuning(snapshot_positions=6, snapshot_spread=0))
@@ -37,15 +44,15 @@ def test_a_majority_of_a_smaller_group_brings_back_its_lagging_member(positions)
     net[0].start()
     net.lose = lambda sender, to, message: {sender, to} != {0, 2}
     net.link(0, 2)
-    net.tick(20)
+    net.tick(60)
     assert (net[2].epoch, net[2].executor.roots()) == (1, net[0].executor.roots())
 
 
 def test_one_of_two_remaining_peers_leads_to_the_state_that_was_kept_for_a_new_member():
     net = Journey()
     links = replacing(net.genesis, 1)
-    assert offered(net, (0, links)) == 1, "member 2 may be down"
-    assert offered(net, (0, links)) == 1, "member 0 may be Byzantine, and the new member can be asked now"
+    assert insisted(net, (0, links)) == 1, "member 2 may be down"
+    assert insisted(net, (0, links)) == 1, "member 0 may be Byzantine, and the new member can be asked now"
 
 
 def shrinking(net: Journey):
@@ -61,15 +68,15 @@ def test_two_offers_suffice_once_seven_members_have_become_four(epoch):
     net = Journey(7)
     links = shrinking(net)
     net[3].hear(0, net[0].wrap(EpochTransitions(links)))
-    assert offered(net, (0, links[:epoch])) == 0
-    assert offered(net, (1, links[:epoch])) == epoch
+    assert insisted(net, (0, links[:epoch])) == 0
+    assert insisted(net, (1, links[:epoch])) == epoch
 
 
 def test_the_offer_of_a_removed_member_does_not_count_in_the_smaller_group():
     """Two of the seven may be Byzantine: one that was removed, and one that is left."""
     net = Journey(7)
     links = shrinking(net)
-    assert offered(net, (6, links[:1]), (0, links)) == 0
+    assert insisted(net, (6, links[:1]), (0, links)) == 0
 
 
 def test_a_supplied_chain_is_followed_if_a_larger_group_tolerates_the_loss_of_all_known_peers():
@@ -87,7 +94,7 @@ def test_a_supplied_chain_shows_that_the_group_has_shrunk():
     net = Journey(7)
     links = shrinking(net)
     net[3].step(ChainProvided(net[3].now, links))
-    assert offered(net, (0, links[:1]), (1, links[:1])) == 1
+    assert insisted(net, (0, links[:1]), (1, links[:1])) == 1
 
 
 def test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_whose_end_it_knows():
@@ -96,7 +103,7 @@ def test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_whose_end_it_knows()
     begun = link_from(net.genesis, change_of(net.genesis, trusting, allow_downgrade=True))
     ended = link_from(begun.genesis())
     net[3].hear(1, net[1].wrap(EpochTransitions((begun, ended))))
-    assert offered(net, (0, (begun,)), (2, (begun,))) == 2
+    assert insisted(net, (0, (begun,)), (2, (begun,))) == 2
 
 
 def promoted(net: Journey):
@@ -119,7 +126,7 @@ def test_a_larger_group_needs_more_offers():
     net.away(3)
     promote(net, (0, 1, 2))
     links = net[0].replica.transitions
-    offered(net, (4, links), (5, links))
+    insisted(net, (4, links), (5, links))
     net.back(3)
     assert (net.epochs, net.agree()) == ([1] * 7, True)
 
@@ -150,3 +157,29 @@ def test_promoted_learners_do_not_confirm_a_snapshot_of_the_smaller_group():
         assert net[3].replica.state_transfer.download is None
         net[3].step(Received(net[3].now, peer, huge, 1))
     assert net[3].replica.state_transfer.download is not None
+
+
+def test_a_member_first_waits_for_the_other_offers():
+    """With them it needs no engine of the epochs between, and with commits no snapshot at all."""
+    net = Journey()
+    links = replacing(net.genesis, 1)
+    assert offered(net, (0, links), (0, links)) == 0
+    assert offered(net, (2, links)) == 2
+
+
+def test_a_single_offer_does_not_choose_the_epoch():
+    net = Journey()
+    trusting = with_engine(net.genesis.config, SPECS["trusting"])
+    begun = link_from(net.genesis, change_of(net.genesis, trusting, allow_downgrade=True))
+    ended = link_from(begun.genesis())
+    net[3].step(ChainProvided(net[3].now, (begun, ended, *replacing(ended.genesis(), 1))))
+    assert insisted(net, (0, (begun,))) == 3
+
+
+def test_an_offer_is_not_counted_under_the_index_of_an_epoch_that_it_has_ended():
+    net = Journey(7, engine="trusting")
+    fewer = next_config(net.genesis, members=net.genesis.config.members[3:])
+    first = link_from(net.genesis, change_of(net.genesis, fewer, allow_downgrade=True))
+    offered(net)  # loads the engines
+    net[3].hear(6, net[6].wrap(EpochTransitions((first, link_from(first.genesis())), state_is_behind=True)))
+    assert net[3].epoch == 1

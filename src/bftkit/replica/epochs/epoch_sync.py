@@ -18,8 +18,12 @@ from bftkit.replica.epochs.skip_epochs import (
 from bftkit.replica.epochs.transition import NextEpoch
 from bftkit.replica.inputs import ChainProvided
 from bftkit.replica.messages import EpochTransitions, SnapshotAvailable, first_links
+from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.state_transfer import StateTransfer
+
+STUCK_AFTER_GRACES = 20
+"""Periods of `sync_grace_ms` without progress after an offer, until the peers that are silent count as down."""
 
 
 @dataclass(eq=False)
@@ -28,6 +32,7 @@ class EpochSync:
 
     _context: ReplicaContext
     _peers: Peers
+    _commits: CommitLog
     _state_transfer: StateTransfer
     _epoch_end: EpochEnd
     _next_epoch: NextEpoch
@@ -42,6 +47,8 @@ class EpochSync:
         replicas = len(self._context.settings.membership.replicas)
         self._oldest_snapshots = [0] * replicas
         """For each peer that no longer has what is missing here: the later epoch of its oldest snapshot; else 0."""
+        self._offered_at = (-1, 0)
+        """The executed position at the last such offer, and the time of the first offer at that position."""
         self._notified_at: list[int | None] = [None] * replicas
         """Time of the last message to each peer about the difference between its epoch and this one."""
 
@@ -68,7 +75,8 @@ class EpochSync:
             if self._epoch_end.position is None and not later[0].fell_back:
                 self._peers.fetch_up_to(later[0].start.position, (sender,))
             self._next_epoch.try_enter()
-            later = later_transitions(self._context.settings, message.links)
+            if self._context.settings.epoch >= later[0].config.epoch:
+                return  # the sender's index is that of the last epoch; it repeats its offer
         if message.state_is_behind and later and not self._context.halted:
             self._on_snapshot_of_later_epoch(sender, later[-1].start.position, later)
 
@@ -96,8 +104,12 @@ class EpochSync:
         """Skip to a later epoch once enough members offer no older snapshot: no peer can serve the missing commits."""
         if self._state_transfer.is_useful(position):
             self._oldest_snapshots[sender] = later[-1].config.epoch
+            context, executed = self._context, self._commits.executed
+            if self._offered_at[0] != executed:
+                self._offered_at = executed, context.now
+            is_stuck = context.now - self._offered_at[1] >= STUCK_AFTER_GRACES * context.settings.tuning.sync_grace_ms
             known = max(later, self._known_transitions(), key=len)  # the members may have changed since the snapshot
-            links = reachable_transitions(self._context.settings, self._oldest_snapshots, known)
+            links = reachable_transitions(context.settings, self._oldest_snapshots, known, is_stuck=is_stuck)
             if links:
                 self._next_epoch.skip_to(links)
 

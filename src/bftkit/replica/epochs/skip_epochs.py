@@ -25,24 +25,25 @@ def index_after(settings: ReplicaSettings, link: EpochTransition) -> ReplicaInde
 
 
 def reachable_transitions(
-    settings: ReplicaSettings, offered: Sequence[int], later: tuple[EpochTransition, ...]
+    settings: ReplicaSettings, offered: Sequence[int], later: tuple[EpochTransition, ...], *, is_stuck: bool
 ) -> tuple[EpochTransition, ...]:
     """Return the transitions that are safe to follow; `offered` has the epoch of each peer's oldest snapshot, or 0.
 
     `later` has all known transitions. The result ends with the last epoch for which an honest member has a snapshot, of
     this epoch or a later one: f + 1 offers prove that. But the replica must not wait for peers that the newest epoch
-    has removed, or may lose. If fewer than f + 1 are left without those, there are two cases:
+    has removed nor, once it `is_stuck`, for as many as may be down. If fewer than f + 1 are left, there are two cases:
 
-    * The members have kept a state, as they do for new members. The replica goes no further than to that one.
+    * The members have kept a state, as they do for new members. The replica goes to that one.
     * The group has no new members, and tolerates fewer Byzantine ones. So fewer offers include an honest one.
     """
     newest, peers = later[-1].config.membership().quorum, retained_peers(settings, later[-1])
     weak = max(settings.membership.quorum.weak, newest.weak)
-    needed = min(weak, max(1, len(peers) - newest.faults))
+    needed = min(weak, max(1, len(peers) - (newest.faults if is_stuck else 0)))
     # Peers without an offer count as epoch 0, so too few offers permit no transition at all.
     last = min(nlargest(needed, (offered[peer] for peer in peers)), default=0)
-    links = later if needed == weak else _through_last_kept_state(settings, later) or later
-    return _through_own_epoch(settings, [link for link in links if link.config.epoch <= last])
+    if last and needed < weak and (kept := _through_last_kept_state(settings, later)):
+        return _through_own_epoch(settings, kept)
+    return _through_own_epoch(settings, [link for link in later if link.config.epoch <= last])
 
 
 def path_around_unproven_log(
