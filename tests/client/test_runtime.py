@@ -1,6 +1,7 @@
 """Which member a client sends to, by what the members say of themselves; and what one command costs it."""
 
 import sys
+from contextlib import nullcontext
 
 import anyio
 import pytest
@@ -10,6 +11,7 @@ from bftkit.client.config import ClientSettings
 from bftkit.client.runtime import ClientRuntime
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.errors import NotReady
 from bftkit.execution.requests import Reason, Reply, SessionOpened, decode_request
 from tests.client.client_world import make_genesis
 from tests.replica.parts import CLIENT, DOMAIN
@@ -190,3 +192,28 @@ async def test_a_lone_command_costs_few_calls():
             sys.setprofile(None)
         tasks.cancel_scope.cancel()
     assert len(calls) <= 100, calls
+
+
+@pytest.mark.parametrize("handshake", ["succeeds", "fails"])
+async def test_a_client_without_sessions_waits_for_the_members_that_it_learns_of_while_it_opens(monkeypatch, handshake):
+    class Replaced(Recorder):
+        def follow(self, members, changed):
+            pass
+
+        async def run(self, sink, *, task_status):
+            sink.on_up(0)
+            sink._use_members(make_genesis(2, FaultModel.CRASH).config.members[1:], [0])
+            task_status.started()
+            await anyio.sleep(0.05)
+            if handshake == "succeeds":
+                sink.on_up(0)
+            else:
+                sink.on_down(0, Reason.unavailable("connection refused"))
+
+    monkeypatch.setattr("bftkit.client.epoch_tracker.SETTLE_S", 0)
+    settings = ClientSettings(genesis=make_genesis(1, FaultModel.CRASH), sessions=0, open_timeout_s=200)
+    client = ClientRuntime(CLIENT, DOMAIN, Quorum.of(FaultModel.CRASH, 1), Replaced(), settings)
+    async with anyio.create_task_group() as tasks:
+        with pytest.raises(NotReady, match="connection refused") if handshake == "fails" else nullcontext():
+            await tasks.start(client.run)
+        tasks.cancel_scope.cancel()

@@ -175,8 +175,13 @@ class ClientRuntime:
         self._tick.schedule()
         tasks.start_soon(self._epochs.poll, self._send_query)
         await self._opened.wait()
-        if not self._sessions:
+        while not self._sessions:
             await self._epochs.wait_until_known(by_all=False)
+            if self._replicas.connected or self._replicas.all_tried:
+                return
+            # A later epoch has other members, and the handshakes with them are under way.
+            self._opened = anyio.Event()
+            await self._opened.wait()
 
     def _end_opening(self) -> None:
         opening, self.opening = self.opening, None
