@@ -18,7 +18,7 @@ from bftkit.admin import operator as operator_module
 from bftkit.admin.member_changes import with_weight
 from bftkit.admin.operator import Operator, next_engine
 from bftkit.client.admin import ClientAdmin
-from bftkit.client.admin_messages import AdminResponse, EpochHistory, OperatorsCommand
+from bftkit.client.admin_messages import AdminResponse, ChangePhase, ChangeStep, EpochHistory, OperatorsCommand
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.connector import Reachability
 from bftkit.client.reconfigure import ChangeConditions, ChangePending, SwapRequest, cancel
@@ -256,6 +256,18 @@ async def test_a_change_that_only_one_replica_reports_is_not_pending():
     assert operator._pending([quiet, quiet, quiet, faulty]) == b""
     assert operator._pending([quiet, honest, honest, faulty]) == b"real"
     assert operator._pending([quiet, replace(honest, epoch=1), replace(honest, epoch=1)]) == b"", "another epoch's"
+
+
+@pytest.mark.parametrize("reports", [1, 2])
+async def test_a_change_that_has_ended_its_epoch_is_under_way_but_cannot_be_cancelled(monkeypatch, reports):
+    async def refresh():
+        sealed = EpochHistory(0, 5, ChangePhase(ChangeStep.SEALED, "sealed"), b"", 0, ())
+        return {f"n{index}": sealed if index < reports else replace(sealed, phase=None) for index in range(4)}
+
+    operator = Operator(None, PBFT)  # type: ignore[arg-type]
+    monkeypatch.setattr(operator, "refresh", refresh)
+    assert await operator.is_changing() == (reports == 2), "a single report may be a lie"
+    assert not await operator.is_changing(cancellable=True)
 
 
 async def test_without_a_key_or_a_cluster_there_is_no_request(tmp_path):

@@ -203,9 +203,10 @@ class Operator:
         reports = [read_answer(answer, bool)[0] for answer in answers.values()]
         return reports.count(True) >= self.genesis.config.membership().quorum.weak
 
-    async def is_changing(self) -> bool:
-        """Return whether a change is pending, from any operator."""
-        return bool(self._pending((await self.refresh()).values()))
+    async def is_changing(self, *, cancellable: bool = False) -> bool:
+        """Return whether any operator's change is under way; with `cancellable`, one that has not ended the epoch."""
+        reports = [each for each in (await self.refresh()).values() if each.epoch == self.genesis.config.epoch]
+        return bool(self._pending(reports) if cancellable else self._confirmed([bool(each.phase) for each in reports]))
 
     async def status(self) -> list[NodeStatus | SilentNode]:
         """Return the status of every replica; see `ClientAdmin.status`."""

@@ -11,7 +11,7 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from bftkit import Client, NodeStatus, NotReady, ShardedNode
+from bftkit import Client, NodeStatus, NotReady, Rejected, ShardedNode
 from bftkit.admin import NewMachine, Operator, ShardedOperator, SwapRequest
 from bftkit.admin.groups.moves import Mover
 from bftkit.admin.node_folder import read_node_file
@@ -188,6 +188,25 @@ async def test_a_replacement_that_is_interrupted_at_every_change_is_finished(net
     assert runs > 4
     assert await net.loads() == dict.fromkeys(["n7", "n1", "n2"][:size], 2)
     await net.count()
+
+
+@pytest.mark.slow
+async def test_a_move_goes_on_if_the_request_of_an_interrupted_run_overtakes_its_own(net, monkeypatch):
+    async def overtaken(operator, command) -> None:
+        await order(operator, command)
+        async with Operator.open(net.where, group=operator.first.config.group) as other:
+            while not await other.is_changing() and other.genesis.config.epoch == command.epoch:
+                await anyio.sleep(0.01)
+        monkeypatch.setattr(Operator, "_order", order)
+        raise Rejected("the epoch has just ended")
+
+    await net.create("--replicas 1 --groups 2 --engine raft")
+    await net("cluster replace n0 n7")
+    await net.start("n7")
+    order = Operator._order
+    monkeypatch.setattr(Operator, "_order", overtaken)
+    await ShardedOperator(net.where).move(add=NewMachine("n7"), remove="n0", timeout=PATIENCE_S)
+    assert await net.loads() == {"n7": 2}
 
 
 @pytest.mark.slow

@@ -206,7 +206,9 @@ class Mover:
                 if request := await self._change(operator, partial(_led, step[0], leader), step[1], drafts=drafts):
                     return request
             except Rejected:
-                # The request of an interrupted run may have become visible only now, and have made this step.
+                # The request of an interrupted run may have become visible only now, and make this step.
+                with suppress(Rejected, NotReady):  # the first refusal says more
+                    await operator.wait_until_idle(self._timeout)
                 if operator.genesis.config == config:
                     raise
 

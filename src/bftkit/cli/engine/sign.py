@@ -168,7 +168,7 @@ async def _cancel(request: "RequestFile", cluster: ClusterLocation) -> Printed:
 
 async def _take_back(cluster: ClusterLocation, operator: "Operator") -> Printed:
     """Take the pending change back with the keys in the cluster's folder."""
-    if means_all_groups(cluster) and not await operator.is_changing():
+    if means_all_groups(cluster) and not await operator.is_changing(cancellable=True):
         return {"cancelled": False}, "no change is under way"
     await operator.take_back()
     return TAKEN_BACK
