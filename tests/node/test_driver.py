@@ -386,6 +386,13 @@ def counts(runtime) -> Counter[str]:
     return Counter(syncs=runtime.driver.counters.fsyncs, **{peer: link.writes for peer, link in links.items()})
 
 
+@pytest.fixture
+def _no_health_checks(monkeypatch):
+    """Each check causes a turn, by the clock of the event loop."""
+    monkeypatch.setattr("bftkit.node.health.monitor.to_next_tick_s", lambda period_s: 3_600)
+
+
+@pytest.mark.usefixtures("_no_health_checks")
 async def test_requests_that_are_readable_in_one_pass_are_one_batch_one_sync_and_one_write_to_each_peer():
     """Each connection has a task of its own. The clock stands still meanwhile, so no timer helps or disturbs."""
     clock = Stoppable()
