@@ -181,6 +181,8 @@ class Page:
             groups = re.search(r"--groups[ =](\d+)", line)
             port = base_port(int(groups[1]) if groups else 1)
             line = line.replace("bftkit testnet new ", f"bftkit testnet new --base-port {port} ")
+        if "bftkit observer new " in line and "--address" not in line:
+            line = line.replace("bftkit observer new ", f"bftkit observer new --address 127.0.0.1:{base_port()} ")
         if line.startswith("unshare "):
             # It opens the reader's next shell. If that fails, no shell is left to run commands outside the namespaces.
             self._shell.stdin.write(f"exec {line} -o pipefail\n")

@@ -17,7 +17,7 @@ import anyio
 
 import bftkit
 from bftkit import Client, Cluster, Node, blocking
-from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.batteries.counter import Counter
 from bftkit.extras import EXTRAS
 from bftkit.testing import check_engine, simulate
@@ -70,7 +70,8 @@ def try_library() -> None:
 
 def try_command() -> None:
     assert command("--version") == f"bftkit {version('bftkit')}\n"
-    command("testnet new net --base-port 0")
+    # This process reserves the ports: the reservation of `testnet new` would end before the nodes listen.
+    command(f"testnet new net --base-port {choose_ports(0, 8).start}")
     try:
         command("up net --detach")
         command("submit put colour blue")
