@@ -217,3 +217,23 @@ async def test_a_client_without_sessions_waits_for_the_members_that_it_learns_of
         with pytest.raises(NotReady, match="connection refused") if handshake == "fails" else nullcontext():
             await tasks.start(client.run)
         tasks.cancel_scope.cancel()
+
+
+async def test_a_client_without_sessions_does_not_wait_for_members_that_were_removed(monkeypatch):
+    class Shrunk(Recorder):
+        def follow(self, members, changed):
+            pass
+
+        async def run(self, sink, *, task_status):
+            sink.on_up(0)
+            sink._use_members(genesis.config.members[:1], [1, 2])
+            task_status.started()
+
+    monkeypatch.setattr("bftkit.client.epoch_tracker.SETTLE_S", 0)
+    genesis = make_genesis(3, FaultModel.CRASH)
+    settings = ClientSettings(genesis=genesis, sessions=0, open_timeout_s=200)
+    client = ClientRuntime(CLIENT, DOMAIN, Quorum.of(FaultModel.CRASH, 3), Shrunk(), settings)
+    with anyio.fail_after(60):
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(client.run)
+            tasks.cancel_scope.cancel()

@@ -497,6 +497,7 @@ class ClientRuntime:
         self._replicas.replace([member.name for member in members], changed)
         self._queries.names = self._replicas.names
         self._connector.follow(members, changed)
+        self._check_opened()
 
     # -- sending ----------------------------------------------------------------------------------
 
