@@ -7,6 +7,7 @@ import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import anyio
 import msgspec
@@ -268,6 +269,14 @@ async def test_a_change_that_has_ended_its_epoch_is_under_way_but_cannot_be_canc
     monkeypatch.setattr(operator, "refresh", refresh)
     assert await operator.is_changing() == (reports == 2), "a single report may be a lie"
     assert not await operator.is_changing(cancellable=True)
+
+
+async def test_phases_of_another_epoch_do_not_hide_that_a_change_is_over(monkeypatch):
+    sealed = EpochHistory(1, 5, ChangePhase(ChangeStep.SEALED, "sealed"), b"", 0, ())
+    operator = Operator(None, PBFT)  # type: ignore[arg-type]
+    monkeypatch.setattr(operator, "refresh", AsyncMock(return_value={"n0": sealed, "n1": sealed}))
+    monkeypatch.setattr(operator, "_is_over", AsyncMock(return_value=True))
+    assert await operator._outcome(change_of(PBFT), 0) is None
 
 
 async def test_without_a_key_or_a_cluster_there_is_no_request(tmp_path):

@@ -205,8 +205,12 @@ class Operator:
 
     async def is_changing(self, *, cancellable: bool = False) -> bool:
         """Return whether any operator's change is under way; with `cancellable`, one that has not ended the epoch."""
-        reports = [each for each in (await self.refresh()).values() if each.epoch == self.genesis.config.epoch]
-        return bool(self._pending(reports) if cancellable else self._confirmed([bool(each.phase) for each in reports]))
+        reports = (await self.refresh()).values()
+        return bool(self._pending(reports)) if cancellable else self._is_under_way(reports)
+
+    def _is_under_way(self, reports: Collection[EpochHistory]) -> bool:
+        """Return whether a correct member of the newest epoch is in any phase of a change."""
+        return bool(self._confirmed([bool(each.phase) for each in reports if each.epoch == self.genesis.config.epoch]))
 
     async def status(self) -> list[NodeStatus | SilentNode]:
         """Return the status of every replica; see `ClientAdmin.status`."""
@@ -316,7 +320,7 @@ class Operator:
             while await self.is_changing():
                 await anyio.sleep(POLL_S)
             return
-        raise Rejected("another change is under way, and waits for members; `bftkit engine cancel` takes it back")
+        raise Rejected("another change is under way; `bftkit engine cancel` takes it back until its epoch is sealed")
 
     def _require_idle(self, change: Change, histories: Collection[EpochHistory]) -> None:
         """Raise Rejected if another change is pending.
@@ -400,8 +404,7 @@ class Operator:
             own = [history for history in reports if history.change == change.digest()]
             # Another operator's change may lead to the very same epoch: that shows only once it is live.
             other_first = not is_cancelled and self._pending(reports) not in (b"", change.digest())
-            is_changing = self._confirmed([bool(history.phase) for history in reports])
-            if histories and is_over and (is_cancelled or not is_changing):
+            if histories and is_over and (is_cancelled or not self._is_under_way(reports)):
                 return None
             is_unready = any(_is_at(history, ChangeStep.NOT_READY) for history in reports) and not is_cancelled
             unready_since = min(unready_since, now) if is_unready else math.inf
