@@ -306,7 +306,7 @@ class Replica:
             inputs.TimeWanted: self.alarm.on_time_wanted,
             inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),
             inputs.SnapshotFetched: lambda event: self.commits.note_fetched(),
-            inputs.ChainProvided: self.epoch_sync.on_chain_given,
+            inputs.ChainProvided: self.next_epoch.on_chain_given,
             # results of earlier outputs
             inputs.Executed: self._on_executed,
             inputs.SnapshotSaved: self.checkpointing.on_snapshot_saved,

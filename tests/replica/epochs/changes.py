@@ -14,6 +14,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Operators
 from bftkit.core.inputs import Received
+from bftkit.core.membership import Member
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement, statement_bytes
@@ -23,6 +24,7 @@ from bftkit.reconfig.commands import AnyControl
 from bftkit.reconfig.epoch_chain import EpochTransition, same_members, transition_statement
 from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.inputs import EngineLoaded, LinkDown, LinkUp, OrderControlCommand
+from bftkit.replica.messages import SnapshotAvailable
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, LoadEngine, SaveSnapshot
 from bftkit.replica.recovery import LoggedRecord, recover
 from bftkit.replica.recovery_check import start_problem
@@ -304,3 +306,29 @@ class Journey(Net):
 def _state(host: Traveller) -> tuple[Any, ...]:
     commits = host.replica.commits
     return (host.epoch, commits.position, commits.log_root, host.executor.height, *host.executor.roots())
+
+
+def replacing(genesis: Genesis, *gone: int) -> tuple[EpochTransition, ...]:
+    """Replace members one after the other by new ones, which are learners first."""
+    links: list[EpochTransition] = []
+    for joining, old in enumerate(gone, 4):
+        known = Member(f"n{joining}", KEYS[joining].public_key)
+        links.append(link_from(genesis, change_of(genesis, next_config(genesis, learners=(known,)))))
+        genesis = links[-1].genesis()
+        staying = tuple(member for member in genesis.config.members if member.name != f"n{old}")
+        links.append(
+            link_from(genesis, change_of(genesis, next_config(genesis, members=(*staying, known), learners=())))
+        )
+        genesis = links[-1].genesis()
+    return tuple(links)
+
+
+def offered(net: Journey, *offers: tuple[int, tuple[EpochTransition, ...]]) -> int:
+    """Let members offer the states that epochs start from to member 3, which is behind; return where it goes."""
+    for name, spec in SPECS.items():
+        net[3].step(EngineLoaded(net[3].now, name, spec))
+    for member, links in offers:
+        last = next(link for link in reversed(links) if link.config.epoch)
+        certificate, head = CheckpointCertificate(last.start, None), MerkleRoot(1_000, 262_144, bytes(32))
+        net[3].hear(member, net[member].wrap(SnapshotAvailable(certificate, head, last.config.epoch, links)))
+    return net[3].epoch

@@ -8,11 +8,8 @@ from msgspec.structs import replace
 from bftkit.client.reconfigure import prepare, with_engine
 from bftkit.core.batch import BatchBody
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.epoch import Genesis
 from bftkit.core.inputs import Received
-from bftkit.core.membership import Member
 from bftkit.core.merkle import MerkleRoot
-from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.inputs import ChainProvided, EngineLoaded
 from bftkit.replica.messages import EpochTransitions, FetchCommits, SnapshotAvailable, SnapshotChunk, TransitionVote
 from bftkit.replica.outputs import InstallSnapshot
@@ -28,6 +25,8 @@ from tests.replica.epochs.changes import (
     governed,
     link_from,
     next_config,
+    offered,
+    replacing,
 )
 from tests.replica.parts import KEYS
 
@@ -188,32 +187,6 @@ def test_a_batch_behind_the_end_has_no_effect_when_the_last_position_is_synced_a
     assert net.epochs == [1] * 4
     assert (net.agree(), net[0].executor.height) == (True, 2)
     assert not any(host.replica.bodies.holds(late.ref) for host in net.travellers)
-
-
-def replacing(genesis: Genesis, *gone: int) -> tuple[EpochTransition, ...]:
-    """Replace members one after the other by new ones, which are learners first."""
-    links: list[EpochTransition] = []
-    for joining, old in enumerate(gone, 4):
-        known = Member(f"n{joining}", KEYS[joining].public_key)
-        links.append(link_from(genesis, change_of(genesis, next_config(genesis, learners=(known,)))))
-        genesis = links[-1].genesis()
-        staying = tuple(member for member in genesis.config.members if member.name != f"n{old}")
-        links.append(
-            link_from(genesis, change_of(genesis, next_config(genesis, members=(*staying, known), learners=())))
-        )
-        genesis = links[-1].genesis()
-    return tuple(links)
-
-
-def offered(net: Journey, *offers: tuple[int, tuple[EpochTransition, ...]]) -> int:
-    """Let members offer the states that epochs start from to member 3, which is behind; return where it goes."""
-    for name, spec in SPECS.items():
-        net[3].step(EngineLoaded(net[3].now, name, spec))
-    for member, links in offers:
-        last = next(link for link in reversed(links) if link.config.epoch)
-        certificate, head = CheckpointCertificate(last.start, None), MerkleRoot(1_000, 262_144, bytes(32))
-        net[3].hear(member, net[member].wrap(SnapshotAvailable(certificate, head, last.config.epoch, links)))
-    return net[3].epoch
 
 
 def test_a_key_is_rotated_although_another_member_is_silent_after_the_end_of_the_epoch():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import combinations, product
+
 import pytest
 from msgspec.structs import replace
 
@@ -10,12 +12,26 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.inputs import Received
 from bftkit.core.membership import Member
 from bftkit.core.merkle import MerkleRoot
-from bftkit.replica.epochs.skip_epochs import path_after_replacement
+from bftkit.reconfig.change import keeps_final_state
+from bftkit.replica.epochs.skip_epochs import path_after_replacement, reachable_transitions
 from bftkit.replica.inputs import ChainProvided
-from bftkit.replica.messages import EpochTransitions, SnapshotAvailable
+from bftkit.replica.messages import EpochTransitions, SnapshotAvailable, TransitionVote
 from bftkit.replica.settings import ReplicaTuning
-from tests.replica.epochs.changes import SPECS, Journey, chain_from, change_of, governed, link_from, next_config, place
-from tests.replica.epochs.test_epochs_gone_wrong import offered, replacing
+from bftkit.wire.auth import SigningKey
+from tests.replica.epochs.changes import (
+    SPECS,
+    Journey,
+    bare,
+    chain_from,
+    change_of,
+    governed,
+    link_from,
+    next_config,
+    offered,
+    place,
+    replacing,
+)
+from tests.replica.epochs.test_lagging_member import execute_up_to
 from tests.replica.parts import KEYS
 
 
@@ -46,6 +62,58 @@ def test_a_majority_of_a_smaller_group_brings_back_its_lagging_member(positions)
     net.link(0, 2)
     net.tick(60)
     assert (net[2].epoch, net[2].executor.roots()) == (1, net[0].executor.roots())
+
+
+def test_two_lagging_members_do_not_wait_for_each_other():
+    """Seven members become five with a crash-tolerant engine. Members 3 and 4 miss that, and then 1 and 2 fail."""
+    net = Journey(7, ReplicaTuning(snapshot_positions=6, snapshot_spread=0))
+    for number in range(4):
+        net.fill(f"before {number}")
+    config = with_engine(net.genesis.config, SPECS["trusting"])
+    net.ask(allow_downgrade=True, config=replace(config, members=config.members[:5]))
+    seal = net.control()
+    net.away(3)
+    net.away(4)
+    net.lose = lambda sender, to, message: bool({3, 4} & {sender, to}) or (sender > 4 and net[to].epoch > 0)
+    net.decide(seal, by=(0, 1, 2, 5, 6))
+    for number in range(7):
+        net.fill(f"after {number}", (0, 1, 2))
+    net.tick(3)
+    net.travellers[0] = net.hosts[0] = net[0].restarted()
+    net[0].start()
+    net.lose = lambda sender, to, message: not {sender, to} <= {0, 3, 4}
+    for pair in combinations((0, 3, 4), 2):
+        net.link(*pair)
+    net.tick(60)
+    assert net[3].executor.roots() == net[4].executor.roots() == net[0].executor.roots()
+
+
+def resized(engine: str, members: int, next_engine: str, retained: int, joining: int):
+    """Return the settings of member 0, and a transition, not validly signed, to some old and some new members."""
+    names = [Member(f"n{n:02}", SigningKey(bytes([n]) * 32).public_key) for n in range(members + joining)]
+    first = governed(spec=SPECS[engine])
+    link = link_from(first, change_of(first, allow_downgrade=True))
+    genesis = replace(first, config=replace(first.config, members=tuple(names[:members])))
+    config = replace(with_engine(genesis.config, SPECS[next_engine]), members=(*names[:retained], *names[members:]))
+    return place(0, genesis), replace(link, request=replace(link.request, change=change_of(genesis, config)))
+
+
+@pytest.mark.parametrize("engines", list(product(("scripted", "trusting"), repeat=2)), ids="-".join)
+def test_groups_of_any_size_bring_back_a_member_while_f_are_down_and_others_lag(engines):
+    for members, joining in product(range(2, 11), range(4)):
+        for retained in range(1, members + 1):
+            settings, link = resized(engines[0], members, engines[1], retained, joining)
+            group = link.config.membership().quorum
+            if group.quorum == group.members:
+                continue  # it leaves no member behind
+            # At worst, the quorum that went ahead has all new members, and then loses f of the others.
+            helping = group.quorum - joining - group.faults
+            offers = [int(0 < peer <= helping) for peer in range(members)]
+            path = reachable_transitions(settings, offers, (link,), is_stuck=True)
+            assert (path if helping > 0 else path_after_replacement(settings, (link,))) == (link,)
+            if not keeps_final_state(settings.genesis.config, link.config):
+                lies = [int(0 < peer < group.weak) for peer in range(members)]
+                assert reachable_transitions(settings, lies, (link,), is_stuck=True) == ()
 
 
 def test_one_of_two_remaining_peers_leads_to_the_state_that_was_kept_for_a_new_member():
@@ -89,6 +157,22 @@ def test_a_supplied_chain_is_followed_if_a_larger_group_tolerates_the_loss_of_al
     assert path_after_replacement(place(2, genesis), (added, promoted)) == (added,)
 
 
+def test_a_supplied_chain_does_not_make_members_discard_the_final_state():
+    """Only member 0 has received the votes for the next epoch. It exports the chain, and fails."""
+    net = Journey(5, engine="trusting")
+    config = with_engine(net.genesis.config, SPECS["trusting"])
+    net.ask(config=replace(config, members=(*config.members[:4], Member("n5", KEYS[5].public_key))), allow_missing=True)
+    seal = net.control()
+    net.lose = lambda sender, to, message: to != 0 and isinstance(bare(message), TransitionVote | EpochTransitions)
+    net.decide(seal, by=(0, 1, 2, 3))
+    host = net[1].restarted()
+    host.executing = False
+    host.start()
+    host.step(ChainProvided(host.now, net[0].replica.transitions))
+    execute_up_to(host, net[0].replica.commits.position)
+    assert (host.epoch, host.replica.commits.lacks_state, host.saved) == (1, False, net[0].saved)
+
+
 def test_a_supplied_chain_shows_that_the_group_has_shrunk():
     """Peers send only the first transitions if there are too many for one message."""
     net = Journey(7)
@@ -97,11 +181,30 @@ def test_a_supplied_chain_shows_that_the_group_has_shrunk():
     assert insisted(net, (0, links[:1]), (1, links[:1])) == 1
 
 
-def test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_whose_end_it_knows():
-    net = Journey()
+def through_trust(net: Journey):
+    """Return a change to a crash-tolerant engine, and one back."""
     trusting = with_engine(net.genesis.config, SPECS["trusting"])
     begun = link_from(net.genesis, change_of(net.genesis, trusting, allow_downgrade=True))
-    ended = link_from(begun.genesis())
+    return begun, link_from(begun.genesis())
+
+
+def test_a_supplied_chain_ends_the_trust_in_single_members():
+    net = Journey(engine="trusting")
+    ended = link_from(net.genesis, change_of(net.genesis, allow_downgrade=True))
+    net[3].step(ChainProvided(net[3].now, (ended,)))
+    assert net[3].epoch == 1
+
+
+def test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_that_its_supplied_chain_ends():
+    net = Journey()
+    begun, ended = through_trust(net)
+    net[3].step(ChainProvided(net[3].now, (begun, ended)))
+    assert offered(net, (0, (begun,)), (2, (begun,))) == 2
+
+
+def test_no_offer_leaves_a_member_in_a_crash_tolerant_epoch_whose_end_it_knows():
+    net = Journey()
+    begun, ended = through_trust(net)
     net[3].hear(1, net[1].wrap(EpochTransitions((begun, ended))))
     assert insisted(net, (0, (begun,)), (2, (begun,))) == 2
 
@@ -167,11 +270,19 @@ def test_a_member_first_waits_for_the_other_offers():
     assert offered(net, (2, links)) == 2
 
 
+def test_a_member_that_executes_is_not_stuck():
+    net = Journey()
+    links = replacing(net.genesis, 1)
+    offered(net, (0, links))
+    net[3].now += 60_000
+    net.fill("progress")
+    assert offered(net, (0, links)) == 0
+    assert insisted(net, (0, links)) == 1
+
+
 def test_a_single_offer_does_not_choose_the_epoch():
     net = Journey()
-    trusting = with_engine(net.genesis.config, SPECS["trusting"])
-    begun = link_from(net.genesis, change_of(net.genesis, trusting, allow_downgrade=True))
-    ended = link_from(begun.genesis())
+    begun, ended = through_trust(net)
     net[3].step(ChainProvided(net[3].now, (begun, ended, *replacing(ended.genesis(), 1))))
     assert insisted(net, (0, (begun,))) == 3
 

@@ -11,19 +11,17 @@ from bftkit.replica.context import ReplicaContext
 from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.epochs.skip_epochs import (
     later_transitions,
-    path_after_replacement,
     reachable_transitions,
     retained_peers,
 )
 from bftkit.replica.epochs.transition import NextEpoch
-from bftkit.replica.inputs import ChainProvided
 from bftkit.replica.messages import EpochTransitions, SnapshotAvailable, first_links
 from bftkit.replica.sync.commit_log import CommitLog
 from bftkit.replica.sync.peers import Peers
 from bftkit.replica.sync.state_transfer import StateTransfer
 
 STUCK_AFTER_GRACES = 20
-"""Periods of `sync_grace_ms` without progress after an offer, until the peers that are silent count as down."""
+"""Periods of `sync_grace_ms` without execution after an offer, until the peers that are silent count as down."""
 
 
 @dataclass(eq=False)
@@ -38,8 +36,6 @@ class EpochSync:
     _next_epoch: NextEpoch
 
     def __post_init__(self) -> None:
-        self._supplied: tuple[EpochTransition, ...] = ()
-        """The operator's chain, which may reach further than one message of a peer."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
@@ -89,13 +85,9 @@ class EpochSync:
         elif message.epoch <= settings.epoch and self._is_member(sender):
             self._state_transfer.on_snapshot_available(sender, message)
 
-    def _known_transitions(self) -> tuple[EpochTransition, ...]:
-        """Return the certified transitions after this epoch, from peers or from the operator."""
-        return max(self._next_epoch.proven, later_transitions(self._context.settings, self._supplied), key=len)
-
     def _is_member(self, peer: ReplicaIndex) -> bool:
         """Return whether a peer has a vote in this epoch or the newest one: promoted learners may be all that is up."""
-        settings, known = self._context.settings, self._known_transitions()
+        settings, known = self._context.settings, self._next_epoch.known
         return settings.membership.has_vote(peer) or (bool(known) and peer in retained_peers(settings, known[-1]))
 
     def _on_snapshot_of_later_epoch(
@@ -108,14 +100,7 @@ class EpochSync:
             if self._offered_at[0] != executed:
                 self._offered_at = executed, context.now
             is_stuck = context.now - self._offered_at[1] >= STUCK_AFTER_GRACES * context.settings.tuning.sync_grace_ms
-            known = max(later, self._known_transitions(), key=len)  # the members may have changed since the snapshot
+            known = max(later, self._next_epoch.known, key=len)  # the members may have changed since the snapshot
             links = reachable_transitions(context.settings, self._oldest_snapshots, known, is_stuck=is_stuck)
             if links:
                 self._next_epoch.skip_to(links)
-
-    def on_chain_given(self, event: ChainProvided) -> None:
-        """Follow transitions that an operator supplied, if too few peers are left whose word would prove the way."""
-        self._supplied = event.links
-        links = path_after_replacement(self._context.settings, event.links)
-        if links:
-            self._next_epoch.skip_to(links)

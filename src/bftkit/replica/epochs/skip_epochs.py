@@ -9,6 +9,7 @@ from heapq import nlargest
 from itertools import pairwise
 
 from bftkit.core.ids import ReplicaIndex
+from bftkit.core.quorum import Quorum
 from bftkit.reconfig.change import ends_trust, keeps_final_state, retained_members
 from bftkit.reconfig.epoch_chain import EpochTransition
 from bftkit.replica.settings import ReplicaSettings
@@ -31,14 +32,15 @@ def reachable_transitions(
 
     `later` has all known transitions. The result ends with the last epoch for which an honest member has a snapshot, of
     this epoch or a later one: f + 1 offers prove that. But the replica must not wait for peers that the newest epoch
-    has removed nor, once it `is_stuck`, for as many as may be down. If fewer than f + 1 are left, there are two cases:
+    has removed nor, once it `is_stuck`, for those that may be down or lag too. If fewer than f + 1 are left, there are
+    two cases:
 
     * The members have kept a state, as they do for new members. The replica goes to that one.
     * The group has no new members, and tolerates fewer Byzantine ones. So fewer offers include an honest one.
     """
     newest, peers = later[-1].config.membership().quorum, retained_peers(settings, later[-1])
     weak = max(settings.membership.quorum.weak, newest.weak)
-    needed = min(weak, max(1, len(peers) - (newest.faults if is_stuck else 0)))
+    needed = min(weak, max(1, len(peers) - (_most_absent(newest) if is_stuck else 0)))
     # Peers without an offer count as epoch 0, so too few offers permit no transition at all.
     last = min(nlargest(needed, (offered[peer] for peer in peers)), default=0)
     if last and needed < weak and (kept := _through_last_kept_state(settings, later)):
@@ -62,19 +64,27 @@ def path_around_unproven_log(
 def path_after_replacement(settings: ReplicaSettings, links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:
     """Return the transitions to follow on an operator's word alone; none if peers can still show the way.
 
-    That is the case if so few peers are left from the present epoch that all of them may be faulty, then or now.
+    That is the case if so few peers are left from the present epoch that all of them may be faulty, or lag too.
     """
     later = later_transitions(settings, links)
     if not later or index_after(settings, later[-1]) is None:
         return ()
-    faults = max(settings.membership.quorum.faults, later[-1].config.membership().quorum.faults)
-    return _through_last_kept_state(settings, later) if len(retained_peers(settings, later[-1])) <= faults else ()
+    absent = max(settings.membership.quorum.faults, _most_absent(later[-1].config.membership().quorum))
+    return _through_last_kept_state(settings, later) if len(retained_peers(settings, later[-1])) <= absent else ()
 
 
 def retained_peers(settings: ReplicaSettings, link: EpochTransition) -> list[ReplicaIndex]:
     """Return the peers of this epoch that are members after a transition, with the same key."""
     retained = retained_members(settings.genesis.config, link.config)
     return [peer for peer in settings.others if settings.membership.name(peer) in retained]
+
+
+def _most_absent(group: Quorum) -> int:
+    """Return how many peers may be unable to help a lagging member, although the group must go on.
+
+    A quorum has left the n - q others behind, this member among them. Of that quorum, f may have failed since.
+    """
+    return max(0, group.members - group.quorum - 1) + group.faults
 
 
 def _through_own_epoch(settings: ReplicaSettings, links: Sequence[EpochTransition]) -> tuple[EpochTransition, ...]:

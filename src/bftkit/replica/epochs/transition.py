@@ -41,8 +41,13 @@ from bftkit.replica.epochs.epoch_end import EpochEnd
 from bftkit.replica.epochs.epoch_timer import EPOCH_TIMER, arm_epoch_timer
 from bftkit.replica.epochs.fallback import EpochFallback
 from bftkit.replica.epochs.readiness import Readiness
-from bftkit.replica.epochs.skip_epochs import index_after, later_transitions, path_around_unproven_log
-from bftkit.replica.inputs import EngineLoaded
+from bftkit.replica.epochs.skip_epochs import (
+    index_after,
+    later_transitions,
+    path_after_replacement,
+    path_around_unproven_log,
+)
+from bftkit.replica.inputs import ChainProvided, EngineLoaded
 from bftkit.replica.messages import EpochTransitions, TransitionVote, first_links
 from bftkit.replica.outputs import EnterEpoch, LoadEngine
 from bftkit.replica.reports import (
@@ -75,6 +80,8 @@ class NextEpoch:
     """Moves all parts of the replica to the next epoch."""
 
     def __post_init__(self) -> None:
+        self._supplied: tuple[EpochTransition, ...] = ()
+        """The operator's chain, which may reach further than the transitions that peers send."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
@@ -94,6 +101,11 @@ class NextEpoch:
         """Bit mask of the members that have sent such transitions."""
         self._removed_since: int | None = None
         """Time at which this replica learned that the group continues without it."""
+
+    @property
+    def known(self) -> tuple[EpochTransition, ...]:
+        """Return the certified transitions after this epoch, from peers or from the operator."""
+        return max(self.proven, later_transitions(self._context.settings, self._supplied), key=len)
 
     @property
     def removal(self) -> tuple[EpochTransition, ...]:
@@ -133,7 +145,7 @@ class NextEpoch:
             self._readiness.engines[event.name] = event.spec
         elif event.name == self._required_engine:
             self._context.stop(HaltedReport(f"the next epoch needs {event.name}: {event.problem}"))
-        if self.proven or self.genesis is not None or self._fallback.has_signed:
+        if self.known or self.genesis is not None or self._fallback.has_signed:
             self.try_enter()
         else:
             self._readiness.on_engine_loaded(event)
@@ -248,16 +260,16 @@ class NextEpoch:
 
     def _enter(self, settings: ReplicaSettings, link: EpochTransition) -> None:
         """Start an epoch: a new engine, with the commit log, the sessions and the waiting requests of the last one."""
-        known, before = later_transitions(settings, self.proven), self._context.settings
+        proven, before = later_transitions(settings, self.proven), self._context.settings
         for peer in before.others:
             if settings.membership.index(before.membership.name(peer)) is None:
                 # A removed replica learns of its removal now: after `EnterEpoch` the shell disconnects it.
                 self._context.emit(Send(peer, EpochTransitions((link,))))
         self._context.emit(EnterEpoch(settings, link))
         self._start_epoch(settings, link)
-        self.proven = known
+        self.proven = proven
         self._fallback.resume()
-        if known:
+        if self.known:
             self.try_enter()
 
     # -- Follow transitions that peers have certified without this replica ----------------------------------------
@@ -274,6 +286,19 @@ class NextEpoch:
             return False
         self._removed_since = None  # a later transition makes this replica a member again
         return is_news
+
+    def on_chain_given(self, event: ChainProvided) -> None:
+        """Follow an operator's transitions if too few peers are left to show the way, or if they end the trust."""
+        self._supplied = event.links
+        links = path_after_replacement(self._context.settings, event.links)
+        if not links:
+            self._skip_unproven_log()
+        elif self._epoch_end.position is not None and self._commits.ends_at(links[-1].start):
+            # Its own log leads to the kept state, which the others may need from it.
+            self.proven = max(self.proven, links, key=len)
+            self.try_enter()
+        else:
+            self.skip_to(links)
 
     def skip_to(self, links: Sequence[EpochTransition]) -> None:
         """Enter a later epoch without the state that it starts from.
@@ -295,8 +320,8 @@ class NextEpoch:
         That is the case in a crash-tolerant epoch once a Byzantine fault-tolerant one has begun: a single member could
         forge the missing commits, and may have forged the last ones here.
         """
-        links = path_around_unproven_log(self._context.settings, self.proven)
-        if not links or self._commits.ends_at(self.proven[0].start):
+        links = path_around_unproven_log(self._context.settings, self.known)
+        if not links or self._commits.ends_at(self.known[0].start):
             return False
         self._epoch_end.refuse_commits()  # until the engine of the later epoch is loaded
         self.skip_to(links)
