@@ -214,6 +214,24 @@ def test_snapshots_are_saved_although_each_waits_until_many_newer_states_are_kep
     assert saved == [5, 9, 13, 17, 21]
 
 
+@pytest.mark.anyio
+async def test_a_written_snapshot_is_reported_before_the_positions_that_wait():
+    """Otherwise a node that never finishes its replay would never trim its log."""
+    rig = filled(2)
+    for position in range(3, 100):
+        rig.stage.enqueue(rig.job(position))
+    with anyio.fail_after(60):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(rig.stage.save_states)
+            await anyio.wait_all_tasks_blocked()
+            rig.stage.enqueue(SaveSnapshot(rig.certificate(2)))
+            await rig.stage._wake.wait()
+            await rig.stage.replay()
+            rig.stage.stop()
+    assert isinstance(rig.outcomes[0].events[0], SnapshotSaved)
+    assert rig.executor.height == 99
+
+
 def test_a_kept_state_is_reported_before_the_next_position_is_executed():
     """Otherwise a member that catches up would displace each state before the replica could have it saved."""
     rig = Rig()

@@ -91,6 +91,8 @@ class ApplyLoop:
         self._wake = anyio.Event()
         self._is_waiting = False
         """Whether `run` waits for jobs."""
+        self._written: list[_SnapshotWritten] = []
+        """Durable snapshots. Their reports overtake the jobs: a node that always lags must trim its log too."""
         self._saves: deque[SaveSnapshot] = deque()
         self._wake_saver: anyio.Event | None = None
         """None before `save_states` runs: snapshots are then written among the other jobs."""
@@ -141,7 +143,7 @@ class ApplyLoop:
     async def run(self) -> None:
         """Do jobs until stopped. Raises ApplicationError and StorageError, which stop the node."""
         while not self._stopped:
-            if self._jobs:
+            if self._jobs or self._written:
                 await self._do_next(MAX_TAKEN)
             else:
                 self._wake, self._is_waiting = anyio.Event(), True
@@ -183,7 +185,8 @@ class ApplyLoop:
         taken = [self._jobs.popleft() for _ in range(min(len(self._jobs), most))]
         count, times = len(taken), StageTimes() if self.is_replaying else self.times  # a replay counts nothing
         times.take(count)
-        while taken and not self._stopped:
+        while (taken or self._written) and not self._stopped:
+            taken, self._written = self._written + taken, []
             began = perf_counter()
             self._quick_commands, self._quick_until = self._worker.size_within(BATCH_S) or 0, began + BATCH_S
             if commands := self._next_commands(taken):
@@ -238,7 +241,9 @@ class ApplyLoop:
                 continue
             pause_s = FULL_DISK_RETRY_S
             if written is not None:
-                self._queue(written)
+                if not self._jobs:
+                    self.times.first()
+                self._written.append(written)
                 self._wake.set()
 
     async def keep_up(self) -> None:

@@ -56,7 +56,10 @@ class Decisions:
             position, epoch = commits.next_position, settings.epoch
             epoch = epoch if position > settings.start else epoch_at(self._context.transitions, position)
             trusted = self._context.trusts_members(epoch)
-            execute = commits.execute_next(self._budget.schedule(), epoch, trusted, self._checkpoints.stable.position)
+            stable = self._checkpoints.stable.position
+            # After a restart, no certificate comes for a state before the stable one: save this one in its place.
+            is_overdue = position == stable and self._pending_snapshots.has_before(stable)
+            execute = commits.execute_next(self._budget.schedule(), epoch, trusted, stable, is_overdue=is_overdue)
             if execute.snapshot:
                 self._pending_snapshots.add(execute.position)
             self._mempool.on_executing(execute.refs + execute.reads)

@@ -27,6 +27,8 @@ class RecordKind(IntEnum):
     """Runs of this replica and marks of its peers: `IncarnationsRecord`. Only the newest one counts."""
     RUN = 7
     """Decided positions in the log of an observer: `bftkit.member.gossip.messages.CommitRun`."""
+    AHEAD = 8
+    """A certified checkpoint that is not executed yet: `bftkit.core.checkpoint.CheckpointCertificate`."""
 
 
 class IncarnationsRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

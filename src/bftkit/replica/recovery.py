@@ -109,6 +109,8 @@ def recover(
     if snapshot is not None and snapshot[1] is not None:
         needed = min(history.continued_at or next_index, context.needed_from)
         replica.checkpointing.restart_from(snapshot[0], snapshot[1], bodies.note_needed(needed))
+    if history.ahead.position > stable.position:
+        replica.checkpoints.note_ahead(history.ahead)
     for ref in history.undecided(settings):
         replica.tracks.add(ref)
     return replica
@@ -148,6 +150,8 @@ class _History:
         """Index of the first decision, checkpoint or epoch transition that the snapshot does not have."""
         self.lives: tuple[IncarnationsRecord | None, int | None] = (None, None)
         """The newest `IncarnationsRecord` and its index."""
+        self.ahead = base
+        """The last certificate that was logged before its position was executed."""
         self._epoch = len(links)
         self._start = base.position, self._epoch
         self._config = links[-1].config if links else settings.genesis.config
@@ -199,6 +203,8 @@ class _History:
                 if stable.position > self.commits.position:
                     # The replica had installed a snapshot here, which is damaged or deleted by now.
                     self.commits.skip_to_checkpoint(stable.checkpoint)
+            case RecordKind.AHEAD:
+                self.ahead = _stables.decode(record.payload)
             case RecordKind.EPOCH_TRANSITION:
                 self._follow(_handoffs.decode(record.payload), record.index)
             case RecordKind.INCARNATIONS:

@@ -118,6 +118,20 @@ MUTANTS = (
         (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_trims_its_log, (41, 4)),),
     ),
     Mutant(
+        "sizes: a restart forgets the certificates ahead",
+        "A lagging member whose runs are short reaches none, so it saves no snapshot and trims nothing.",
+        "bftkit.replica.sync.checkpointing:Checkpointing._note_ahead",
+        rewriting("oldest.position != self._logged_ahead", "False"),
+        (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_and_restarts_often_trims_its_log, (30, 8)),),
+    ),
+    Mutant(
+        "sizes: a restart saves no overdue snapshot",
+        "A lagging member whose runs are short keeps only states for which it gets no certificate.",
+        "bftkit.replica.sync.commit_log:CommitLog.execute_next",
+        rewriting("is_overdue or ", ""),
+        (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_and_restarts_often_trims_its_log, (50, 100)),),
+    ),
+    Mutant(
         "sizes: no snapshot is due at the end of an epoch",
         "A member that lags by whole epochs gets no other certificates, so it saves no snapshot and trims nothing.",
         "bftkit.replica.sync.commit_log:CommitLog.execute_next",

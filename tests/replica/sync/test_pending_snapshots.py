@@ -8,6 +8,7 @@ from bftkit.replica.messages import CheckpointVote, StableCheckpoint
 from bftkit.replica.outputs import STATES_KEPT
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.replica.sync.checkpoints import PendingSnapshots
+from tests.replica.epochs.test_lagging_member import execute_up_to
 from tests.replica.parts import Host, Net, certified, settings_of
 from tests.replica.sync.test_catch_up import decide, host_of
 
@@ -80,3 +81,23 @@ def test_a_member_that_always_lags_trims_its_log(lag, snapshot_positions):
         most = max(most, commits.executed - commits.base)
     assert others[0].replica.checkpoints.stable.position == 596
     assert most <= snapshot_positions + 4 * lag
+
+
+@pytest.mark.parametrize(("run", "snapshot_positions"), [(30, 8), (10, 28), (50, 100)])
+def test_a_member_that_always_lags_and_restarts_often_trims_its_log(run, snapshot_positions):
+    """It lags by 41 positions. No run is long enough to reach two of the certificates that it receives."""
+    net = Net(host_of(own, snapshot_positions=snapshot_positions) for own in range(4)).start()
+    for position in range(600):
+        if position % run == 0:
+            slow = net.hosts[3] = net.hosts[3].restarted()
+            slow.executing, commits = False, slow.replica.commits
+            slow.start()
+            net.connect()
+        for host in net.hosts.values():
+            decide(host, 1)
+        net.run()
+        if position % 5 == 4:
+            net.tick()
+        execute_up_to(slow, commits.position - 41)
+        assert commits.executed - commits.base <= snapshot_positions + 3 * 41
+    assert commits.executed == 600 - 41

@@ -226,6 +226,11 @@ def test_what_was_on_disk_at_the_start_is_added_to_the_bounds():
     assert bounds.problem(node) is None
 
 
+def test_a_member_that_restarts_far_behind_keeps_to_the_bounds():
+    """It lags after a full disk, and starts again with about 100 positions in its log."""
+    assert run_schedule(1_204_974, engine="hotstuff").violations == ()
+
+
 def test_limits_follow_the_settings():
     small, large = world_of(), make_world(1, PBFT, 4, msgspec.structs.replace(SMALL, checkpoint_interval=16))
     assert finish(large).ok

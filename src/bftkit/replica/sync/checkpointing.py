@@ -43,6 +43,8 @@ class Checkpointing:
     def __post_init__(self) -> None:
         self._snapshot_due: CheckpointCertificate | None = None
         """Checkpoint whose snapshot is to be saved at the end of this step."""
+        self._logged_ahead = 0
+        """Position of the last certificate that this run has logged before executing so far."""
         self._needed_from = 0
         """Log index of the first record that the older snapshot needs; 0 while unknown."""
         self._requested: dict[str, tuple[int, int]] = {}
@@ -90,7 +92,7 @@ class Checkpointing:
         if position <= self._checkpoints.stable.position or self._context.halted:
             return
         if position > self._commits.executed:
-            self._checkpoints.note_ahead(certificate)
+            self._note_ahead(certificate)
             if position > self._commits.position:
                 signers = certificate.certificate.signers if certificate.certificate else ()
                 self._peers.fetch_up_to(position, signers)
@@ -105,6 +107,17 @@ class Checkpointing:
         self._context.emit(StableReport(f"position {position}, height {certificate.checkpoint.height}", certificate))
         self._host.queue(CheckpointStable(self._context.now, certificate))
         self._save_state(certificate)
+
+    def _note_ahead(self, certificate: CheckpointCertificate) -> None:
+        """Store a certificate that is ahead, and log the oldest such one if a snapshot was due before it.
+
+        Peers only send their newest one. A lagging replica that restarts often would otherwise never reach any.
+        """
+        self._checkpoints.note_ahead(certificate)
+        oldest = self._checkpoints.ahead[0]
+        if oldest.position != self._logged_ahead and self._pending_snapshots.has_before(oldest.position):
+            self._logged_ahead = oldest.position
+            self._context.append(RecordKind.AHEAD, oldest, barrier=False)
 
     def on_executed(self) -> None:
         """Make a certified checkpoint stable that was ahead until now."""

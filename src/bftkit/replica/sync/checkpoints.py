@@ -175,6 +175,10 @@ class PendingSnapshots:
         while len(self._positions) > STATES_KEPT and self._positions[STATES_KEPT] <= position:
             self._positions.popleft()
 
+    def has_before(self, position: int) -> bool:
+        """Return whether a state before this position still waits for its certificate."""
+        return bool(self._positions) and self._positions[0] < position
+
     def take_through(self, position: int) -> int | None:
         """Remove the positions up to a stable checkpoint; return the newest of them."""
         newest = None

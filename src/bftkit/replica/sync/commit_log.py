@@ -221,13 +221,19 @@ class CommitLog:
             yield from enumerate(entry.refs, height + 1)
 
     def execute_next(
-        self, schedule: SnapshotSchedule, epoch: int = 0, trusts_members: bool = False, stable: int = 0
+        self,
+        schedule: SnapshotSchedule,
+        epoch: int = 0,
+        trusts_members: bool = False,
+        stable: int = 0,
+        *,
+        is_overdue: bool = False,
     ) -> Execute:
         """Return the output that passes the next position to the application, and count it as executing.
 
         It asks for a snapshot at a checkpoint or the end of an epoch if enough positions or bytes were committed since
         the last one: a replica that lags by whole epochs gets certificates for their ends only. It also asks at an end
-        whose state new members need.
+        whose state new members need, and where the caller knows that a snapshot `is_overdue`.
         """
         entry, height, _, at_cut, reads = self._waiting.popleft()
         first_height = height + 1
@@ -235,7 +241,7 @@ class CommitLog:
         roots = at_cut or entry.position % self.interval == 0
         is_wanted = self._snapshot_height < self._wanted_height <= height + len(entry.refs)
         is_needed = self.keep_final_state if at_cut else is_wanted
-        snapshot = roots and (is_needed or self._is_due(entry.position, schedule))
+        snapshot = roots and (is_overdue or is_needed or self._is_due(entry.position, schedule))
         if snapshot:
             self._last_snapshot, self._snapshot_height = entry.position, height + len(entry.refs)
             self.bytes_since_snapshot, self.is_snapshot_fetched = 0, False

@@ -10,7 +10,7 @@ from bftkit.member.effects import Applied
 from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_TAKEN, ApplyLoop
 from bftkit.node.apply_result import ApplyResult
 from bftkit.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
-from bftkit.replica.outputs import SaveSnapshot
+from bftkit.replica.outputs import Execute, SaveSnapshot
 from bftkit.testing.sim.member_context import SimulatedMemberContext
 from bftkit.testing.sim.processor import TURN_US
 from bftkit.testing.sim.run_context import RunContext
@@ -20,6 +20,9 @@ FINE = 1_024
 
 ANSWERED_AT_ONCE = 4
 """Commands executed before their replies are sent. Small, so that runs also execute a position in several parts."""
+
+POSITIONS_DURING_A_SAVE = 16
+"""Queued positions that a snapshot waits for at most: a node writes it in another thread, however long the queue is."""
 
 
 class SimulatedApplyLoop:
@@ -45,9 +48,12 @@ class SimulatedApplyLoop:
 
     def put(self, job: Any) -> None:
         """Queue a job."""
+        place = len(self._jobs)
         if isinstance(job, SaveSnapshot):
             self._stage.state.hold(job.certificate.position)
-        self._jobs.append(job)
+            while place > POSITIONS_DURING_A_SAVE and isinstance(self._jobs[place - 1], Execute):
+                place -= 1
+        self._jobs.insert(place, job)
         self._work_if_idle()
 
     def _work_if_idle(self) -> None:
