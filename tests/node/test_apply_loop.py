@@ -215,21 +215,28 @@ def test_snapshots_are_saved_although_each_waits_until_many_newer_states_are_kep
 
 
 @pytest.mark.anyio
-async def test_a_written_snapshot_is_reported_before_the_positions_that_wait():
+async def test_a_written_snapshot_is_reported_before_the_positions_that_wait(monkeypatch):
     """Otherwise a node that never finishes its replay would never trim its log."""
+
+    async def save_during_the_first_call(*arguments, **options):
+        if not rig.outcomes:
+            rig.stage.enqueue(SaveSnapshot(rig.certificate(2)))
+            await rig.stage._wake.wait()
+        return await do_in_thread(*arguments, **options)
+
     rig = filled(2)
+    do_in_thread = type(rig.stage._worker).do_in_thread
+    monkeypatch.setattr(type(rig.stage._worker), "do_in_thread", save_during_the_first_call)
     for position in range(3, 100):
-        rig.stage.enqueue(rig.job(position))
+        rig.stage.enqueue(rig.job(position, roots=position == 3, snapshot=position == 3))
     with anyio.fail_after(60):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(rig.stage.save_states)
             await anyio.wait_all_tasks_blocked()
-            rig.stage.enqueue(SaveSnapshot(rig.certificate(2)))
-            await rig.stage._wake.wait()
             await rig.stage.replay()
             rig.stage.stop()
-    assert isinstance(rig.outcomes[0].events[0], SnapshotSaved)
-    assert rig.executor.height == 99
+    first, second, *_ = (event for outcome in rig.outcomes for event in outcome.events)
+    assert (first.position, type(second), rig.executor.height) == (3, SnapshotSaved, 99)
 
 
 def test_a_kept_state_is_reported_before_the_next_position_is_executed():

@@ -109,7 +109,7 @@ def recover(
     if snapshot is not None and snapshot[1] is not None:
         needed = min(history.continued_at or next_index, context.needed_from)
         replica.checkpointing.restart_from(snapshot[0], snapshot[1], bodies.note_needed(needed))
-    if history.ahead.position > stable.position:
+    if history.ahead is not None and history.ahead.position > stable.position:
         replica.checkpoints.note_ahead(history.ahead)
     for ref in history.undecided(settings):
         replica.tracks.add(ref)
@@ -150,7 +150,7 @@ class _History:
         """Index of the first decision, checkpoint or epoch transition that the snapshot does not have."""
         self.lives: tuple[IncarnationsRecord | None, int | None] = (None, None)
         """The newest `IncarnationsRecord` and its index."""
-        self.ahead = base
+        self.ahead: CheckpointCertificate | None = None
         """The last certificate that was logged before its position was executed."""
         self._epoch = len(links)
         self._start = base.position, self._epoch
@@ -245,6 +245,7 @@ class _History:
         self._epoch = link.config.epoch
         self._steps.clear()
         self._stables.clear()
+        self.ahead = None
 
     def stable(self, settings: ReplicaSettings) -> CheckpointCertificate:
         """Return the newest stable checkpoint of the epoch that the log reaches, or the start of the epoch."""

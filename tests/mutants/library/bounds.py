@@ -11,6 +11,7 @@ from bftkit.testing.checks.memory_bounds import READERS_AT_ONCE
 from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLIT
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.node import test_apply_loop
+from tests.node.state import test_frequent_restarts
 from tests.replica import test_recovery
 from tests.replica.epochs import test_lagging_member
 from tests.replica.parts import settings_of
@@ -130,6 +131,13 @@ MUTANTS = (
         "bftkit.replica.sync.commit_log:CommitLog.execute_next",
         rewriting("is_overdue or ", ""),
         (GroupTest(test_pending_snapshots.test_a_member_that_always_lags_and_restarts_often_trims_its_log, (50, 100)),),
+    ),
+    Mutant(
+        "sizes: an overdue snapshot counts as saved",
+        "An application's own database may be past that state. Each restart then begins the period again.",
+        "bftkit.replica.sync.checkpointing:Checkpointing.vote",
+        rewriting("if is_overdue:", "if False:"),
+        (GroupTest(test_frequent_restarts.test_the_log_stays_short, ("database", 0, 12)),),
     ),
     Mutant(
         "sizes: no snapshot is due at the end of an epoch",

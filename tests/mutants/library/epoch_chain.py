@@ -37,7 +37,7 @@ from tests.mutants.runner import (
     fails,
     rewriting,
 )
-from tests.replica.epochs import test_skip_epochs
+from tests.replica.epochs import test_skip_epochs, test_unproven_log
 
 ONCE = msgspec.structs.replace(CHANGING, swaps=1, clients=2)
 
@@ -310,6 +310,13 @@ MUTANTS = (
         "bftkit.replica.epochs.transition:NextEpoch.on_chain_given",
         rewriting("self._commits.ends_at(links[-1].start)", "False"),
         (GroupTest(test_skip_epochs.test_a_supplied_chain_does_not_make_members_discard_the_final_state),),
+    ),
+    Mutant(
+        "handoff: a logged certificate outlives its epoch",
+        "A member that was deceived in a crash-tolerant epoch freezes when the true log reaches that position.",
+        "bftkit.replica.recovery:_History._enter",
+        rewriting("self.ahead = None", "pass"),
+        (GroupTest(test_unproven_log.test_a_false_certificate_in_the_log_ends_with_its_epoch),),
     ),
     Mutant(
         "handoff: offers of removed members count",

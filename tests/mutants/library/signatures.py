@@ -79,7 +79,7 @@ def _by_name(original: Any) -> Any:
 
 
 def _trusting(original: Any) -> Any:
-    return lambda self, schedule, epoch, trusted, stable: original(self, schedule, epoch, True, stable)
+    return lambda self, schedule, epoch, trusted, stable, **more: original(self, schedule, epoch, True, stable, **more)
 
 
 def _any_key(original: Any) -> Any:

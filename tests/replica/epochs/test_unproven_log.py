@@ -13,15 +13,16 @@ from bftkit.replica.outputs import EnterEpoch, InstallSnapshot, LoadEngine
 from bftkit.replica.reports import (
     RejectedReport,
 )
+from bftkit.replica.settings import ReplicaTuning
 from tests.replica.epochs.changes import SPECS, Journey, Traveller, bare, signed
 
 THERE = (0, 1, 2)
 """Who goes on while member 3 is away."""
 
 
-def without_three(missed: int = 1) -> Journey:
+def without_three(missed: int = 1, **options) -> Journey:
     """Member 3 is away while a group with a crash-tolerant engine gets a Byzantine fault-tolerant one."""
-    net = Journey(engine="trusting")
+    net = Journey(engine="trusting", **options)
     net.fill("before")
     net.away(3)
     for number in range(missed):
@@ -181,3 +182,18 @@ def test_a_false_snapshot_whose_installation_outlasts_its_epoch_halts_the_replic
 def test_a_false_snapshot_from_before_the_end_of_its_epoch_is_not_served():
     replica = deceived_during_a_change(missed=9).replica
     assert (replica.halted, replica.serving.snapshot) == ("", None)
+
+
+def test_a_false_certificate_in_the_log_ends_with_its_epoch():
+    net, rehearsal = (without_three(tuning=ReplicaTuning(snapshot_positions=4)) for _ in range(2))
+    lie(rehearsal, 7)
+    false = rehearsal[3].replica.checkpoints.own_checkpoint(8)
+    certificate = CheckpointCertificate(false, signed(net.genesis, net.genesis.config, false.statement(), THERE))
+    lie(net, 4)
+    net[3].hear(0, net[3].wrap(StableCheckpoint(certificate)))
+    assert net[3].restarted().replica.checkpoints.ahead == (certificate,)
+    net[3].hear(1, net[1].wrap(EpochTransitions(net[1].replica.transitions)))
+    net.back(3, net[3].restarted())
+    for number in range(5):
+        net.fill(f"true {number}")
+    assert (net[3].replica.halted, net.agree()) == ("", True)

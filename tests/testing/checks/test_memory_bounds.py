@@ -226,8 +226,8 @@ def test_what_was_on_disk_at_the_start_is_added_to_the_bounds():
     assert bounds.problem(node) is None
 
 
-def test_a_member_that_restarts_far_behind_keeps_to_the_bounds():
-    """It lags after a full disk, and starts again with about 100 positions in its log."""
+def test_a_simulated_snapshot_does_not_wait_for_a_whole_replay():
+    """A member lags after a full disk, and starts again with about 100 positions in its log."""
     assert run_schedule(1_204_974, engine="hotstuff").violations == ()
 
 

@@ -64,7 +64,10 @@ class Checkpointing:
             if vote.checkpoint != stable.checkpoint:
                 self._halt_at(vote.checkpoint, stable.checkpoint)
             else:
+                is_overdue = self._pending_snapshots.has_before(position)
                 self.save_stable_state()  # the previous run ended before this snapshot was durable
+                if is_overdue:  # an application's own database may be past this state, which is then not kept
+                    self._commits.snapshot_every_checkpoint()
             return
         self._checkpoints.store_own_vote(vote)
         # Once the epoch has ended, the roots only serve to compare this state with the certified one.
