@@ -55,6 +55,8 @@ class DamagedGroup:
         self.members = [node for node in world.nodes if not node.left]
         self._whole: dict[int, dict[str, bytes]] = {}
         self._damaged: dict[int, dict[str, bytes]] = {}
+        self.lost_snapshot: dict[int, bool] = {}
+        """Whether a member found a damaged snapshot at its start. Its replay may replace that one at once."""
 
     def switch_off(self, node: SimulatedNode) -> None:
         """Stop a member in order."""
@@ -68,6 +70,7 @@ class DamagedGroup:
         node.disk_damaged = True
         self.world.checkers.rolled_back[node.index] = "its disk was damaged"
         node.start()
+        self.lost_snapshot[node.index] = not node.stopped and bool(node._disk.state.snapshots.damaged)
 
     def restore(self, node: SimulatedNode) -> None:
         """Undo the damage where it still is, and start the member again; what it wrote since stays."""
@@ -131,4 +134,4 @@ def outcome_of(group: DamagedGroup, node: SimulatedNode) -> str:
         return "waits"
     for _, index in node.replica.bodies.indices():
         node.log.read(index)
-    return "repaired" if node.log.damaged or node._disk.state.snapshots.damaged else "unharmed"
+    return "repaired" if node.log.damaged or group.lost_snapshot[node.index] else "unharmed"
