@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
@@ -24,7 +26,7 @@ class Database(Lasting):
 
     def __init__(self, before: Database | None) -> None:
         super().__init__()
-        self.stored = before.stored if before else ()
+        self.stored: tuple[bytes, ...] = before.stored if before else ()
         if before:
             self.commands, self.notes = list(before.stored), before.notes
 
@@ -40,8 +42,8 @@ class KeepingHost(Host):
     """A replica with the apply loop and the state keeper of a node. It stands in for the cache of bodies."""
 
     def __init__(self, settings, kind: str, before: KeepingHost | None = None) -> None:
-        self.storage = before.storage if before else MemoryStorage()
-        self.application = APPLICATIONS[kind](before and before.application)
+        self.storage: MemoryStorage = before.storage if before else MemoryStorage()
+        self.application: Any = APPLICATIONS[kind](before and before.application)
         super().__init__(settings, records=before.records if before else (), application=self.application)
 
     def recover(self, base, next_index):
