@@ -57,7 +57,7 @@ CODE_LINES = {
     "bftkit.signer": 200,
     "bftkit.state": 800,
     "bftkit.storage": 1_750,
-    "bftkit.testing": 12_450,
+    "bftkit.testing": 12_460,
     "bftkit.typed": 2_150,
     "bftkit.web": 2_450,
     "bftkit.wire": 950,

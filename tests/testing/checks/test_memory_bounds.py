@@ -231,6 +231,32 @@ def test_a_simulated_snapshot_does_not_wait_for_a_whole_replay():
     assert run_schedule(1_204_974, engine="hotstuff").violations == ()
 
 
+@pytest.mark.parametrize(
+    ("backlog", "then", "bound"), [(50, "goes on", 92), (300, "goes on", 298), (50, "restarts", 42), (50, "trims", 42)]
+)
+def test_a_backlog_adds_to_the_bound_up_to_a_limit_and_not_for_ever(backlog, then, bound):
+    world = world_of()
+    node, bounds = world.nodes[0], Bounds(world.settings)
+    commits = node.replica.commits
+    for _ in range(backlog):
+        commits.add(CommitEntry(commits.position + 1, (), CommitProof()), commits.position)
+        bounds.stepped(node)
+    if then == "restarts":
+        bounds.begins(node)
+    elif then == "trims":
+        commits.executed = commits.executing = commits.position
+        commits.trim(commits.position)
+    bounds.stepped(node)
+    hold_decisions(node)
+    bounds.stepped(node)
+    assert (bounds.problem(node) or "").endswith(f"executed positions, and the bound is {bound}")
+
+
+def test_a_member_may_execute_its_backlog_at_once():
+    """After a stalled disk it executes 43 positions in 3 ms."""
+    assert run_schedule(1_308_056, engine="hotstuff").violations == ()
+
+
 def test_limits_follow_the_settings():
     small, large = world_of(), make_world(1, PBFT, 4, msgspec.structs.replace(SMALL, checkpoint_interval=16))
     assert finish(large).ok
