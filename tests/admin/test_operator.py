@@ -206,8 +206,13 @@ async def test_a_change_waits_for_members_that_are_down_unless_they_may_be_missi
                 await client.submit(put(b"k", b"v"))
 
 
-async def test_a_number_that_only_one_replica_reports_is_not_confirmed():
-    operator = Operator(None, PBFT)  # type: ignore[arg-type]
+@pytest.fixture
+def operator() -> Operator:
+    """An operator of a PBFT group, without a connection to it."""
+    return Operator(None, PBFT)  # type: ignore[arg-type]
+
+
+async def test_a_number_that_only_one_replica_reports_is_not_confirmed(operator):
     assert operator._confirmed([7, 9, 10**15, 8]) == 9
     assert operator._confirmed([10**15]) == 0
 
@@ -250,8 +255,7 @@ async def test_a_change_whose_answer_is_lost_may_still_come_and_is_not_sent_agai
     assert len(sent) == 1
 
 
-async def test_a_change_that_only_one_replica_reports_is_not_pending():
-    operator = Operator(None, PBFT)  # type: ignore[arg-type]
+async def test_a_change_that_only_one_replica_reports_is_not_pending(operator):
     quiet = EpochHistory(0, 5, None, b"", 0, ())
     faulty, honest = replace(quiet, change=b"lie"), replace(quiet, change=b"real")
     assert operator._pending([quiet, quiet, quiet, faulty]) == b""
@@ -260,20 +264,18 @@ async def test_a_change_that_only_one_replica_reports_is_not_pending():
 
 
 @pytest.mark.parametrize("reports", [1, 2])
-async def test_a_change_that_has_ended_its_epoch_is_under_way_but_cannot_be_cancelled(monkeypatch, reports):
+async def test_a_change_that_has_ended_its_epoch_is_under_way_but_cannot_be_cancelled(operator, monkeypatch, reports):
     async def refresh():
         sealed = EpochHistory(0, 5, ChangePhase(ChangeStep.SEALED, "sealed"), b"", 0, ())
         return {f"n{index}": sealed if index < reports else replace(sealed, phase=None) for index in range(4)}
 
-    operator = Operator(None, PBFT)  # type: ignore[arg-type]
     monkeypatch.setattr(operator, "refresh", refresh)
     assert await operator.is_changing() == (reports == 2), "a single report may be a lie"
     assert not await operator.is_changing(cancellable=True)
 
 
-async def test_phases_of_another_epoch_do_not_hide_that_a_change_is_over(monkeypatch):
+async def test_phases_of_another_epoch_do_not_hide_that_a_change_is_over(operator, monkeypatch):
     sealed = EpochHistory(1, 5, ChangePhase(ChangeStep.SEALED, "sealed"), b"", 0, ())
-    operator = Operator(None, PBFT)  # type: ignore[arg-type]
     monkeypatch.setattr(operator, "refresh", AsyncMock(return_value={"n0": sealed, "n1": sealed}))
     monkeypatch.setattr(operator, "_is_over", AsyncMock(return_value=True))
     assert await operator._outcome(change_of(PBFT), 0) is None

@@ -500,6 +500,17 @@ class Net:
             self.run()
 
 
+def execute_up_to(host: Host, position: int) -> None:
+    """Do the waiting jobs of a host up to the execution of a position; snapshots do not wait for their turn."""
+    while host.jobs and not host.replica.halted:
+        job = next((job for job in host.jobs if not isinstance(job, Execute)), host.jobs[0])
+        if isinstance(job, Execute) and job.position > position:
+            return
+        host.jobs.remove(job)
+        for event in host.run(job):
+            host.step(event)
+
+
 def refusals(outputs: Iterable[Any]) -> list[Refuse]:
     return [output for output in outputs if isinstance(output, Refuse)]
 

@@ -16,8 +16,7 @@ from bftkit.storage.memory import MemoryStorage
 from bftkit.typed.machine import TypedMachine
 from tests.node.parts import Hands
 from tests.node.test_apply_loop import Lasting
-from tests.replica.epochs.test_lagging_member import execute_up_to
-from tests.replica.parts import Host, Journal, Net, settings_of
+from tests.replica.parts import Host, Journal, Net, execute_up_to, settings_of
 from tests.replica.sync.test_catch_up import decide
 
 

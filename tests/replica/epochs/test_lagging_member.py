@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-from bftkit.replica.outputs import Execute, SaveSnapshot
+from bftkit.replica.outputs import SaveSnapshot
 from bftkit.replica.settings import ReplicaTuning
-from tests.replica.epochs.changes import Journey, Traveller
+from tests.replica.epochs.changes import Journey
+from tests.replica.parts import execute_up_to
 
 THERE = (0, 1, 2)
-
-
-def execute_up_to(host: Traveller, position: int) -> None:
-    """Do the waiting jobs of a host up to the execution of a position; snapshots do not wait for their turn."""
-    while host.jobs and not host.replica.halted:
-        job = next((job for job in host.jobs if not isinstance(job, Execute)), host.jobs[0])
-        if isinstance(job, Execute) and job.position > position:
-            return
-        host.jobs.remove(job)
-        for event in host.run(job):
-            host.step(event)
 
 
 def test_a_state_that_differs_is_not_saved_after_the_epoch_has_ended():

@@ -31,8 +31,7 @@ from tests.replica.epochs.changes import (
     place,
     replacing,
 )
-from tests.replica.epochs.test_lagging_member import execute_up_to
-from tests.replica.parts import KEYS
+from tests.replica.parts import KEYS, execute_up_to
 
 
 def insisted(net: Journey, *offers) -> int:
@@ -42,49 +41,42 @@ def insisted(net: Journey, *offers) -> int:
     return offered(net, *offers)
 
 
-@pytest.mark.parametrize("positions", [0, 7], ids=["snapshot at the end", "snapshot in the next epoch"])
-def test_a_majority_of_a_smaller_group_brings_back_its_lagging_member(positions):
-    net = Journey(tuning=ReplicaTuning(snapshot_positions=6, snapshot_spread=0))
+def left_behind(members: int, retained: int, lagging: set[int], positions: int) -> Journey:
+    """Return a group that has shrunk, taken a crash-tolerant engine and decided `positions` more, without `lagging`.
+
+    Since then these have had 60 ticks to catch up, and of the others only member 0 is left.
+    """
+    net = Journey(members, ReplicaTuning(snapshot_positions=6, snapshot_spread=0))
     for number in range(4):
         net.fill(f"before {number}")
     config = with_engine(net.genesis.config, SPECS["trusting"])
-    net.ask(allow_downgrade=True, config=replace(config, members=config.members[:3]))
+    net.ask(allow_downgrade=True, config=replace(config, members=config.members[:retained]))
     seal = net.control()
-    net.away(2)
-    net.lose = lambda sender, to, message: 2 in (sender, to) or (sender == 3 and net[to].epoch > 0)
-    net.decide(seal, by=(0, 1, 3))
+    for member in lagging:
+        net.away(member)
+    net.lose = lambda sender, to, message: bool(lagging & {sender, to}) or (sender >= retained and net[to].epoch > 0)
+    ahead = tuple(member for member in range(members) if member not in lagging)
+    net.decide(seal, by=ahead)
     for number in range(positions):
-        net.fill(f"after {number}", (0, 1))
+        net.fill(f"after {number}", tuple(member for member in ahead if member < retained))
     net.tick(3)
     net.travellers[0] = net.hosts[0] = net[0].restarted()  # without the commits before its snapshot
     net[0].start()
-    net.lose = lambda sender, to, message: {sender, to} != {0, 2}
-    net.link(0, 2)
+    net.lose = lambda sender, to, message: not {sender, to} <= {0, *lagging}
+    for pair in combinations((0, *lagging), 2):
+        net.link(*pair)
     net.tick(60)
+    return net
+
+
+@pytest.mark.parametrize("positions", [0, 7], ids=["snapshot at the end", "snapshot in the next epoch"])
+def test_a_majority_of_a_smaller_group_brings_back_its_lagging_member(positions):
+    net = left_behind(members=4, retained=3, lagging={2}, positions=positions)
     assert (net[2].epoch, net[2].executor.roots()) == (1, net[0].executor.roots())
 
 
 def test_two_lagging_members_do_not_wait_for_each_other():
-    """Seven members become five with a crash-tolerant engine. Members 3 and 4 miss that, and then 1 and 2 fail."""
-    net = Journey(7, ReplicaTuning(snapshot_positions=6, snapshot_spread=0))
-    for number in range(4):
-        net.fill(f"before {number}")
-    config = with_engine(net.genesis.config, SPECS["trusting"])
-    net.ask(allow_downgrade=True, config=replace(config, members=config.members[:5]))
-    seal = net.control()
-    net.away(3)
-    net.away(4)
-    net.lose = lambda sender, to, message: bool({3, 4} & {sender, to}) or (sender > 4 and net[to].epoch > 0)
-    net.decide(seal, by=(0, 1, 2, 5, 6))
-    for number in range(7):
-        net.fill(f"after {number}", (0, 1, 2))
-    net.tick(3)
-    net.travellers[0] = net.hosts[0] = net[0].restarted()
-    net[0].start()
-    net.lose = lambda sender, to, message: not {sender, to} <= {0, 3, 4}
-    for pair in combinations((0, 3, 4), 2):
-        net.link(*pair)
-    net.tick(60)
+    net = left_behind(members=7, retained=5, lagging={3, 4}, positions=7)
     assert net[3].executor.roots() == net[4].executor.roots() == net[0].executor.roots()
 
 

@@ -8,8 +8,7 @@ from bftkit.replica.messages import CheckpointVote, StableCheckpoint
 from bftkit.replica.outputs import STATES_KEPT
 from bftkit.replica.settings import ReplicaTuning
 from bftkit.replica.sync.checkpoints import PendingSnapshots
-from tests.replica.epochs.test_lagging_member import execute_up_to
-from tests.replica.parts import Host, Net, certified, settings_of
+from tests.replica.parts import Host, Net, certified, execute_up_to, settings_of
 from tests.replica.sync.test_catch_up import decide, host_of
 
 
