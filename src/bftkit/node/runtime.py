@@ -342,7 +342,7 @@ class NodeRuntime(NodeTasks):
         self.audit: AuditRecorder = AuditRecorder(parts, replica, executor)
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
         self.reads: LocalReads = LocalReads(self.apply_loop, driver.read, driver.done)
-        self.changes: Changes = Changes(parts, replica, self.member.pauses, driver.handle, self.audit, verifier.verify)
+        self.changes: Changes = Changes(parts, self.member, driver.handle, self.audit, verifier.verify)
         self.workers: LaneWorkers = LaneWorkers(parts.workers, settings, driver.done)
         spans = find_spans()
         self.traces: MemberTraces | None = None if spans is None else MemberTraces(spans, parts, replica, log)

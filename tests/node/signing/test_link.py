@@ -86,6 +86,24 @@ async def test_a_member_is_silent_without_its_signer_and_goes_on_with_a_new_key(
             assert metric(node, "bftkit_signer_refusals_total") == 0 < metric(node, "bftkit_signer_answers_total")
 
 
+@ONE_LOOP
+async def test_a_dry_run_and_a_change_name_a_signer_that_is_gone(net):
+    write_signer(net / "s1", net / "n1")
+    heavier = partial(with_weight, name="n0", weight=2)
+    async with AsyncExitStack() as opened:
+        async with running(net / "s1"):
+            _, node, _, _ = await started(opened, net)
+        await until(lambda: "cannot connect" in node.runtime.why_not_ready())
+        operator = await opened.enter_async_context(Operator.open(net, timeout=PATIENCE_S))
+        answers = await operator.dry_run(await operator.plan(heavier, ChangeConditions()))
+        assert [name for name, answer in answers.items() if "signer" in (answer["problem"] or "")] == ["n1"]
+        await operator.request_change(heavier, ChangeConditions(), timeout=PATIENCE_S)
+        await until(node.runtime.changes.phase)
+        assert re.match("preparing, but .*signer", (await node.status()).change)
+        async with running(net / "s1"):
+            await until(lambda: node.runtime.settings.epoch == 1)
+
+
 async def test_a_start_waits_for_the_signer_and_can_be_stopped(net):
     write_signer(net / "s0", net / "n0")
     node = Node.open(net / "n0", KeyValue())

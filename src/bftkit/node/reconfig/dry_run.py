@@ -53,7 +53,7 @@ async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Hi
         engine=name,
         installed=spec is not None,
         version=spec.version if spec is not None else None,
-        problem=problem,
+        problem=problem or changes.signer_problem or None,
         state_bytes=state_bytes,
         predicted_pause_ms=_pause_ms(changes, finality_delay_ms, roots_ms),
         lacks_key=changes.lacks_key(change.config),

@@ -26,7 +26,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import EngineError, NotReady, Rejected
-from bftkit.member.pauses import Pauses
+from bftkit.member.member import MemberMachine
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
@@ -52,16 +52,16 @@ class Changes:
     def __init__(
         self,
         parts: NodeComponents,
-        replica: Replica,
-        pauses: Pauses,
+        member: MemberMachine,
         handle: Callable[..., None],
         audit: AuditRecorder,
         verify: Callable[[bytes, bytes, bytes], bool],
     ) -> None:
         """Prepare; `handle` passes inputs to the replica."""
-        self.replica = replica
+        self.replica: Replica = member.replica
         self._parts = parts
-        self._pauses = pauses
+        self._pauses = member.pauses
+        self._signing = member.signing
         self._handle = handle
         self._audit = audit
         self._verify = verify
@@ -85,6 +85,11 @@ class Changes:
         """Return whether a configuration lists this node with a key that neither it nor its signer holds."""
         held = {key.public_key for key in (self._parts.key, *self._parts.later_keys())}
         return any(each.name == self.replica.settings.name and each.public_key not in held for each in config.members)
+
+    @property
+    def signer_problem(self) -> str:
+        """Return why this node gets no signatures now, which a change needs with every engine; else empty."""
+        return "" if self._signing is None else self._signing.problem
 
     async def find(self, name: str) -> EngineSpec:
         """Return an installed engine; raises EngineError where there is none with that name."""
@@ -289,6 +294,9 @@ class Changes:
             return ChangePhase(ChangeStep.NOT_READY, f"not ready: {replica.readiness.problem}")
         if pending.ends_at:
             return ChangePhase(ChangeStep.END_ORDERED, f"ends with height {pending.ends_at}")
+        if self.signer_problem and not replica.readiness.enough_ready(pending):
+            # NOT_READY would make the operator take the change back, although the signer may return in time.
+            return ChangePhase(ChangeStep.PREPARING, f"preparing, but {self.signer_problem}")
         if not pending.change.not_before_ms:
             return ChangePhase(ChangeStep.PREPARING, "preparing")
         time = date_of(pending.change.not_before_ms).isoformat()
