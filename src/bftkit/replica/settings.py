@@ -25,7 +25,7 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     collect_bytes: int = 2_097_152
     """Maximum size of the commands that wait for a batch. Beyond it, clients are refused."""
     execution_lag: int = 192
-    """Maximum number of decided positions that wait for execution. Beyond it, clients are refused."""
+    """While more decided positions than this wait for execution, clients are refused."""
     fetch_retry_ms: int = 150
     """Delay before a missing batch body is requested from another member."""
     progress_ms: int = 250

@@ -12,10 +12,11 @@ from tests.mutants.library.schedules import AWAY, BUSY, CRASHES, REPEATING, SPLI
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.node import test_apply_loop
 from tests.node.state import test_frequent_restarts
+from tests.plugins import test_hanging_application
 from tests.replica import test_recovery
 from tests.replica.epochs import test_lagging_member
 from tests.replica.parts import settings_of
-from tests.replica.sync import test_pending_snapshots
+from tests.replica.sync import test_catch_up, test_pending_snapshots
 
 _LONG = msgspec.structs.replace(BUSY, envelopes=80)
 """Many snapshots, one after the other."""
@@ -211,6 +212,24 @@ MUTANTS = (
         "bftkit.replica.batching.body_index:BodyIndex.ask_again",
         lambda original: lambda self, executed, requested: original(self, executed, self.missing),
         (DirectCheck(_check_bodies_that_no_peer_has),),
+    ),
+    Mutant(
+        "sizes: HotStuff commits however far execution lags",
+        "A member whose application hangs keeps every position that its group decides.",
+        "bftkit_hotstuff.commit:decide",
+        rewriting(" or settled_height(state, branch) > state.vote_limit", ""),
+        (
+            GroupTest(
+                test_hanging_application.test_the_backlog_is_bounded_and_the_member_rejoins_under_load, ("hotstuff", 8)
+            ),
+        ),
+    ),
+    Mutant(
+        "sizes: any number of commits that were not requested",
+        "A Byzantine peer fills the memory of a member whose application hangs.",
+        "bftkit.replica.sync.catch_up:CatchUp.on_commits",
+        rewriting(">= _MAX_UNEXECUTED", ">= 1 << 40"),
+        (GroupTest(test_catch_up.test_a_peer_cannot_lengthen_a_full_backlog_with_commits_that_were_not_requested),),
     ),
     Mutant(
         "sizes: any number of readers",

@@ -2,13 +2,13 @@
 
 import pytest
 
-from bftkit.core.inputs import CaughtUp
+from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Commit, StartCatchUp
 from bftkit_hotstuff.commit import commit_problem, headers_of
 from bftkit_hotstuff.messages import Blocks, FetchBlocks
 from tests.plugins.hotstuff.lone import Lone, commits, sent
-from tests.plugins.hotstuff.parts import batch, block_on, chain_of, tc_for
+from tests.plugins.hotstuff.parts import batch, block_on, chain_of, checkpoint_at, tc_for
 
 GAPS = [(1, 3), (1, 4), (2, 4)]
 
@@ -110,5 +110,5 @@ def test_a_replica_that_waits_for_a_state_keeps_one_window_and_commits_at_once_a
     reported = [one.position for one in replica.outputs if isinstance(one, StartCatchUp)]
     assert len(reported) == 2, "once for each retransmission delay"
     assert reported[-1] > 20
-    out = replica.step(CaughtUp(0, 55, (), None))
-    assert commits(out) == [56, 57, 58]
+    assert commits(replica.step(CaughtUp(0, 55, (), None))) == [], "its window has not moved yet"
+    assert commits(replica.step(CheckpointStable(0, checkpoint_at(52)))) == [56, 57, 58]

@@ -228,6 +228,16 @@ def test_more_commits_are_requested_only_while_execution_keeps_up():
     assert behind.messages(FetchCommits) == []
 
 
+def test_a_peer_cannot_lengthen_a_full_backlog_with_commits_that_were_not_requested():
+    net, ahead, behind = pair()
+    net.start()
+    behind.executing = False
+    decide(ahead, 400)
+    for entry in ahead.replica.commits:
+        behind.hear(0, Commits((entry,), 400))
+    assert behind.replica.commits.waiting == 256
+
+
 def test_a_replica_that_executes_too_slowly_has_a_bounded_backlog_and_gets_a_snapshot():
     net, ahead, behind = pair(snapshot_positions=8)
     net.start()

@@ -56,6 +56,12 @@ def hold_votes(node) -> None:
         node.replica.guard._slots["vote", 0, position] = b""
 
 
+def hold_unexecuted(node) -> None:
+    commits = node.replica.commits
+    for number in range(400):
+        commits.add(CommitEntry(commits.position + 1, (ref(number),), CommitProof()), commits.position)
+
+
 def hold_decisions(node) -> None:
     commits = node.replica.commits
     for position in range(commits.position + 1, commits.position + 60):
@@ -178,6 +184,7 @@ def hold_outputs(node) -> None:
     [
         (hold_outputs, "961 outputs held back"),
         (hold_votes, "signed slots"),
+        (hold_unexecuted, "unexecuted positions"),
         (hold_decisions, "executed positions"),
         (hold_bodies, "bodies, and the bound"),
         (hold_decided, "decided batches"),
@@ -231,30 +238,9 @@ def test_a_simulated_snapshot_does_not_wait_for_a_whole_replay():
     assert run_schedule(1_204_974, engine="hotstuff").violations == ()
 
 
-@pytest.mark.parametrize(
-    ("backlog", "then", "bound"), [(50, "goes on", 92), (300, "goes on", 298), (50, "restarts", 42), (50, "trims", 42)]
-)
-def test_a_backlog_adds_to_the_bound_up_to_a_limit_and_not_for_ever(backlog, then, bound):
-    world = world_of()
-    node, bounds = world.nodes[0], Bounds(world.settings)
-    commits = node.replica.commits
-    for _ in range(backlog):
-        commits.add(CommitEntry(commits.position + 1, (), CommitProof()), commits.position)
-        bounds.stepped(node)
-    if then == "restarts":
-        bounds.begins(node)
-    elif then == "trims":
-        commits.executed = commits.executing = commits.position
-        commits.trim(commits.position)
-    bounds.stepped(node)
-    hold_decisions(node)
-    bounds.stepped(node)
-    assert (bounds.problem(node) or "").endswith(f"executed positions, and the bound is {bound}")
-
-
-def test_a_member_may_execute_its_backlog_at_once():
-    """After a stalled disk it executes 43 positions in 3 ms."""
-    assert run_schedule(1_308_056, engine="hotstuff").violations == ()
+@pytest.mark.parametrize("seed", [1_308_056, 1_308_642])
+def test_hotstuff_piles_up_no_commits_behind_a_stalled_disk(seed):
+    assert run_schedule(seed, engine="hotstuff").violations == ()
 
 
 def test_limits_follow_the_settings():

@@ -27,7 +27,7 @@ from bftkit.replica.sync.state_transfer import StateTransfer
 from bftkit.replica.sync.timers import SYNC_TIMER, arm, arm_progress, arm_sync
 
 _MAX_UNEXECUTED = 256
-"""Commits that may wait for execution before the replica stops to request more."""
+"""Commits that may wait for execution before the replica neither requests nor accepts more from peers."""
 
 
 @dataclass(eq=False)
@@ -109,6 +109,8 @@ class CatchUp:
             sender == context.settings.own
             or self._state_transfer.installing is not None
             or message.epoch != context.settings.epoch
+            # A peer may send commits that were not requested.
+            or commits.position - max(commits.executed, commits.base) >= _MAX_UNEXECUTED
         ):
             return
         if self._peers.status[sender] is None:

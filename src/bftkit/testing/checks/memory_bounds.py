@@ -43,8 +43,8 @@ SNAPSHOT_FILES = 3
 READERS_AT_ONCE = 2_048
 CHUNKS_IN_MEMORY = 16
 RESULT_OVERHEAD = 8
-UNEXECUTED = 256
 PORTION = 256
+UNEXECUTED = 256
 """Limits of the product, repeated here on purpose: a limit imported from the code under test would change with it."""
 
 
@@ -60,8 +60,6 @@ class Bounds:
         self._between = settings.tuning.snapshot_positions + self._span + settings.window
         """Decided positions kept between two snapshots, including those kept for the window."""
         self._position_at_start: dict[ReplicaIndex, int] = {}
-        self._backlogs: dict[ReplicaIndex, range] = {}
-        """The most positions that have waited for execution at once, until they are trimmed."""
         self._decided_at_start: dict[ReplicaIndex, int] = {}
         self._records_at_start: dict[ReplicaIndex, int] = {}
         self._snapshots_at_start: dict[ReplicaIndex, int] = {}
@@ -77,20 +75,9 @@ class Bounds:
     def begins(self, node: WatchedMember) -> None:
         """Note the sizes with which a member starts, from its disk or from a snapshot."""
         self._position_at_start[node.index] = node.replica.commits.position
-        self._backlogs.pop(node.index, None)
         self._decided_at_start[node.index] = node.replica.bodies.decided_count
         self._records_at_start[node.index] = _span(node)
         self._snapshots_at_start[node.index] = _snapshot_files(node)
-
-    def stepped(self, node: WatchedMember) -> None:
-        """Note a member's backlog: it may execute all of it at once, with no certificate for a snapshot in between.
-
-        The log that it starts with does not count. Otherwise each restart would raise the bound.
-        """
-        commits, longest = node.replica.commits, self._backlogs.get(node.index, range(0))
-        first = max(commits.executed, commits.base, self._position_at_start.get(node.index, 0))
-        if commits.position - first >= len(longest) or longest.stop <= commits.base:
-            self._backlogs[node.index] = range(first, commits.position)
 
     def problem(self, node: WatchedMember) -> str | None:
         """Return the first size of a member that exceeds its bound, or None."""
@@ -123,8 +110,11 @@ class Bounds:
     def _batches(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         replica = node.replica
         commits, payloads = replica.commits, replica.bodies
-        backlog = min(UNEXECUTED, len(self._backlogs.get(node.index, ())))
-        yield "executed positions", commits.executed - commits.base, (1 + LOST_SNAPSHOTS) * self._between + backlog
+        yield "executed positions", commits.executed - commits.base, (1 + LOST_SNAPSHOTS) * self._between
+        # Empty positions do not count: after many failed rounds, HotStuff commits a long run of them at once.
+        known = max(commits.executed, self._position_at_start.get(node.index, 0))
+        waiting = sum(entry.position > known for entry in commits if entry.refs)
+        yield "unexecuted positions", waiting, UNEXECUTED + self._tuning.sync_entries + 2 * replica.settings.window
         named = sum(len(entry.refs) for entry in commits) + self.widest * self._span
         if commits.lacks_state:
             # Positions decided before it followed the epoch transitions stay until it has installed a snapshot.

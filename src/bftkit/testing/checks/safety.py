@@ -538,9 +538,8 @@ class Checkers:
             problem = self._watch.stepped(node)
             if problem is not None:
                 raise Violation(f"n{member}: {problem}")
-        if self._bounds is not None:
-            self._bounds.stepped(node)
-            problem = self._bounds.problem(node) if steps % MEASURE_AGAIN == 0 else None
+        if steps % MEASURE_AGAIN == 0 and self._bounds is not None:
+            problem = self._bounds.problem(node)
             if problem is not None:
                 raise Violation(f"n{member} keeps {problem}")
 

@@ -22,7 +22,7 @@ ANSWERED_AT_ONCE = 4
 """Commands executed before their replies are sent. Small, so that runs also execute a position in several parts."""
 
 POSITIONS_DURING_A_SAVE = 16
-"""Queued positions that a snapshot waits for at most: a node writes it in another thread, however long the queue is."""
+"""Queued positions that a snapshot waits for at most, after the jobs in progress: a node has a thread for saving."""
 
 
 class SimulatedApplyLoop:
