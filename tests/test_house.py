@@ -53,7 +53,7 @@ CODE_LINES = {
     "bftkit.observability": 850,
     "bftkit.observer": 1_100,
     "bftkit.reconfig": 700,
-    "bftkit.replica": 5_860,
+    "bftkit.replica": 5_870,
     "bftkit.signer": 200,
     "bftkit.state": 800,
     "bftkit.storage": 1_750,

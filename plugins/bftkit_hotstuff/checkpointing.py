@@ -8,7 +8,7 @@ from bftkit.core.log import CommitProof
 from bftkit.core.outputs import EngineOutput, Persist
 from bftkit_hotstuff.commit import headers_of, rebuild_history
 from bftkit_hotstuff.messages import CompactedState, Header
-from bftkit_hotstuff.pacemaker import take_qc
+from bftkit_hotstuff.pacemaker import count_timeouts, take_qc
 from bftkit_hotstuff.request_timers import note_ordered
 from bftkit_hotstuff.state import State
 
@@ -21,7 +21,10 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
     if event.checkpoint.position > state.committed:
         state.history.clear()
     state.tree.forget_through(event.checkpoint.position)
-    return [Persist(snapshot(state), replaces_earlier=True)]
+    out: list[EngineOutput] = [Persist(snapshot(state), replaces_earlier=True)]
+    if state.sealed is None:
+        count_timeouts(state, out)  # a replica that was left behind has not joined them, and may be needed for the TC
+    return out
 
 
 def snapshot(state: State) -> CompactedState:

@@ -60,8 +60,8 @@ def decide(state: State, out: list[EngineOutput]) -> None:
     branch = list(state.tree.branch(block_of(state.high_qc)))
     if not branch:
         return
-    # If the group has left this replica's window behind, its execution lags, and further commits would only pile up.
-    if not state.tree.is_joined(branch[-1]) or settled_height(state, branch) > state.vote_limit:
+    state.settled = max(state.settled, settled_height(state, branch))
+    if not state.tree.is_joined(branch[-1]) or state.is_left_behind:
         _close_gap(state, branch, out)
         return
     proofs = _proofs(state, branch)

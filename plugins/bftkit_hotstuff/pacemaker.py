@@ -163,7 +163,7 @@ def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 def time_out(state: State, out: list[EngineOutput]) -> None:
     """Broadcast this round's TIMEOUT once it is persisted."""
-    if state.has_timed_out or state.sealed is not None:
+    if state.has_timed_out or state.sealed is not None or state.is_left_behind:
         return
     # Jolteon Fig. 2, Timeout: "stop voting for round r". The record makes that hold after a restart.
     state.voted_round = state.round

@@ -70,6 +70,8 @@ def is_unfinished(state: State) -> bool:
 
 def window_is_full(state: State) -> bool:
     """Return whether no more batches may be ordered before the next stable checkpoint; the leader is not late then."""
+    if state.is_left_behind:
+        return True
     return state.committed >= state.vote_limit or (not is_unfinished(state) and next_height(state) > state.vote_limit)
 
 

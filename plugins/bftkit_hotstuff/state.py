@@ -162,6 +162,8 @@ class State:
     """When the round's timeout began to run; None while there is nothing to wait for."""
     retransmissions: int = 0
     """How often this round's messages were sent again."""
+    settled: int = 0
+    """A height up to which f + 1 correct members are known to have committed."""
     behind_reported_at: int = -LONG_AGO_MS
     """When this replica last asked to catch up."""
     armed: dict[str, int] = field(default_factory=dict)
@@ -195,6 +197,14 @@ class State:
     def vote_limit(self) -> int:
         """Return the last height at which a block with batches may get a vote."""
         return self.tree.low + window_length(self.context)
+
+    @property
+    def is_left_behind(self) -> bool:
+        """Return whether the group has passed this replica's window. It then neither commits, votes nor times out.
+
+        Only a stable checkpoint discards the records of those, and none comes while its application hangs.
+        """
+        return self.settled > self.vote_limit
 
     @property
     def branch_limit(self) -> int:

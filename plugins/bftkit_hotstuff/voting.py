@@ -74,7 +74,7 @@ def try_vote(state: State, out: list[EngineOutput]) -> None:
     node = state.proposal
     if node is None or node.missing or state.voted_round >= node.round:
         return
-    if may_vote(state, node):
+    if may_vote(state, node) and not state.is_left_behind:
         cast_vote(state, node, out)
 
 

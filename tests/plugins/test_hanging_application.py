@@ -26,7 +26,7 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     run_to(20)
     with patch.object(hanging.application, "_work_if_idle"):
         run_to(500)
-    assert 0 < hanging.replica.commits.waiting < 256 + 64
+    assert 0 < hanging.replica.commits.waiting <= 256
     hanging.application._work_if_idle()
     run_to(900)
     assert 900 - hanging.replica.checkpoints.stable.position <= hanging.replica.settings.window, "it may vote again"

@@ -13,6 +13,7 @@ from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doin
 from tests.node import test_apply_loop
 from tests.node.state import test_frequent_restarts
 from tests.plugins import test_hanging_application
+from tests.plugins.hotstuff import test_pacemaker
 from tests.replica import test_recovery
 from tests.replica.epochs import test_lagging_member
 from tests.replica.parts import settings_of
@@ -217,12 +218,19 @@ MUTANTS = (
         "sizes: HotStuff commits however far execution lags",
         "A member whose application hangs keeps every position that its group decides.",
         "bftkit_hotstuff.commit:decide",
-        rewriting(" or settled_height(state, branch) > state.vote_limit", ""),
+        rewriting(" or state.is_left_behind", ""),
         (
             GroupTest(
                 test_hanging_application.test_the_backlog_is_bounded_and_the_member_rejoins_under_load, ("hotstuff", 8)
             ),
         ),
+    ),
+    Mutant(
+        "sizes: HotStuff times out however far execution lags",
+        "A member whose application hangs keeps a record of every round that fails.",
+        "bftkit_hotstuff.pacemaker:time_out",
+        rewriting(" or state.is_left_behind", ""),
+        (GroupTest(test_pacemaker.test_a_replica_that_is_left_behind_records_nothing_until_its_window_moves),),
     ),
     Mutant(
         "sizes: any number of commits that were not requested",

@@ -2,11 +2,12 @@
 
 import itertools
 
+from bftkit.core.inputs import CheckpointStable
 from bftkit.core.outputs import Broadcast, ForwardBatches, Persist, ReportEquivocation
 from bftkit_hotstuff.messages import GENESIS_QC, Certificates, TimedOutRound, Timeout, Vote, round_of
 from bftkit_hotstuff.pacemaker import make_tc
 from tests.plugins.hotstuff.lone import Lone, index_of, receivers, sent
-from tests.plugins.hotstuff.parts import batch, block_on, chain_of, qc_for, signed, tc_for
+from tests.plugins.hotstuff.parts import batch, block_on, chain_of, checkpoint_at, qc_for, signed, tc_for
 
 A = batch("a", 3)
 
@@ -39,6 +40,19 @@ def test_f_plus_one_members_are_followed():
     assert not sent(replica.hear(1, Timeout(1, GENESIS_QC, None)), Timeout)
     assert not sent(replica.hear(1, Timeout(1, GENESIS_QC, None)), Timeout), "one member twice is one"
     assert sent(replica.hear(2, Timeout(1, GENESIS_QC, None)), Timeout)
+
+
+def test_a_replica_that_is_left_behind_records_nothing_until_its_window_moves():
+    replica, chain = Lone(leaders="round_robin"), chain_of(41)
+    for block in chain:
+        replica.state.tree.add(block)
+    out = replica.see(block_on(chain[-1], 42)) + replica.fire("round", after=60_000)
+    assert replica.state.armed["round"] >= replica.now + 1_000, "its timer does not spin"
+    for sender in (1, 2):
+        out += replica.hear(sender, Timeout(42, qc_for(chain[-1]), None))
+    assert not [one for one in out if isinstance(one, Persist)]
+    assert sent(replica.step(CheckpointStable(replica.now, checkpoint_at(36))), Timeout)
+    assert replica.state.round == 43
 
 
 def test_a_quorum_of_timeouts_in_any_order_ends_the_round():

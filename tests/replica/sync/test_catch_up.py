@@ -224,7 +224,7 @@ def test_more_commits_are_requested_only_while_execution_keeps_up():
     for host in (ahead, behind):
         host.sent.clear()
     behind.hear(0, Commits(tuple(ahead.replica.commits)[:260], 300))
-    assert behind.replica.commits.position == 260
+    assert behind.replica.commits.position == 256
     assert behind.messages(FetchCommits) == []
 
 
@@ -245,7 +245,7 @@ def test_a_replica_that_executes_too_slowly_has_a_bounded_backlog_and_gets_a_sna
     for _ in range(12):
         decide(ahead, 50)
         settle(net, 3)
-    assert 256 <= behind.replica.commits.position < 256 + 64
+    assert behind.replica.commits.position == 256
     assert behind.replica.context.is_armed(SYNC_TIMER), "it goes on once there is room"
     make_stable(ahead, 600)
     behind.executing = True

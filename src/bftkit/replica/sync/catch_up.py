@@ -109,8 +109,6 @@ class CatchUp:
             sender == context.settings.own
             or self._state_transfer.installing is not None
             or message.epoch != context.settings.epoch
-            # A peer may send commits that were not requested.
-            or commits.position - max(commits.executed, commits.base) >= _MAX_UNEXECUTED
         ):
             return
         if self._peers.status[sender] is None:
@@ -118,6 +116,8 @@ class CatchUp:
         refs: list[BatchRef] = []
         proof = None
         for entry in message.entries:
+            if commits.position - max(commits.executed, commits.base) >= _MAX_UNEXECUTED:
+                break  # a peer may also send commits that were not requested
             if entry.position == commits.position + 1 and self._epoch_end.takes_commits:
                 self._decisions.decide(entry)
                 refs.extend(entry.refs)

@@ -114,7 +114,7 @@ class Bounds:
         # Empty positions do not count: after many failed rounds, HotStuff commits a long run of them at once.
         known = max(commits.executed, self._position_at_start.get(node.index, 0))
         waiting = sum(entry.position > known for entry in commits if entry.refs)
-        yield "unexecuted positions", waiting, UNEXECUTED + self._tuning.sync_entries + 2 * replica.settings.window
+        yield "unexecuted positions", waiting, UNEXECUTED + 2 * replica.settings.window
         named = sum(len(entry.refs) for entry in commits) + self.widest * self._span
         if commits.lacks_state:
             # Positions decided before it followed the epoch transitions stay until it has installed a snapshot.
