@@ -200,9 +200,10 @@ class State:
 
     @property
     def is_left_behind(self) -> bool:
-        """Return whether the group has passed this replica's window. It then neither commits, votes nor times out.
+        """Return whether the group has passed this replica's window.
 
-        Only a stable checkpoint discards the records of those, and none comes while its application hangs.
+        It then commits nothing, votes for no other member's block, and does not time out: only a stable checkpoint
+        discards the records of those, and none comes while its application hangs.
         """
         return self.settled > self.vote_limit
 
