@@ -24,7 +24,6 @@ from bftkit.replica.sync.state_transfer import MAX_IDLE_TICKS
 from bftkit.testing.simulation import finish, seeded_world
 from tests.mutants.library.schedules import AWAY
 from tests.mutants.library.state_transfer import FETCHING
-from tests.portions import one_in
 from tests.replica.parts import Host, certified, settings_of
 from tests.replica.sync.chunks import Chunks
 from tests.replica.sync.test_catch_up import decide
@@ -139,10 +138,18 @@ def test_with_f_byzantine_members_a_replica_gets_its_snapshot_in_bounded_time_af
     assert rounds - healed <= MEMBERS + FAULTS * (2 * 8 * MAX_IDLE_TICKS + MAX_IDLE_TICKS)
 
 
-@pytest.mark.parametrize("seed", one_in(5, [0, 4, 32, 36, 40]))
-@pytest.mark.parametrize("name", ["dripping states", "enormous states"])
-def test_a_simulated_member_gets_its_snapshot_although_it_asks_a_byzantine_member_first(name, seed):
-    world = seeded_world(seed, profile=msgspec.structs.replace(FETCHING, crashes=0), byzantine={0: name})
+ASKING_MEMBER_0 = {"pbft": (0, 4, 32, 36, 40), "hotstuff": (5, 10, 15, 18, 26)}
+"""Seeds with which the member that returns asks member 0 for a snapshot, by engine."""
+
+
+@pytest.mark.parametrize(
+    ("engine", "seed"), [(engine, seed) for engine, seeds in ASKING_MEMBER_0.items() for seed in seeds]
+)
+@pytest.mark.parametrize("name", ["dripping states", "withholding states", "enormous states"])
+@pytest.mark.quick("dripping*-pbft-0", "enormous*-pbft-0", "withholding*-hotstuff-5")
+def test_a_simulated_member_gets_its_snapshot_although_it_asks_a_byzantine_member_first(name, engine, seed):
+    profile = msgspec.structs.replace(FETCHING, crashes=0)
+    world = seeded_world(seed, engine=engine, profile=profile, byzantine={0: name})
     # A crash that the seed draws may come so late that the member needs no snapshot.
     world.events.after(10_000, world.members.switch_off, world.nodes[1 + seed % 3])
     outcome = finish(world)
