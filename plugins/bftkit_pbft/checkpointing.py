@@ -6,8 +6,8 @@ The replica that hosts the engine makes the checkpoints.
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
-from bftkit.core.outputs import EngineOutput, Persist
-from bftkit_pbft.messages import Accepted, CompactedState
+from bftkit.core.outputs import Broadcast, EngineOutput, Persist
+from bftkit_pbft.messages import Accepted, CompactedState, FetchNewView
 from bftkit_pbft.normal_case import decide, deliver, vote
 from bftkit_pbft.request_timers import note_committed, note_progress
 from bftkit_pbft.state import State
@@ -16,6 +16,10 @@ from bftkit_pbft.state import State
 def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
     """Advance the water marks to a stable checkpoint; also during a view change."""
     out: list[EngineOutput] = []
+    was_left_behind, state.own_stable = state.is_left_behind, event.checkpoint.position
+    if was_left_behind and not state.is_left_behind and state.sealed is None:
+        # An idle group sends nothing that would reveal the views that this replica has missed.
+        out.append(Broadcast(FetchNewView(state.view + 1 if state.active else state.view)))
     if event.checkpoint.position < state.low:
         return out
     state.committed = max(state.committed, event.checkpoint.position)

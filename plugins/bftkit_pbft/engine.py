@@ -103,6 +103,9 @@ MESSAGE_HANDLERS: dict[type, Handler] = {
     PrePrepareCopy: on_pre_prepare_copy,
 }
 
+FETCHES = (FetchProposal, FetchNewView, FetchViewChange)
+"""Messages that only cause a reply."""
+
 TIMER_HANDLERS: dict[str, Handler] = {
     WATCH: on_watch_timeout,
     RELAY: on_relay_timeout,
@@ -112,7 +115,9 @@ TIMER_HANDLERS: dict[str, Handler] = {
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
-    """Pass a message to the handler of its type."""
+    """Pass a message to the handler of its type; a replica that is left behind only answers others' fetches."""
+    if state.is_left_behind and event.sender != state.own and not isinstance(event.message, FETCHES):
+        return []
     return MESSAGE_HANDLERS[type(event.message)](state, event)
 
 
@@ -245,6 +250,8 @@ def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
     """Return what must happen next, and which members can make it happen."""
     if state.sealed is not None:
         return "", ()
+    if state.is_left_behind:
+        return f"the state of checkpoint {state.low}, by execution or state transfer", (state.own,)
     if not state.active:
         return missing_in_view_change(state)
     if state.committed < state.low:

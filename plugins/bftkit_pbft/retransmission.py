@@ -41,6 +41,8 @@ def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]
     if state.committed < state.low and state.stable.certificate is not None:
         sources = tuple(signer for signer in state.stable.certificate.signers if signer != state.own)
         out.append(StartCatchUp(state.low, sources, state.stable))
+    if state.is_left_behind:
+        return out  # it would ignore the replies
     missing = [fetch for candidate in state.candidates.values() for fetch in missing_votes(state, candidate)]
     out.extend(Broadcast(fetch) for fetch in dict.fromkeys(missing))
     if state.retransmissions % CANDIDATE_ROUNDS == 0:

@@ -92,6 +92,8 @@ class State:
     quorum: Quorum
     stable: CheckpointCertificate
     """The newest known stable checkpoint: the low water mark h, and C in a VIEW-CHANGE."""
+    own_stable: int
+    """The position of the newest stable checkpoint whose state this replica has. A NEW-VIEW may move h above it."""
     window: int
     """L, how many positions above h may be voted on."""
     committed: int
@@ -202,6 +204,14 @@ class State:
     def window_end(self) -> int:
         """Return the last position of which messages are kept: one checkpoint interval above H."""
         return self.vote_limit + self.context.limits.checkpoint_interval
+
+    @property
+    def is_left_behind(self) -> bool:
+        """Return whether a NEW-VIEW has moved h more than a window above this replica's own stable checkpoint.
+
+        If it followed further views while its application hangs, each would add a window to its memory and log.
+        """
+        return self.stable.checkpoint.position > self.own_stable + self.window
 
     @property
     def primary(self) -> ReplicaIndex:
@@ -340,6 +350,7 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
         options=options,
         quorum=context.membership.quorum,
         stable=checkpoint,
+        own_stable=checkpoint.position,
         window=window_length(context),
         committed=checkpoint.position,
         view_timer=ViewTimer(options.view_timeout_ms, options.timeout_cap_factor),

@@ -40,7 +40,7 @@ def on_watch_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     until = deadline(state)
-    if not state.active or until is None or until > state.now:
+    if not state.active or until is None or until > state.now or state.is_left_behind:
         return out
     if extend_for_full_window(state):
         return out

@@ -221,7 +221,20 @@ MUTANTS = (
         rewriting(" or state.is_left_behind", ""),
         (
             GroupTest(
-                test_hanging_application.test_the_backlog_is_bounded_and_the_member_rejoins_under_load, ("hotstuff", 8)
+                test_hanging_application.test_the_backlog_is_bounded_and_the_member_rejoins_under_load,
+                ("hotstuff", 8, "steady"),
+            ),
+        ),
+    ),
+    Mutant(
+        "sizes: PBFT follows view changes however far execution lags",
+        "A member whose application hangs keeps another window of positions for each view.",
+        "bftkit_pbft.state:State.is_left_behind",
+        lambda original: property(lambda self: False),
+        (
+            GroupTest(
+                test_hanging_application.test_the_backlog_is_bounded_and_the_member_rejoins_under_load,
+                ("pbft", 8, "changing"),
             ),
         ),
     ),
