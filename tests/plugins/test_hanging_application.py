@@ -19,11 +19,16 @@ def replace_leader(engine, nodes) -> None:
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
-@pytest.mark.parametrize("snapshot_positions", [8, 2_048], ids=["snapshot", "commits"])
 @pytest.mark.parametrize("leaders", ["steady", "changing"])
-@pytest.mark.quick("steady-snapshot-hotstuff", "changing-snapshot-pbft")
-def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapshot_positions, leaders):
-    profile = Profile(clients=3, envelopes=380, think_ms=20, duration_ms=60_000, snapshot_positions=snapshot_positions)
+# No light load with frequent snapshots: a full backlog, once executed, briefly exceeds the simulator's bound for those.
+@pytest.mark.parametrize(
+    ("snapshot_positions", "think_ms"), [(8, 20), (2_048, 20), (2_048, 200)], ids=["snapshot", "commits", "light"]
+)
+@pytest.mark.quick("snapshot-steady-hotstuff", "snapshot-changing-pbft")
+def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapshot_positions, leaders, think_ms):
+    profile = Profile(
+        clients=3, envelopes=380, think_ms=think_ms, duration_ms=120_000, snapshot_positions=snapshot_positions
+    )
     world = seeded_world(1, engine=engine, profile=profile)
     world.start()
     peer, hanging = world.nodes[0], world.nodes[3]
@@ -43,10 +48,15 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     assert leaders == "steady" or peer.replica.engine.view > 40
     assert 0 < hanging.replica.commits.waiting <= 256
     # Raft records its term and its vote in each of the last ten elections.
-    assert records[500] - records[400] <= (20 if (engine, leaders) == ("raft", "changing") else 0)
+    votes = 20 if (engine, leaders) == ("raft", "changing") else 0
+    # Under the light load, it may still have room for bodies: 24 of each peer.
+    bodies = 3 * 24 if think_ms == 200 else 0
+    assert records[500] - records[400] <= votes + bodies
     hanging.application._work_if_idle()
     run_to(900)
-    assert 900 - hanging.replica.checkpoints.stable.position <= hanging.replica.settings.window
+    # Under the heavy load, the group passes a whole window between two statuses, so the member may keep trailing.
+    most_lag = 256 if (snapshot_positions, think_ms) == (2_048, 20) else hanging.replica.settings.window
+    assert 900 - hanging.replica.checkpoints.stable.position <= most_lag
     world.members.switch_off(world.nodes[1])
     run_to(950)  # a quorum needs its votes now
     world.members.switch_on(world.nodes[1])

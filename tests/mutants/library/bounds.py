@@ -222,7 +222,7 @@ MUTANTS = (
         (
             GroupTest(
                 test_hanging_application.test_the_backlog_is_bounded_and_the_member_rejoins_under_load,
-                ("hotstuff", 8, "steady"),
+                ("hotstuff", 8, "steady", 20),
             ),
         ),
     ),
@@ -234,7 +234,7 @@ MUTANTS = (
         (
             GroupTest(
                 test_hanging_application.test_the_backlog_is_bounded_and_the_member_rejoins_under_load,
-                ("pbft", 8, "changing"),
+                ("pbft", 8, "changing", 20),
             ),
         ),
     ),
