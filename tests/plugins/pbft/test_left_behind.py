@@ -1,64 +1,59 @@
-"""A PBFT member that a NEW-VIEW has left more than a window behind, in a group that has become idle."""
+"""A PBFT replica that a NEW-VIEW has left more than a window behind."""
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import pytest
 
-from bftkit.core.inputs import Received
-from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulation import seeded_world
-from bftkit_pbft.messages import FetchViewChange, ViewChangeCopy
-from tests.plugins.test_hanging_application import replace_leader
+from bftkit.core.inputs import CheckpointStable
+from bftkit.core.outputs import Broadcast, Send, StartCatchUp
+from bftkit_pbft.messages import FetchNewView, FetchViewChange, ViewChangeCopy
+from bftkit_pbft.request_timers import RETRANSMIT, WATCH
+from tests.plugins.pbft.lone import Lone, prepared_at, sent, view_change
+from tests.plugins.pbft.parts import checkpoint_at
+from tests.plugins.pbft.test_new_view import A, told
+
+INTERVAL = 4
+WINDOW = Lone(interval=INTERVAL).state.window
+TOO_FAR = WINDOW + INTERVAL
+MINUTE_MS = 60_000
 
 
-def run_for(world, ms: int) -> None:
-    world.events.after(1_000 * ms, lambda: None)
-    world.events.run(world.events.now_us + 1_000 * ms, lambda: False)
+def behind_by(positions: int) -> Lone:
+    """A backup that has executed nothing, in view 1, which begins at a checkpoint with one undecided position."""
+    backup = Lone(own=3, interval=INTERVAL)
+    backup.have(A)
+    ahead = view_change(0, 1, prepared_at(0, positions + 1, [A]), checkpoint=checkpoint_at(positions, [0, 1, 2], 4))
+    told(backup, 1, {0: ahead, 1: view_change(1, 1), 2: view_change(2, 1)})
+    assert backup.state.low == positions
+    return backup
 
 
-@pytest.fixture
-def world():
-    """Member 1 hangs, and has begun view 1 as its primary. The others are in a later view."""
-    profile = Profile(clients=3, envelopes=30, think_ms=20, duration_ms=60_000, snapshot_positions=2_048)
-    world = seeded_world(1, engine="pbft", profile=profile)
-    world.start()
-    first, hanging, *others = world.nodes
-    assert world.events.run(10_000_000, lambda: first.replica.commits.position >= 20)
-    with patch.object(hanging.application, "_work_if_idle"):
-        assert world.events.run(20_000_000, lambda: all(client.done for client in world.clients))
-        for _ in range(2):
-            replace_leader("pbft", [first, *others])
-            run_for(world, 2_000)
-    assert hanging.replica.engine.state.is_left_behind
-    assert first.replica.engine.view > hanging.replica.engine.view == 1
-    return world
+@pytest.mark.parametrize("timer", [RETRANSMIT, WATCH])
+@pytest.mark.parametrize(("positions", "sends"), [(WINDOW, True), (TOO_FAR, False)])
+def test_it_draws_no_replies_that_it_would_ignore(timer, positions, sends):
+    out = behind_by(positions).fire(timer, after=MINUTE_MS)
+    assert any(isinstance(one, Broadcast | Send) for one in out) == sends
 
 
-def test_it_draws_no_replies_that_it_would_ignore(world):
-    engine = world.nodes[0].replica.engine
-    with patch.object(world.nodes[1].application, "_work_if_idle"), patch.object(engine, "step", wraps=engine.step):
-        run_for(world, 3_000)
-        assert not [call for call in engine.step.call_args_list if isinstance(call.args[0], Received)]
+def test_it_keeps_asking_for_the_state():
+    out = behind_by(TOO_FAR).fire(RETRANSMIT, after=MINUTE_MS)
+    assert [one.position for one in out if isinstance(one, StartCatchUp)] == [TOO_FAR]
 
 
-def test_it_serves_the_view_changes_that_its_new_view_names(world):
-    engine = world.nodes[1].replica.engine
-    name = engine.state.new_view.votes[0]
-    reply, *_ = engine.step(
-        Received(engine.state.now, 2, FetchViewChange(view=1, signer=name.signer, digest=name.digest))
-    )
-    assert isinstance(reply.message, ViewChangeCopy)
+def test_it_serves_the_view_changes_that_its_new_view_names():
+    backup = behind_by(TOO_FAR)
+    name = backup.state.new_view.votes[0]
+    assert sent(backup.hear(2, FetchViewChange(view=1, signer=name.signer, digest=name.digest)), ViewChangeCopy)
 
 
-def test_its_status_blames_no_peer(world):
-    status = world.nodes[1].replica.status()
+def test_its_status_blames_no_peer():
+    status = behind_by(TOO_FAR).engine.status()
     assert "by execution or state transfer" in status.waiting_for
-    assert status.waiting_on == (1,)
+    assert status.waiting_on == (3,)
 
 
-def test_it_enters_the_newest_view_once_it_has_caught_up(world):
-    world.nodes[1].application._work_if_idle()
-    run_for(world, 3_000)
-    assert len({node.replica.engine.view for node in world.nodes}) == 1
+def test_it_asks_once_for_later_views_as_soon_as_it_is_within_a_window():
+    backup = behind_by(TOO_FAR + INTERVAL)
+    checkpoints = [checkpoint_at(count * INTERVAL, [0, 1, 2], 4) for count in (1, 2, 3)]
+    asked = [sent(backup.step(CheckpointStable(backup.now, one)), FetchNewView) for one in checkpoints]
+    assert asked == [[], [FetchNewView(2)], []]
