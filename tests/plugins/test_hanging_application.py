@@ -11,11 +11,12 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import seeded_world, settle
 
 
-def replace_leader(engine, nodes) -> None:
+def replace_leader(nodes) -> None:
     if (leader := nodes[0].replica.status().leader) is not None:
         for node in nodes:
             now, successor = node.clock.now_ms(), (leader + 1) % len(nodes)
-            node.turn(TransferLeadership(now, successor) if engine == "raft" else SuspectLeader(now, leader))
+            suspects = node.replica.settings.spec.suspects_leaders
+            node.turn(SuspectLeader(now, leader) if suspects else TransferLeadership(now, successor))
 
 
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
@@ -42,10 +43,11 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     with patch.object(hanging.application, "_work_if_idle"):
         for position in range(30, 501, 10):
             if leaders == "changing":
-                replace_leader(engine, world.nodes[:3])
+                replace_leader(world.nodes[:3])
             run_to(position)
             records[position] = hanging.replica.context.next_index
-    assert leaders == "steady" or peer.replica.engine.view > 40
+    routine_views = peer.replica.commits.position if peer.replica.settings.spec.view_for_each_position else 0
+    assert (peer.replica.engine.view - routine_views > 20) == (leaders == "changing")
     assert 0 < hanging.replica.commits.waiting <= 256
     # Raft records its term and its vote in each of the last ten elections.
     votes = 20 if (engine, leaders) == ("raft", "changing") else 0
@@ -55,7 +57,8 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     hanging.application._work_if_idle()
     run_to(900)
     # Under the heavy load, the group passes a whole window between two statuses, so the member may keep trailing.
-    most_lag = 256 if (snapshot_positions, think_ms) == (2_048, 20) else hanging.replica.settings.window
+    may_trail = (leaders, snapshot_positions, think_ms) == ("changing", 2_048, 20)
+    most_lag = 256 if may_trail else hanging.replica.settings.window
     assert 900 - hanging.replica.checkpoints.stable.position <= most_lag
     world.members.switch_off(world.nodes[1])
     run_to(950)  # a quorum needs its votes now
