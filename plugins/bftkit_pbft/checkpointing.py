@@ -14,16 +14,18 @@ from bftkit_pbft.state import State
 
 
 def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
-    """Advance the water marks to a stable checkpoint; also during a view change."""
+    """Advance the water marks to a stable checkpoint, and replace earlier records by one; also in a view change."""
     out: list[EngineOutput] = []
+    if event.checkpoint.position < state.own_stable:
+        return out
     was_left_behind, state.own_stable = state.is_left_behind, event.checkpoint.position
     if was_left_behind and not state.is_left_behind and state.sealed is None:
         # An idle group sends nothing that would reveal the views that this replica has missed.
         out.append(Broadcast(FetchNewView(state.view + 1 if state.active else state.view)))
-    if event.checkpoint.position < state.low:
-        return out
     state.committed = max(state.committed, event.checkpoint.position)
-    advance_window(state, event.checkpoint)
+    # A NEW-VIEW may have moved the marks further. Compact the records even then: a slow replica may never reach them.
+    if event.checkpoint.position >= state.low:
+        advance_window(state, event.checkpoint)
     out.append(Persist(snapshot(state), replaces_earlier=True))
     # Cast the votes that waited for the high water mark to rise.
     if state.active:

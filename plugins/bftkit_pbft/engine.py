@@ -115,7 +115,7 @@ TIMER_HANDLERS: dict[str, Handler] = {
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
-    """Pass a message to the handler of its type; a replica that is left behind only answers others' fetches."""
+    """Pass a message to the handler of its type; a replica that is left behind takes only fetches from others."""
     if state.is_left_behind and event.sender != state.own and not isinstance(event.message, FETCHES):
         return []
     return MESSAGE_HANDLERS[type(event.message)](state, event)

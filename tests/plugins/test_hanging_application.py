@@ -1,4 +1,4 @@
-"""A member whose application hangs holds a bounded backlog, with every engine, and rejoins its group afterwards."""
+"""A member whose application hangs or lags holds a bounded backlog and log, with every engine, and rejoins."""
 
 from __future__ import annotations
 
@@ -7,8 +7,17 @@ from unittest.mock import patch
 import pytest
 
 from bftkit.core.inputs import SuspectLeader, TransferLeadership
+from bftkit.replica.outputs import Execute, InstallSnapshot
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import seeded_world, settle
+
+DURATION_MS = 120_000
+
+
+def run_to(world, position: int) -> None:
+    commits = world.nodes[0].replica.commits
+    world.events.run(1_000 * DURATION_MS, lambda: commits.position >= position)
+    assert commits.position >= position
 
 
 def replace_leader(nodes) -> None:
@@ -28,23 +37,19 @@ def replace_leader(nodes) -> None:
 @pytest.mark.quick("snapshot-steady-hotstuff", "snapshot-changing-pbft")
 def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapshot_positions, leaders, think_ms):
     profile = Profile(
-        clients=3, envelopes=380, think_ms=think_ms, duration_ms=120_000, snapshot_positions=snapshot_positions
+        clients=3, envelopes=380, think_ms=think_ms, duration_ms=DURATION_MS, snapshot_positions=snapshot_positions
     )
     world = seeded_world(1, engine=engine, profile=profile)
     world.start()
     peer, hanging = world.nodes[0], world.nodes[3]
 
-    def run_to(position: int) -> None:
-        world.events.run(1_000 * profile.duration_ms, lambda: peer.replica.commits.position >= position)
-        assert peer.replica.commits.position >= position
-
-    run_to(20)
+    run_to(world, 20)
     records = {}
     with patch.object(hanging.application, "_work_if_idle"):
         for position in range(30, 501, 10):
             if leaders == "changing":
                 replace_leader(world.nodes[:3])
-            run_to(position)
+            run_to(world, position)
             records[position] = hanging.replica.context.next_index
     routine_views = peer.replica.commits.position if peer.replica.settings.spec.view_for_each_position else 0
     assert (peer.replica.engine.view - routine_views > 20) == (leaders == "changing")
@@ -55,12 +60,49 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     bodies = 3 * 24 if think_ms == 200 else 0
     assert records[500] - records[400] <= votes + bodies
     hanging.application._work_if_idle()
-    run_to(900)
+    run_to(world, 900)
     # Under the heavy load, the group passes a whole window between two statuses, so the member may keep trailing.
     may_trail = (leaders, snapshot_positions, think_ms) == ("changing", 2_048, 20)
     most_lag = 256 if may_trail else hanging.replica.settings.window
     assert 900 - hanging.replica.checkpoints.stable.position <= most_lag
     world.members.switch_off(world.nodes[1])
-    run_to(950)  # a quorum needs its votes now
+    run_to(world, 950)  # a quorum needs its votes now
+    world.members.switch_on(world.nodes[1])
+    settle(world)
+
+
+@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+@pytest.mark.parametrize("leaders", ["steady", "changing"])
+@pytest.mark.quick("changing-pbft")
+def test_a_member_that_always_lags_trims_its_log(engine, leaders):
+    profile = Profile(clients=3, envelopes=200, think_ms=200, duration_ms=DURATION_MS, snapshot_positions=24)
+    world = seeded_world(1, engine=engine, profile=profile)
+    world.start()
+    peer, slow = world.nodes[0], world.nodes[3]
+    jobs, work = slow.application._jobs, slow.application._work_if_idle
+
+    def work_40_positions_behind() -> None:
+        held = []
+        if not any(isinstance(job, InstallSnapshot) for job in jobs):
+            newest = peer.replica.commits.position - 40
+            held = [job for job in jobs if isinstance(job, Execute) and job.position > newest]
+        for job in held:
+            jobs.remove(job)
+        work()
+        jobs.extend(held)
+
+    files = []
+    with patch.object(slow.application, "_work_if_idle", work_40_positions_behind):
+        for position in range(1, 451):
+            if leaders == "changing" and position % 10 == 0:
+                replace_leader(world.nodes[:3])
+            run_to(world, position)
+            work_40_positions_behind()
+            files.append(len(slow.disk._tree.files))
+    assert max(files[350:]) <= max(files[:200]) + 3
+    world.members.switch_off(slow)
+    world.members.switch_on(slow)
+    world.members.switch_off(world.nodes[1])
+    run_to(world, 480)  # a quorum needs its votes, after a restart from the trimmed log
     world.members.switch_on(world.nodes[1])
     settle(world)

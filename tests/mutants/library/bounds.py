@@ -239,6 +239,13 @@ MUTANTS = (
         ),
     ),
     Mutant(
+        "sizes: PBFT compacts no records below its low water mark",
+        "A slow member never trims its log while views change.",
+        "bftkit_pbft.checkpointing:on_stable",
+        rewriting("replaces_earlier=True", "replaces_earlier=state.own_stable == state.low"),
+        (GroupTest(test_hanging_application.test_a_member_that_always_lags_trims_its_log, ("pbft", "changing")),),
+    ),
+    Mutant(
         "sizes: HotStuff times out however far execution lags",
         "A member whose application hangs keeps a record of every round that fails.",
         "bftkit_hotstuff.pacemaker:time_out",

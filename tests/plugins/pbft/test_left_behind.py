@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from bftkit.core.inputs import CheckpointStable
+from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Broadcast, Send, StartCatchUp
-from bftkit_pbft.messages import FetchNewView, FetchViewChange, ViewChangeCopy
+from bftkit_pbft.messages import CompactedState, FetchNewView, FetchViewChange, NewViewCopy, ViewChangeCopy
 from bftkit_pbft.request_timers import RETRANSMIT, WATCH
 from tests.plugins.pbft.lone import Lone, prepared_at, sent, view_change
 from tests.plugins.pbft.parts import checkpoint_at
+from tests.plugins.pbft.test_checkpointing import stable
 from tests.plugins.pbft.test_new_view import A, told
 
 INTERVAL = 4
@@ -40,8 +41,9 @@ def test_it_keeps_asking_for_the_state():
     assert [one.position for one in out if isinstance(one, StartCatchUp)] == [TOO_FAR]
 
 
-def test_it_serves_the_view_changes_that_its_new_view_names():
+def test_it_serves_its_new_view_and_the_view_changes_that_it_names():
     backup = behind_by(TOO_FAR)
+    assert sent(backup.hear(2, FetchNewView(1)), NewViewCopy)
     name = backup.state.new_view.votes[0]
     assert sent(backup.hear(2, FetchViewChange(view=1, signer=name.signer, digest=name.digest)), ViewChangeCopy)
 
@@ -54,6 +56,31 @@ def test_its_status_blames_no_peer():
 
 def test_it_asks_once_for_later_views_as_soon_as_it_is_within_a_window():
     backup = behind_by(TOO_FAR + INTERVAL)
-    checkpoints = [checkpoint_at(count * INTERVAL, [0, 1, 2], 4) for count in (1, 2, 3)]
-    asked = [sent(backup.step(CheckpointStable(backup.now, one)), FetchNewView) for one in checkpoints]
+    asked = [sent(stable(backup, count * INTERVAL), FetchNewView) for count in (1, 2, 3)]
     assert asked == [[], [FetchNewView(2)], []]
+
+
+def test_it_asks_for_no_view_after_the_end_of_the_epoch():
+    backup = behind_by(TOO_FAR)
+    backup.step(EpochEnded(backup.now, TOO_FAR))
+    assert not sent(stable(backup, TOO_FAR), FetchNewView)
+
+
+@pytest.mark.parametrize(("positions", "view"), [(WINDOW, 2), (TOO_FAR, 1)])
+def test_it_follows_no_view_change(positions, view):
+    backup = behind_by(positions)
+    told(backup, 2, {signer: view_change(signer, 2) for signer in range(3)})
+    assert backup.state.view == view
+
+
+@pytest.mark.parametrize(("executed", "is_left_behind"), [(INTERVAL, True), (2 * INTERVAL, False)])
+def test_one_record_keeps_its_water_marks_and_its_vote_across_a_restart(executed, is_left_behind):
+    low = TOO_FAR + INTERVAL
+    backup = behind_by(low)
+    stable(backup, executed)
+    assert [type(record) for record in backup.records] == [CompactedState]
+    state = Lone(
+        own=3, interval=INTERVAL, records=backup.records, checkpoint=checkpoint_at(executed, [0, 1, 2], 4)
+    ).state
+    assert (state.view, state.low, state.committed, state.is_left_behind) == (1, low, executed, is_left_behind)
+    assert (state.slots[low + 1].refs, state.slots[low + 1].voted) == ((A,), True)
