@@ -8,7 +8,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.members import public_key_of
 from bftkit.cli.main import FINE, LazyGroup
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import emit, json_option, print_progress
 from bftkit.cli.reconfiguration import EpochChange, changes_the_cluster, reported, tell_problems
 
 if TYPE_CHECKING:
@@ -61,6 +61,7 @@ def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
     """Make another key for the node or signer in FOLDER, and print its public half for `keys rotate`."""
     from bftkit.admin.node_folder import keys_folder
     from bftkit.config.loader import NODE_FILE
+    from bftkit.network.credentials import names_token_key
     from bftkit.network.hsm import create_token_key
     from bftkit.node.reconfig.rotated_keys import write_rotated_key
     from bftkit.wire.auth import SigningKey
@@ -70,6 +71,8 @@ def new(folder: Path, out: Path | None, uri: str | None, as_json: bool) -> int:
         raise click.UsageError("a node cannot use a key in a token: name the folder of its signer")
     key = SigningKey.generate() if uri is None else create_token_key(uri)
     file = write_rotated_key(where, key, out)
+    if uri is None and any(map(names_token_key, [*where.glob("*.key"), *file.parent.glob("*.key")])):
+        print_progress(f"warning: {file} holds the new key itself, but an earlier key is in a token; see --pkcs11")
     emit({"public_key": key.public_key.hex(), "file": str(file)}, key.public_key.hex(), as_json=as_json)
     return FINE
 
@@ -116,7 +119,10 @@ class _Rotation(EpochChange):
 
         if self.public_key:
             await require_key(operator, self.name, self.public_key, conditions)
-        return await super().plan(operator, conditions)
+        change = await super().plan(operator, conditions)
+        if not self.public_key:
+            self.folder.keys_of(self.name)  # raises if the real change could not write a key there
+        return change
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
         from bftkit.admin.member_changes import draft_key, member_of

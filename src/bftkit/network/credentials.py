@@ -312,6 +312,14 @@ def read_signing_key(path: Path) -> SigningKey:
     return key
 
 
+def names_token_key(path: Path) -> bool:
+    """Return whether a file is readable and names a key in a token; the token is not used."""
+    try:
+        return path.read_bytes().startswith(b"pkcs11:")
+    except OSError:
+        return False
+
+
 def move_key_to_token(path: Path, uri: str) -> TokenKey:
     """Store the key of a file in a token; once that has signed with it, the file only says where it is."""
     key = read_private_key(path)

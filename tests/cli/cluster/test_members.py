@@ -145,3 +145,31 @@ async def test_a_running_member_is_not_given_a_key_that_it_lacks(tmp_path, capsy
         await net.stop("n1")
         assert await anyio.to_thread.run_sync(run, [*rotate, "n1", "--json"]) == FINE, "it is down, and is not asked"
         assert json.loads(capsys.readouterr().out)["epoch"] == 1
+
+
+@pytest.mark.anyio
+async def test_a_dry_run_fails_like_the_rotation_if_no_key_can_be_written(tmp_path, capsys):
+    async with loopback_net(tmp_path) as net:
+        rotate = ["keys", "rotate", "n1", "--cluster", str(net.folder)]
+        assert await anyio.to_thread.run_sync(run, [*rotate, "--dry-run"]) == FINE
+        (net.folder / "n1/bftkit.toml").unlink()
+        for way in ([], ["--dry-run"]):
+            assert await anyio.to_thread.run_sync(run, [*rotate, *way]) == USAGE
+            assert "--public-key" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("in_token", [False, True])
+@pytest.mark.parametrize(
+    ("words", "earlier"), [(["s0"], "s0/keys/consensus.key"), (["n1", "--out", "operator"], "operator/signing.key")]
+)
+def test_keys_new_warns_if_an_earlier_key_is_in_a_token(tmp_path, capsys, monkeypatch, words, earlier, in_token):
+    write_testnet(tmp_path / "net", NewCluster(base_port=0))
+    monkeypatch.chdir(tmp_path / "net")
+    assert run(["signer", "init", "s0", "--node", "n0", "--address", "127.0.0.1:1"]) == FINE
+    if in_token:
+        (tmp_path / "net" / earlier).write_text("pkcs11:token=ops;object=first?module-path=/missing.so\n")
+    capsys.readouterr()
+    assert run(["keys", "new", *words]) == FINE
+    printed = capsys.readouterr()
+    assert ("--pkcs11" in printed.err) == in_token
+    assert len(bytes.fromhex(printed.out)) == 32
