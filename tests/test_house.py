@@ -527,3 +527,18 @@ def test_the_source_distribution_names_nothing_that_is_not_there():
 
 def test_the_one_command_of_the_checks_can_be_run():
     assert (ROOT / ".ci" / "run").stat().st_mode & 0o111
+
+
+def test_no_annotation_names_a_method_of_its_class():
+    def shadowed(owner: ast.ClassDef) -> list[ast.Name]:
+        methods = [node for node in owner.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+        hints = [hint for method in methods for hint in (method.args, method.returns) if hint is not None]
+        hints += [node.annotation for node in owner.body if isinstance(node, ast.AnnAssign)]
+        names = {method.name for method in methods}
+        return [node for hint in hints for node in ast.walk(hint) if isinstance(node, ast.Name) and node.id in names]
+
+    classes = ((source, node) for source in product() for node in source.nodes if isinstance(node, ast.ClassDef))
+    check(
+        (f"{source.name}:{name.lineno}: {name.id}" for source, owner in classes for name in shadowed(owner)),
+        "Python 3.14 evaluates annotations late, and then finds the method. Qualify the type, as in `builtins.list`.",
+    )

@@ -4,6 +4,7 @@
 simulated disk calls `StorageFailpoints` from its hooks.
 """
 
+import builtins
 from collections.abc import Iterable, Mapping, Sequence
 
 from bftkit.audit.file import first_sequence
@@ -119,7 +120,7 @@ class FailpointStorage:
         """Return the file's length in bytes."""
         return self.storage.size(path)
 
-    def list(self, directory: str) -> list[str]:
+    def list(self, directory: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
         return self.storage.list(directory)
 

@@ -1,5 +1,6 @@
 """The storage in plain files: a directory on a POSIX file system."""
 
+import builtins
 import errno
 import fcntl
 import os
@@ -85,7 +86,7 @@ class FileStorage:
         with _translated("examine", path, self.root):
             return os.stat(self._resolve(path), follow_symlinks=False).st_size
 
-    def list(self, directory: str) -> list[str]:
+    def list(self, directory: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
         with _translated("list", directory, self.root):
             return sorted(os.listdir(self._resolve(directory)))

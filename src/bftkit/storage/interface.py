@@ -7,6 +7,7 @@ nothing is lost that a call has accepted; but recovery cannot know which of the 
 Every failure is raised as `StorageError` or a subclass of it, never as `OSError`.
 """
 
+import builtins
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -67,7 +68,7 @@ class Storage(Protocol):
     def size(self, path: str) -> int:
         """Return the file's length in bytes."""
 
-    def list(self, directory: str) -> list[str]:
+    def list(self, directory: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
 
     def exists(self, path: str) -> bool:

@@ -1,5 +1,6 @@
 """A storage in memory, for clusters within one program; its content is lost when the program ends."""
 
+import builtins
 import secrets
 from collections.abc import Sequence
 
@@ -37,7 +38,7 @@ class MemoryStorage:
             raise StorageError(f"there is no file {path}", path)
         return content
 
-    def list(self, directory: str) -> list[str]:
+    def list(self, directory: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
         self._require_directory(directory, directory)
         prefix = f"{directory}/" if directory else ""

@@ -6,6 +6,7 @@ operations until `SimulatedDisk.crash` has decided what is left. Operations take
 adds up what they would have taken.
 """
 
+import builtins
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from functools import partial
@@ -99,7 +100,7 @@ class SimulatedDisk:
         self.enter("size", path)
         return len(self._tree.require(path).content)
 
-    def list(self, directory: str) -> list[str]:
+    def list(self, directory: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
         self.enter("list", directory)
         return self._tree.list(directory)

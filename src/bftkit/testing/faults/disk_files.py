@@ -1,5 +1,6 @@
 """Content of a simulated disk: files with their unsynced writes, directory entries, and what a crash leaves of both."""
 
+import builtins
 from collections.abc import Callable, Sequence
 from enum import Enum
 from random import Random
@@ -223,7 +224,7 @@ class DirectoryTree:
         """Return whether this is a directory."""
         return path in self._directories
 
-    def list(self, directory: str) -> list[str]:
+    def list(self, directory: str) -> builtins.list[str]:
         """Return the names in a directory, sorted."""
         if directory not in self._directories:
             raise StorageError(f"cannot list {directory!r}: there is no such directory", directory)
