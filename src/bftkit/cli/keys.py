@@ -121,7 +121,7 @@ class _Rotation(EpochChange):
             await require_key(operator, self.name, self.public_key, conditions)
         change = await super().plan(operator, conditions)
         if not self.public_key:
-            self.folder.keys_of(self.name)  # raises if the real change could not write a key there
+            self.folder.keys_of(self.name)  # raises if they are on another machine, or with a signer
         return change
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":

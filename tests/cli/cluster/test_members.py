@@ -148,7 +148,7 @@ async def test_a_running_member_is_not_given_a_key_that_it_lacks(tmp_path, capsy
 
 
 @pytest.mark.anyio
-async def test_a_dry_run_fails_like_the_rotation_if_no_key_can_be_written(tmp_path, capsys):
+async def test_a_dry_run_fails_like_the_rotation_if_the_keys_are_elsewhere(tmp_path, capsys):
     async with loopback_net(tmp_path) as net:
         rotate = ["keys", "rotate", "n1", "--cluster", str(net.folder)]
         assert await anyio.to_thread.run_sync(run, [*rotate, "--dry-run"]) == FINE
