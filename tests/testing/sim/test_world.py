@@ -325,3 +325,8 @@ class Hashed(Sum):
 @pytest.mark.parametrize("machine", [Clocked, Hashed])
 def test_a_machine_that_depends_on_more_than_the_log_is_detected(machine):
     assert any("other results" in violation for violation in simulate(machine, seed=1, faults="calm").violations)
+
+
+@pytest.mark.slow
+def test_a_byzantine_member_may_flood_and_then_propose_an_invented_batch():
+    assert not run_schedule(1_606_720, engine="pbft", replicas=4, profile="all").violations

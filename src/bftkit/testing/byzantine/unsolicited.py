@@ -65,7 +65,7 @@ def propose_invented(member: "ByzantineMember", to: ReplicaIndex, message: Any) 
         return [(to, message)]
     if refs[-1].digest not in member.extra_bodies:
         member.extra_bodies[refs[-1].digest] = [member.batch_like(model, *fabricated_batch(model, member.random), 2)]
-    (body,) = member.extra_bodies[refs[-1].digest]
+    body = member.extra_bodies[refs[-1].digest][0]  # a member that also floods may have made several
     if body.ref.digest[0] % 2 and to not in member.half:
         return []
     return [(to, with_value(message, field, (*refs[:-1], body.ref))), (to, body)]
