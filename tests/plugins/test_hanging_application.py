@@ -51,6 +51,7 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
                 replace_leader(world.nodes[:3])
             run_to(world, position)
             records[position] = hanging.replica.context.next_index
+    assert leaders == "steady" or peer.replica.engine.view > 40
     routine_views = peer.replica.commits.position if peer.replica.settings.spec.view_for_each_position else 0
     assert (peer.replica.engine.view - routine_views > 20) == (leaders == "changing")
     assert 0 < hanging.replica.commits.waiting <= 256
