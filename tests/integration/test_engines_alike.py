@@ -192,7 +192,10 @@ async def test_no_read_runs_at_a_restart(tmp_path, monkeypatch):
     async with shop(tmp_path, "pbft") as (net, client):
         await client.within(PATIENT_S).call(Shop.add, "a", 1)
         await client.within(PATIENT_S).call(Shop.own_number)
-        await until(lambda: runs("own number") == [2] * 4)
+        # The answer speaks for f + 1 members. One that decides the read before it has the batch never runs it.
+        assert runs("own number").count(2) >= 2
+        # No command may follow: a state that is past the read would not run it anyway.
+        await until(lambda: len({node.runtime.replica.commits.next_position for node in net.nodes.values()}) == 1)
         for name in list(net.nodes):
             await net.stop(name)
         RUNS.clear()

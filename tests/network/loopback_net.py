@@ -91,6 +91,7 @@ async def loopback_net(
 ) -> AsyncIterator[LoopbackNet]:
     """Run a whole network until the context is left; `more` are further settings of the new cluster.
 
+    The block begins once all links are up: a quorum serves earlier, and the last member would miss the first messages.
     Operators wait for every member that is connected: all live in this program, and are as slow as it is.
     """
     net = LoopbackNet(folder / "net", NewCluster(replicas=replicas, engine=engine, base_port=0, insecure=True, **more))
@@ -102,6 +103,7 @@ async def loopback_net(
             net._tasks = tasks
             for name in net.names:
                 await net.start(name)
+            await net.until_all(lambda node: sum(node.runtime.replica.peers.connected) == replicas - 1)
             yield net
             for name in list(net.nodes):
                 await net.stop(name)
