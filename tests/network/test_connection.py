@@ -9,15 +9,17 @@ from contextlib import asynccontextmanager
 import anyio
 import msgspec
 import pytest
+from trio.testing import MockClock
 
 from bftkit.embedding.background import is_trio
 from bftkit.errors import WireError
 from bftkit.network.authenticator import Authenticator
-from bftkit.network.connection import SIGNAL_BYTES, SIGNAL_PAUSE_S, STALLED_WRITE_MS, NetworkTuning
+from bftkit.network.connection import SIGNAL_BYTES, SIGNAL_PAUSE_S, STALLED_WRITE_MS, FramedConnection, NetworkTuning
 from bftkit.network.dialer import dial
 from bftkit.network.listener import Listener, Refusals, host_and_port
-from bftkit.wire.framing import Frame, FrameType, encode_frame
+from bftkit.wire.framing import Frame, FrameDecoder, FrameType, encode_frame
 from bftkit.wire.priority_channel import BULK, CONTROL, PROPOSALS
+from tests.mutants.library.wire import shake_hands
 from tests.network.tcp_members import QUICK, Cluster, running, vote
 from tests.node.parts import Hands
 
@@ -246,13 +248,19 @@ async def test_the_frame_deadline_uses_the_given_clock(cluster):
         assert second.reason == "a frame was not complete within 100 ms"
 
 
+async def stay_open(ends, writes):
+    """Wait until each end has written so many more times; fail with its reason as soon as one is closed."""
+    enough = {end: end.outbox.statistics.writes + writes for end in ends}
+    while any(end.outbox.statistics.writes < enough[end] for end in ends):
+        await anyio.sleep(0.01)
+        assert [end.reason for end in ends] == [None] * len(ends)
+
+
 async def test_pings_keep_an_idle_connection_open(cluster):
     async with linked(cluster, NetworkTuning(ping_interval_ms=20)) as ends, anyio.create_task_group() as tasks:
         for end in ends:
             tasks.start_soon(ended, end)
-        while min(end.outbox.statistics.writes for end in ends) < 10:
-            await anyio.sleep(0.01)
-        assert [end.reason for end in ends] == [None, None]
+        await stay_open(ends, writes=10)
         for end in ends:
             end.close("enough")
 
@@ -313,8 +321,7 @@ async def test_a_slow_reader_does_not_mistake_its_peer_for_dead(cluster):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(ended, other)
             # Many times the silence after which a reader would consider the other side dead.
-            while slow.outbox.statistics.writes < 10:
-                await anyio.sleep(0.01)
+            await stay_open([slow], writes=10)
             other.send(vote(b"two"))
             assert [frame.payload for frame in await slow.receive()] == [b"two"]
             assert (slow.reason, other.reason) == (None, None)
@@ -328,12 +335,56 @@ async def test_a_suspended_process_does_not_disconnect_its_peer(cluster):
         await anyio.wait_all_tasks_blocked()
         # The whole process is suspended.
         time.sleep(0.4)
-        before = [end.outbox.statistics.writes for end in ends]
-        while any(end.outbox.statistics.writes <= was for end, was in zip(ends, before, strict=True)):
-            await anyio.sleep(0.01)
-        assert [end.reason for end in ends] == [None, None]
+        await stay_open(ends, writes=1)
         for end in ends:
             end.close("enough")
+
+
+class SuspendedOnce:
+    """The event loop's time, in a process that is suspended for an hour after so many readings of it."""
+
+    def __init__(self, readings):
+        self.readings = readings
+
+    def now_ms(self):
+        self.readings -= 1
+        return int(1_000 * anyio.current_time()) + (3_600_000 if self.readings < 0 else 0)
+
+
+class DyingPeer:
+    """The stream to a peer that sends one PING after two seconds, and then nothing."""
+
+    async def deliver(self, on_bytes):
+        if anyio.current_time() < 2:
+            await anyio.sleep_until(2)
+            on_bytes(b"".join(encode_frame(FrameType.PING)))
+        await anyio.sleep_forever()
+
+    def stop_delivery(self):
+        pass
+
+    def decrypt(self, data):
+        return data
+
+    def write(self, item):
+        return True
+
+    async def aclose(self):
+        pass
+
+
+@pytest.mark.parametrize("readings", range(1, 25))
+def test_a_suspension_at_any_moment_neither_counts_as_silence_nor_hides_it(readings):
+    async def silence_until_the_end_s():
+        clock, tuning = SuspendedOnce(readings), NetworkTuning(ping_interval_ms=4_000)
+        connection = FramedConnection(DyingPeer(), FrameDecoder(), shake_hands("n0", "n0", "n0"), "n0:1", tuning, clock)
+        await connection.run()
+        assert "nothing heard" in str(connection.reason)
+        return anyio.current_time() - 2
+
+    for _ in range(8):  # trio runs the connection's tasks in any order
+        options = {"clock": MockClock(autojump_threshold=0)}
+        assert 10 <= anyio.run(silence_until_the_end_s, backend="trio", backend_options=options) <= 14
 
 
 async def test_many_pings_in_one_read_get_one_pong(cluster):

@@ -1,5 +1,6 @@
 """A framed, authenticated connection: it sends, receives, pings and enforces deadlines until it ends."""
 
+import math
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -73,6 +74,32 @@ class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
     """How long after accepting a member its next handshakes wait; far less than `handshake_timeout_ms`."""
 
 
+class _Uptime:
+    """The milliseconds for which this process has run since a connection began: the time of the peer's deadlines.
+
+    It stands still once a tick is overdue. The process is suspended then, and the peer's bytes wait unread.
+    """
+
+    def __init__(self, clock: Clock, tick_ms: float) -> None:
+        self._clock, self.tick_ms = clock, tick_ms
+        self._overdue_ms = math.ceil(2 * tick_ms)
+        self.offset_ms = clock.now_ms()
+        """How far the clock was ahead of the uptime at the last tick."""
+        self.limit_ms = self._overdue_ms
+        """The uptime at which it stands still until the next tick."""
+
+    def now_ms(self) -> int:
+        """Return the uptime."""
+        return min(self._clock.now_ms() - self.offset_ms, self.limit_ms)
+
+    def tick(self) -> int:
+        """Note that the process runs, and return the uptime; call it every `tick_ms`."""
+        by_clock = self._clock.now_ms()
+        now = min(by_clock - self.offset_ms, self.limit_ms)
+        self.offset_ms, self.limit_ms = by_clock - now, now + self._overdue_ms
+        return now
+
+
 class FramedConnection:
     """Exchanges frames with an authenticated peer.
 
@@ -124,8 +151,12 @@ class FramedConnection:
         """Exists while the owner pauses the reading."""
         self._pause_s = 0.0
         """Pause before the next read."""
-        # All times are in milliseconds of the clock.
-        self._received_at = self._sent_at = self._stopped_at = self._clock.now_ms()
+        self._sent_at = self._clock.now_ms()
+        """By the clock, since the peer also waits while this process is suspended. The other times are uptimes."""
+        # With this interval, each deadline is exceeded by a quarter of its length at most.
+        tick_ms = min(tuning.ping_interval_ms, tuning.frame_timeout_ms, tuning.write_timeout_ms) / 4
+        self._uptime = _Uptime(self._clock, tick_ms)
+        self._received_at = self._stopped_at = 0
         self._frame_began: int | None = None
         self._write_began: int | None = None
 
@@ -163,7 +194,7 @@ class FramedConnection:
         try:
             if not self._stream.write(data):
                 # The system has not taken everything. The writer task sends the rest, even if the queue is empty.
-                self._write_began = self._sent_at
+                self._write_began = self._uptime.now_ms()
                 outbox.wake_now()
             elif outbox.waiting_messages:
                 outbox.wake_now()  # The queue held more than one write.
@@ -257,7 +288,7 @@ class FramedConnection:
                 await anyio.sleep(self._pause_s)
                 self._pause_s = 0.0
             else:
-                self._extend_reading(self._clock.now_ms() - self._stopped_at)
+                self._extend_reading(self._uptime.now_ms() - self._stopped_at)
                 with anyio.CancelScope() as self._reading:
                     unread, self._unread = self._unread, b""
                     # Also without any: the decoder and TLS may hold what came with the handshake.
@@ -274,7 +305,7 @@ class FramedConnection:
         if self._reading is not None:
             self._stream.stop_delivery()
             self._reading.cancel()
-            self._reading, self._stopped_at = None, self._clock.now_ms()
+            self._reading, self._stopped_at = None, self._uptime.now_ms()
 
     def _on_bytes(self, data: bytes) -> None:
         """Decrypt and decode the bytes of one read, and pass the frames on; the event loop calls this."""
@@ -289,7 +320,8 @@ class FramedConnection:
         try:
             frames = self._decoder.feed(data)
             if data:
-                self._received_at = now = self._clock.now_ms()
+                # `_Uptime.now_ms` without its call, which every read would pay for.
+                self._received_at = now = min(self._clock.now_ms() - self._uptime.offset_ms, self._uptime.limit_ms)
                 # The peer must complete a frame in time, or it could occupy the buffer for a partial frame forever.
                 if frames or self._frame_began is None:
                     self._frame_began = now if self._decoder.in_frame else None
@@ -346,7 +378,7 @@ class FramedConnection:
                     return
                 data = outbox.take()
                 if self._write_began is None:
-                    self._write_began = self._clock.now_ms()
+                    self._write_began = self._uptime.now_ms()
                 await self._stream.send(data)
                 self._sent_at, self._write_began = self._clock.now_ms(), None
                 if self._written is not None:
@@ -357,22 +389,9 @@ class FramedConnection:
 
     async def _watch(self) -> None:
         """Ping an idle peer; close the connection if the peer is dead, does not read, or sends a frame too slowly."""
-        tuning = self._tuning
-        # With this interval, each deadline is exceeded by a quarter of its length at most.
-        tick_ms = min(tuning.ping_interval_ms, tuning.frame_timeout_ms, tuning.write_timeout_ms) / 4
-        last = self._clock.now_ms()
         while self.reason is None:
-            await anyio.sleep(to_next_tick_s(tick_ms / 1_000))
-            now = self._clock.now_ms()
-            if now - last > 2 * tick_ms:
-                # This process was suspended. The peer's bytes of that time are still unread, so it is not to blame.
-                lost_ms = now - last - int(tick_ms)
-                if self._reading is not None:
-                    self._extend_reading(lost_ms)
-                if self._write_began is not None:
-                    self._write_began += lost_ms
-            last = now
-            self._check(now)
+            await anyio.sleep(to_next_tick_s(self._uptime.tick_ms / 1_000))
+            self._check(self._uptime.tick())
 
     def _check(self, now: int) -> None:
         tuning = self._tuning
@@ -387,10 +406,10 @@ class FramedConnection:
             # The peer has lost messages, and will fetch what it needs. The answers would wait behind the old messages.
             # This is repeated at each tick while the write stays blocked.
             self.outbox.drop_backlog()
-        elif self._write_began is None and now - self._sent_at >= tuning.ping_interval_ms:
+        elif self._write_began is None and self._clock.now_ms() - self._sent_at >= tuning.ping_interval_ms:
             # While a write is blocked, a PING would only wait behind it. The writer task may send this one later, so
             # the time is set here: otherwise the next tick would queue another one.
-            self._sent_at = now
+            self._sent_at = self._clock.now_ms()
             self.send(_PING, CONTROL)
 
     def _extend_reading(self, milliseconds: int) -> None:
