@@ -125,7 +125,10 @@ async def results_and_errors(caller: Any, name: str) -> None:
 
 async def events_of_reads(net: LoopbackNet, caller: Any, name: str) -> None:
     """A program that reads at each event sees one event for one change."""
-    height, events = await settled(net), net.nodes["n1"].events()
+    height = await settled(net)
+    # The executor's thread is ahead of the events. An answer of that member comes behind those of earlier commands.
+    await net.nodes["n1"].within(PATIENT_S).call(Shop.count, name)
+    events = net.nodes["n1"].events()
     for _ in range(3):
         assert await caller.call(Shop.count, name) == 5
     await caller.call(Shop.add, name, 1)
