@@ -34,8 +34,11 @@ TIMERS = 1.2
 @pytest.mark.quick("*-1", "raft-3-100")
 def test_a_command_stays_within_its_budget(engine, members, bulk):
     """Timers add to a run in which the machine is slow, but dearer code adds to all: the lowest of three counts."""
-    runs = [count_command(engine, members, calls=32, bulk=bulk) for _ in range(3)]
-    budget = BUDGETS[engine, members, bulk]
-    spent = {name: min(getattr(counts, name) for counts in runs) for name in budget}
-    spent["calls"] = min(counts.calls_in(*PURE_LAYERS) for counts in runs)
-    assert all(0 < spent[name] <= TIMERS * most for name, most in budget.items()), spent
+    budget, runs = BUDGETS[engine, members, bulk], []
+    while True:
+        runs.append(count_command(engine, members, calls=32, bulk=bulk))
+        spent = {name: min(getattr(counts, name) for counts in runs) for name in budget}
+        spent["calls"] = min(counts.calls_in(*PURE_LAYERS) for counts in runs)
+        if all(0 < spent[name] <= TIMERS * most for name, most in budget.items()):
+            break  # further runs could only lower the counts
+        assert len(runs) < 3, spent
