@@ -175,7 +175,7 @@ def outside(session: nox.Session) -> None:
 
 @nox.session(reuse_venv=True, default=False)
 def thorough(session: nox.Session) -> None:
-    """Run the slow tests: further seeds, engines, sizes and event loops. The session `mutants` hunts the mutants."""
+    """Run the slow tests: long runs, and further seeds, engines, sizes and event loops; `mutants` hunts mutants."""
     synchronize(session)
     run_tests(session, 2, "-m", "slow", f"--deselect={HUNT}", *session.posargs)
 

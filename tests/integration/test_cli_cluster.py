@@ -276,10 +276,10 @@ def test_a_killed_demo_leaves_no_process(tmp_path):
         wait_until(lambda: not any(Path(f"/proc/{child}").exists() for child in children))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more", [["--submit", "single", "--outstanding", "200"], ["--engine", "raft", "--rate", "2000"]]
 )
-@pytest.mark.quick("more1")
 def test_bench_run_reports_and_judges(tmp_path, more):
     done = bftkit("bench", "run", "--seconds", "1", "--json", "--dir", tmp_path, *more)
     document = document_of(done)
@@ -306,6 +306,7 @@ def test_bench_swap_reports_what_clients_notice(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_cluster_is_watched_and_explained(net):
     with started("watch", "--cluster", net) as watching:
         told = [watching.stdout.readline().split()[2:4] for _ in range(4)]

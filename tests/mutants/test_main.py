@@ -10,6 +10,7 @@ from tests.mutants.runner import MutantResult
 NAMES = ["wire: the length of a frame is not looked at", "signing: no low mark"]
 
 
+@pytest.mark.slow
 def test_mutants_that_are_found_make_the_check_pass(capsys):
     assert command.main(NAMES) == 0
     lines = capsys.readouterr().out.splitlines()

@@ -34,7 +34,7 @@ def replace_leader(nodes) -> None:
 @pytest.mark.parametrize(
     ("snapshot_positions", "think_ms"), [(8, 20), (2_048, 20), (2_048, 200)], ids=["snapshot", "commits", "light"]
 )
-@pytest.mark.quick("snapshot-steady-hotstuff", "snapshot-changing-pbft")
+@pytest.mark.quick("snapshot-changing-pbft")
 def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapshot_positions, leaders, think_ms):
     profile = Profile(
         clients=3, envelopes=380, think_ms=think_ms, duration_ms=DURATION_MS, snapshot_positions=snapshot_positions

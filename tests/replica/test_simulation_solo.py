@@ -15,6 +15,7 @@ def test_schedules_of_all_faults(first):
     run_range(first, 15, engine="solo", replicas=1)
 
 
+@pytest.mark.slow
 def test_schedules_of_crashes_exercise_what_they_are_for():
     outcomes = run_range(10_000, SEEDS, engine="solo", replicas=1, profile="crash")
     assert total(outcomes, "crashes") > SEEDS

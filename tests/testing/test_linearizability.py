@@ -399,6 +399,7 @@ def test_a_busy_key_is_searched_in_reasonable_work(seed):
     assert check_history(operations, COUNTER, most_states=50_000).ok
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("good", [True, False])
 def test_calls_without_return_do_not_double_the_search(good):
     lost = [(client, client, None, add(1 + client % 4), None) for client in range(24)]

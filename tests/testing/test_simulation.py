@@ -29,6 +29,7 @@ def test_one_seed_is_one_run(engine, replicas):
     assert run_schedule(4, engine=engine, replicas=replicas).trace_hash != first.trace_hash
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 def test_a_finished_run_is_freed(engine):
     world = make_world(3, load_engine(engine), 4, Profile(clients=1, envelopes=2))

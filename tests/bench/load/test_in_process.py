@@ -19,6 +19,7 @@ def test_a_run_in_one_process_says_so():
     assert (figures.lost, figures.duplicated, figures.equal_state) == (0, 0, True)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 def test_a_rate_far_beyond_reach_makes_no_measurement_longer():

@@ -40,6 +40,7 @@ def measure(capsys, monkeypatch):
     return measure
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.network
 def test_one_caller_reaches_all_groups_and_a_loss_in_one_is_found(measure, monkeypatch):

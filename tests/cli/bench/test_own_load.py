@@ -77,6 +77,7 @@ def measure(capsys, *arguments: str, code: int = FINE):
     return json.loads(told.out), " ".join(told.err.split())
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.network
 def test_a_typed_class_alone_gets_generated_commands(capsys):

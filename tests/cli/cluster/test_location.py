@@ -69,6 +69,7 @@ def test_mistakes_are_explained(arguments, reason, capsys):
     assert reason in json.loads(capsys.readouterr().out)["error"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.network
 def test_one_address_leads_to_the_cluster(capsys):

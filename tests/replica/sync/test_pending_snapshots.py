@@ -83,6 +83,7 @@ def test_a_member_that_always_lags_trims_its_log(lag, snapshot_positions):
 
 
 @pytest.mark.parametrize(("run", "snapshot_positions"), [(30, 8), (10, 28), (50, 100)])
+@pytest.mark.quick("30-8")
 def test_a_member_that_always_lags_and_restarts_often_trims_its_log(run, snapshot_positions):
     """It lags by 41 positions. No run is long enough to reach two of the certificates that it receives."""
     net = Net(host_of(own, snapshot_positions=snapshot_positions) for own in range(4)).start()

@@ -22,7 +22,7 @@ TIMEOUT_MS = 1_000
 QUIET_MS = 10
 """What a command takes at most without an attack, and six round trips."""
 
-QUICK = {("pbft", 4, "full batches"), ("pbft", 4, "proposing just in time"), ("hotstuff", 4, "votes far ahead")}
+QUICK = {("pbft", 4, "proposing just in time")}
 
 
 def cases(names):
@@ -31,7 +31,6 @@ def cases(names):
 
 
 @pytest.mark.parametrize(("engine", "replicas", "name"), cases(ATTACKS))
-@pytest.mark.quick("*just in time")
 @pytest.mark.timeout(1500)
 def test_correct_members_with_a_backlog_get_two_thirds_of_their_fair_share(engine, replicas, name):
     assert fair_share(engine, replicas, alone(name, replicas)) >= 2 / 3
@@ -44,8 +43,8 @@ def test_they_do_so_under_combined_attacks_too(engine, replicas, seed):
     assert fair_share(engine, replicas, combination(seed, replicas), seed) >= 2 / 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
-@pytest.mark.quick("pbft")
 def test_a_member_with_nearly_all_of_the_load_gets_the_whole_group(engine):
     run = Run(engine, 4, {})
     run.load([2])
@@ -72,7 +71,6 @@ def test_under_a_correct_leader_a_lone_caller_waits_for_a_window_and_the_savings
 
 
 @pytest.mark.parametrize(("engine", "replicas", "name"), cases(ATTACKS))
-@pytest.mark.quick("*just in time", "hotstuff-*")
 def test_a_faulty_leader_costs_a_lone_caller_a_bounded_time_and_nothing_lasts(engine, replicas, name):
     attacks = alone(name, replicas)
     run, faults = Run(engine, replicas, attacks), len(attacks)
@@ -104,6 +102,7 @@ def test_a_correct_primary_stays_over_long_links():
     assert {node.replica.engine.view for node in run.correct} == {0}
 
 
+@pytest.mark.slow
 def test_an_origin_that_withholds_its_batches_cannot_have_a_correct_primary_replaced():
     run = Run("pbft", 4, {1: ("batches of one command", "batches only on request")})
     run.world.nodes[1].behaviour = lambda to, message: [] if to == 0 and hasattr(message, "blob") else [(to, message)]

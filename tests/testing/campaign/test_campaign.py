@@ -125,6 +125,7 @@ def test_portions_grow_with_what_is_known_and_shrink_towards_the_end():
     assert max(executor.portions) > 4
 
 
+@pytest.mark.slow
 def test_several_sizes_are_dealt_round_among_the_seeds():
     plan = make_plan("pbft", (4, 7), "calm")
     assert [plan.replicas_of(seed) for seed in (0, 1, 2, 9)] == [4, 7, 4, 7]
@@ -385,6 +386,7 @@ def test_a_file_of_another_campaign_is_refused(tmp_path):
     assert "cannot be written" in refusal(resume=tmp_path / "none" / "state.json")
 
 
+@pytest.mark.slow
 def test_unused_failpoints_and_behaviours_are_listed():
     result = run_campaign(range(6), engine="pbft", profile="byzantine", executor=Inline())
     told = {name.removeprefix("byzantine: ") for name in result.figures.faults_hit if name.startswith("byzantine: ")}

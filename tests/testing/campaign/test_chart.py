@@ -6,6 +6,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 import bftkit.testing.campaign
 from bftkit.testing.campaign.chart import chart_page, instance_names, write_chart
 from bftkit.testing.campaign.journal import Journal, JournalEntry
@@ -41,6 +43,7 @@ def test_a_run_becomes_one_page_with_all_its_events(tmp_path):
     assert page.startswith("<!doctype html>")
 
 
+@pytest.mark.slow
 def test_a_schedule_of_five_thousand_events_stays_below_two_megabytes():
     journal = Journal()
     outcome = finish(seeded_world(0, engine="pbft", replicas=7, journal=journal))

@@ -93,6 +93,7 @@ def test_a_campaign_brings_the_same_on_a_cluster(scheduler, capsys):
     assert json.loads(told.out)["trace_hash"] == here.trace_hash
 
 
+@pytest.mark.slow
 def test_twins_are_played_on_a_cluster(scheduler, capsys):
     command = ["sim", "twins", "--engine", "pbft", "--views", "2", "--range", "3:90", "--json"]
     assert run([*command, "--dask", scheduler]) == 0

@@ -23,5 +23,6 @@ def test_only_the_height_of_an_unreported_snapshot_is_excused(monkeypatch, then)
         checkers.stepped(node)
 
 
+@pytest.mark.slow
 def test_a_message_may_overtake_the_report_of_a_snapshot():
     assert run_schedule(604_806, engine="hotstuff").violations == ()

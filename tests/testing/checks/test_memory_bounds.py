@@ -233,6 +233,7 @@ def test_what_was_on_disk_at_the_start_is_added_to_the_bounds():
     assert bounds.problem(node) is None
 
 
+@pytest.mark.slow
 def test_a_simulated_snapshot_does_not_wait_for_a_whole_replay():
     """A member lags after a full disk, and starts again with about 100 positions in its log."""
     assert run_schedule(1_204_974, engine="hotstuff").violations == ()
@@ -286,6 +287,7 @@ def test_a_request_is_never_longer_than_what_may_wait():
     assert len(canonical([bytes(128)] * MOST_COMMANDS)) <= longest(LIMITS) - 200
 
 
+@pytest.mark.slow
 def test_bounds_are_reached():
     expected = {
         "sessions lost",

@@ -167,6 +167,7 @@ def test_what_the_model_refuses_is_a_violation(monkeypatch):
     assert violation == "the reference model of the change refuses step 7"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("broken", "reason"),
     [

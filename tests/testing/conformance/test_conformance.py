@@ -81,6 +81,7 @@ def run_elsewhere(interpreter: str, spec: EngineSpec = PBFT) -> Failure | None:
     return case.failure()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interpreter", [sys.executable, *others()])
 def test_a_run_is_the_same_under_another_interpreter(interpreter):
     assert run_elsewhere(interpreter) is None

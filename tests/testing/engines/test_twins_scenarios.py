@@ -75,6 +75,7 @@ def all_of(members: int, twins: int, views: int, losses=("",), aimed=(None,), re
     return [TwinsScenario(members, twins, one) for one in product(each, repeat=views)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("members", "twins", "views", "losses", "aimed", "restarts"),
     [

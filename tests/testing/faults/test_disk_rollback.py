@@ -43,6 +43,7 @@ def test_a_member_with_an_empty_disk_never_votes_again(engine, replicas):
     assert "has run before with another log" in stopped
 
 
+@pytest.mark.slow
 def test_no_disk_is_rolled_back_if_the_group_could_not_tolerate_it():
     """Of two, none may be lost; and where every disk may rot, more than the faulty ones forget already."""
     for replicas, profile in ((2, SET_BACK), (4, replace(SET_BACK, spare=Spare.NOTHING))):

@@ -192,7 +192,8 @@ def test_all_kinds_of_events_overtake_each_other(engine):
     assert [(one, other) for one in kinds for other in kinds if one != other and not pairs[one, other]] == []
 
 
-@pytest.mark.parametrize("engine", one_in(3, ["hotstuff", "raft", "pbft"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["hotstuff", "raft", "pbft"])
 def test_a_message_may_arrive_several_views_later(engine):
     outlived = 0
     for seed in range(12):

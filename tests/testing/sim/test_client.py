@@ -346,6 +346,7 @@ def test_one_seed_is_one_client():
     assert one.sent == other.sent
 
 
+@pytest.mark.slow
 def test_more_clients_than_sessions_are_all_served_in_the_end():
     for seed in range(3):
         world = seeded_world(seed, profile=CROWDED)
