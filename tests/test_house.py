@@ -41,7 +41,7 @@ CODE_LINES = {
     "bftkit.bench": 4_950,
     "bftkit.blocking": 300,
     "bftkit.cli": 5_300,
-    "bftkit.client": 3_600,
+    "bftkit.client": 3_625,
     "bftkit.config": 2_000,
     "bftkit.core": 1_150,
     "bftkit.embedding": 300,

@@ -9,7 +9,7 @@ import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
-from bftkit import Client
+from bftkit import Client, NotReady
 from bftkit.admin.clients import add_client
 from bftkit.web import Right, Tokens, streams, upstream
 from bftkit.web.connections import ReaderConnection
@@ -91,6 +91,20 @@ async def test_a_watch_sends_the_answer_and_its_changes_until_the_query_raises(s
         assert [each["code"] async for each in messages] == ["rejected"]
     assert [each["result"] for each in answers] == [0, 4]
     assert code_of(await site.http.get("/watch/positive?name=w")) == (409, "rejected")
+
+
+async def test_the_reads_of_a_watch_have_as_much_time_as_the_gateway_gives_a_query(site, client, monkeypatch):
+    read = client.read
+
+    async def slow(request, *, timeout=5.0):
+        if timeout < 60:
+            raise NotReady("no answer in time")
+        return await read(request, timeout=timeout)
+
+    monkeypatch.setattr(client, "read", slow)
+    with anyio.fail_after(60):
+        async with site.stream("/watch/balance?name=slow") as messages:
+            assert (await take(messages, 1))[0]["result"] == 0
 
 
 async def test_many_readers_cost_the_members_and_the_encoder_as_much_as_one(site, folder, client, monkeypatch):

@@ -250,7 +250,7 @@ class StreamRoutes:
         require_fitting(query, group)
         known = _place_in(request, request.query_params.get("after") if "after" in own else None)
         reader = _Reader(request, visit, send, (-1, WHOLE))
-        make = partial(WatchUpstream, group, calls.procedure, query)
+        make = partial(WatchUpstream, group, calls.procedure, query, self._timeout_s)
         async with (
             self._reading(reader, request, receive),
             self._joined((group, query), make, "answer", visit.user) as joined,

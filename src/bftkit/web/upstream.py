@@ -13,6 +13,7 @@ from anyio.abc import TaskStatus
 from websockets.frames import Frame, Opcode
 
 from bftkit.client.client import Client
+from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S, Block
 from bftkit.embedding.background import BackgroundTask
 from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady, Overloaded
@@ -249,10 +250,11 @@ class WatchUpstream(Upstream):
 
     problem: HttpProblem | None
 
-    def __init__(self, client: Client, procedure: Procedure, query: bytes) -> None:
+    def __init__(self, client: Client, procedure: Procedure, query: bytes, timeout_s: float) -> None:
         super().__init__(client)
         self._procedure = procedure
         self._query = query
+        self._timeout = ReadTimeout(timeout_s)
         self._backlog = self.backlogs["answer"] = Backlog(-1)
         self._wanted = anyio.Event()
         self._has_changed = True
@@ -294,7 +296,8 @@ class WatchUpstream(Upstream):
         while found is None:
             self._client._feed()  # raises once the client is closed
             try:
-                found = await self._client.read(self._query)
+                with self._timeout.attempt() as seconds:
+                    found = await self._client.read(self._query, timeout=seconds)
             except (NotReady, Overloaded):
                 await anyio.sleep(LONGEST_PAUSE_S)
         if len(found.answer) > WATCH_BYTES:

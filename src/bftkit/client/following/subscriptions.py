@@ -11,6 +11,7 @@ import msgspec
 
 from bftkit.client.admin_messages import MAX_NUMBER
 from bftkit.client.following.feed import Feed
+from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.errors import NotReady, Overloaded
 from bftkit.execution.blocks import BlockBody, BlockSummary
 from bftkit.execution.command_proof import NotProved
@@ -129,7 +130,8 @@ class Subscriptions(Routed, ABC):
     ) -> AsyncGenerator[R, None]:
         """Yield the answer of a query now, and whenever it has changed: ``client.watch(Dict.get, "sky")``.
 
-        Each answer is that of a linearizable read. One that lasts only briefly may be left out.
+        Each answer is that of a linearizable read. One that lasts only briefly may be left out. A read that
+        times out is repeated with more time, up to a minute. Reads that fail for a minute are logged as a warning.
 
         Raises:
             TypeError: `method` is no query, or the arguments do not fit.
@@ -145,11 +147,12 @@ class Subscriptions(Routed, ABC):
 
     async def watch_query(self, request: bytes) -> AsyncGenerator[bytes, None]:
         """Yield the answers to a query of bytes, as `watch` does."""
-        last, pause = None, FIRST_PAUSE_S
+        last, pause, timeout = None, FIRST_PAUSE_S, ReadTimeout()
         while True:
             feed = self._feed()
             try:
-                answer = await self.query(request)
+                with timeout.attempt() as seconds:
+                    answer = await self.query(request, timeout=seconds)
             except (NotReady, Overloaded):  # `_feed` raises if that is for good
                 await anyio.sleep(LONGEST_PAUSE_S)
                 continue

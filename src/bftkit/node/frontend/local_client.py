@@ -12,6 +12,7 @@ from anyio.abc import TaskStatus
 from bftkit.client.client import Client
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import ClientSink
+from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.receipt import CommandId, HeightProofs, Receipt
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.membership import Member
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from bftkit.observability.spans import Spans
 
 PROBE_S = 2 * ORDER_AFTER_MS / 1000
-"""How long `ready` waits for one read, before it looks at the node again."""
+"""How long `ready` waits for its first read, before it looks at the node again."""
 
 CLOSE_S = 0.25
 """Longest time that a stopping node waits for the end of its session."""
@@ -121,16 +122,17 @@ class LocalClient:
 
     async def ready(self) -> None:
         """Wait until the member says that it is ready, and a read has confirmed that."""
-        pause_s = 0.001
-        while self._activity() is not None or not await self._can_read():
+        pause_s, timeout = 0.001, ReadTimeout(PROBE_S)
+        while self._activity() is not None or not await self._can_read(timeout):
             self._require_work()
             await anyio.sleep(pause_s)
             pause_s = min(2 * pause_s, TICK_MS / 1000)
 
-    async def _can_read(self) -> bool:
+    async def _can_read(self, timeout: ReadTimeout) -> bool:
         try:
-            if await self._reads.answer(READY_QUERY, PROBE_S) is None:
-                await self.barrier(PROBE_S)
+            with timeout.attempt() as seconds:
+                if await self._reads.answer(READY_QUERY, seconds) is None:
+                    await self.barrier(seconds)
         except NotReady:
             return False
         return True

@@ -1,0 +1,62 @@
+"""Waits without a limit end although their reads are slow."""
+
+import time
+from contextlib import aclosing, suppress
+
+import anyio
+import pytest
+from trio.testing import MockClock
+
+from bftkit import Cluster, NotReady
+from bftkit.client.following.read_timeout import ReadTimeout
+from bftkit.node.frontend import local_client
+from bftkit.testing.sim.workload import Sum
+
+
+@pytest.mark.parametrize(
+    ("needed_s", "timeouts_s", "warnings"),
+    [
+        pytest.param([1, 1], [5, 5], 0, id="quick"),
+        pytest.param([12, 12, 12, 12, 1, 1], [5, 10, 20, 24, 24, 5], 0, id="slow for a while"),
+        pytest.param([12, -1, 12], [5, 10, 10], 0, id="refused once"),
+        pytest.param([-2] * 70, [5] * 70, 2, id="refused for minutes"),
+        pytest.param([-2, 2] * 35, [5] * 70, 0, id="refused now and then"),
+        pytest.param([999] * 6, [5, 10, 20, 40, 60, 60], 3, id="no answer"),
+    ],
+)
+def test_the_timeout_follows_the_reads(needed_s, timeouts_s, warnings, caplog):
+    """A negative time stands for a refusal after so long."""
+
+    async def attempts():
+        timeout, given = ReadTimeout(), []
+        for needed in needed_s:
+            with suppress(NotReady), timeout.attempt() as seconds:
+                given.append(seconds)
+                await anyio.sleep(min(abs(needed), seconds))
+                if not 0 < needed <= seconds:
+                    raise NotReady("no answer")
+        return given
+
+    options = {"clock": MockClock(autojump_threshold=0)}
+    assert anyio.run(attempts, backend="trio", backend_options=options) == timeouts_s
+    assert caplog.text.count("keeps failing") == warnings
+
+
+@pytest.mark.anyio
+async def test_a_query_that_takes_longer_than_a_read_waits_by_default_can_be_watched():
+    class Slow(Sum):
+        def query(self, request: bytes) -> bytes:
+            time.sleep(5.1)
+            return super().query(request)
+
+    async with Cluster.in_memory(1, Slow, engine="raft") as cluster, aclosing(cluster.watch_query(b"")) as sums:
+        with anyio.fail_after(60):
+            assert await anext(sums) == b"0"
+
+
+@pytest.mark.anyio
+async def test_a_node_whose_reads_take_longer_than_the_first_probe_becomes_ready(monkeypatch):
+    async with Cluster.in_memory(3, Sum, engine="raft") as cluster:
+        monkeypatch.setattr(local_client, "PROBE_S", 1e-9)
+        with anyio.fail_after(60):
+            await cluster.nodes[0].ready()
