@@ -49,7 +49,7 @@ CODE_LINES = {
     "bftkit.failpoints": 400,
     "bftkit.member": 2_800,
     "bftkit.network": 2_600,
-    "bftkit.node": 9_340,
+    "bftkit.node": 9_345,
     "bftkit.observability": 850,
     "bftkit.observer": 1_100,
     "bftkit.reconfig": 700,

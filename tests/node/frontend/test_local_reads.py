@@ -111,6 +111,20 @@ async def test_a_read_waits_until_the_member_releases_or_refuses_it():
         assert rig.stage.count == 1
 
 
+async def test_a_query_does_not_begin_after_its_caller_has_left():
+    async with Running() as rig:
+        queries = []
+        rig.machine.query = lambda request: queries.append(request) or b""
+        with pytest.raises(NotReady):
+            await rig.stage.answer(b"timed out", timeout=0)
+        with anyio.move_on_after(0):
+            await rig.stage.answer(b"cancelled", timeout=60)
+        rig.read(b"awaited")
+        rig.release()
+        await rig.until(1)
+        assert queries == [b"awaited"]
+
+
 async def test_reads_of_an_executed_position_are_answered_together(monkeypatch):
     monkeypatch.setattr(reads, "AT_ONCE", 8)
     async with Running() as rig:

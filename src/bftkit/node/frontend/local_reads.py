@@ -91,10 +91,12 @@ class LocalReads:
 
         `read` has the kind of the read and its client.
         """
+        self._add(_Reader(request, done, remote), read)
+
+    def _add(self, reader: _Reader, read: Read) -> None:
         if self._closed is not None:
-            done(ReadOutcome(refusal=self._closed))
+            reader.done(ReadOutcome(refusal=self._closed))
             return
-        reader = _Reader(request, done, remote)
         self._open[reader] = None
         self._wait(msgspec.structs.replace(read, reader=reader))
 
@@ -110,9 +112,12 @@ class LocalReads:
             outcomes.append(outcome)
             is_done.set()
 
-        self.read(request, done)
+        self._add(reader := _Reader(request, done, None), _OWN)
         with anyio.move_on_after(timeout):
-            await is_done.wait()
+            try:
+                await is_done.wait()
+            finally:
+                self._open.pop(reader, None)  # a query whose caller has left would only delay its repetition
             refusal = outcomes[0].refusal
             if refusal is None:
                 return answer_in(outcomes[0].body)
@@ -154,7 +159,7 @@ class LocalReads:
                     reader.remote.notify()
 
     def _finish(self, reader: _Reader, outcome: ReadOutcome) -> None:
-        if reader in self._open:  # else `close` has answered it
+        if reader in self._open:  # else it has its outcome, or its caller has left
             del self._open[reader]
             reader.done(outcome)
 
