@@ -193,6 +193,7 @@ async def test_a_thousand_idle_watchers_cause_no_decision_no_write_and_little_wo
     async with alone(adapt=lambda parts: replace(parts, storage=disk)) as cluster, anyio.create_task_group() as tasks:
         runtime, without = cluster.nodes[0].runtime, await cost()
         await until(lambda: runtime.apply_loop.state._executed_at is None)
+        await until(lambda: runtime.member.disk._durable == runtime.member.disk._appended)
         before, watches = (runtime.replica.commits.position, disk.contents()), runtime._view.watches
         for number in range(1_000):
             tasks.start_soon(follow, f"key {number}")

@@ -362,7 +362,10 @@ def is_idle(cluster: Cluster, clock: Stoppable) -> bool:
     """Stop the clock while all members have handled, synced and executed all; return whether no timer is due either."""
     runtimes = [node.runtime for node in cluster.nodes]
     members = [one.member for one in runtimes]
-    has_work = any(one.disk.unsynced_bytes or one.disk.is_syncing or one.ingress.depth for one in members)
+    # Not `unsynced_bytes`: until the next sync, it still counts records that the last one took along after its start.
+    has_work = any(
+        one.disk._appended > one.disk._durable or one.disk.is_syncing or one.ingress.depth for one in members
+    )
     if has_work or len({one.replica.commits.executed for one in runtimes}) > 1:
         clock.stopped_at = None
         return False
