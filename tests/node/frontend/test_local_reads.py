@@ -123,6 +123,7 @@ async def test_a_query_does_not_begin_after_its_caller_has_left():
         rig.release()
         await rig.until(1)
         assert queries == [b"awaited"]
+        assert rig.stage.count == 1
 
 
 async def test_reads_of_an_executed_position_are_answered_together(monkeypatch):

@@ -117,7 +117,7 @@ class LocalReads:
             try:
                 await is_done.wait()
             finally:
-                self._open.pop(reader, None)  # a query whose caller has left would only delay its repetition
+                self._finish(reader, _REFUSED)  # a query whose caller has left would only delay its repetition
             refusal = outcomes[0].refusal
             if refusal is None:
                 return answer_in(outcomes[0].body)
@@ -159,7 +159,7 @@ class LocalReads:
                     reader.remote.notify()
 
     def _finish(self, reader: _Reader, outcome: ReadOutcome) -> None:
-        if reader in self._open:  # else it has its outcome, or its caller has left
+        if reader in self._open:  # else it has its outcome
             del self._open[reader]
             reader.done(outcome)
 
@@ -176,7 +176,7 @@ class LocalReads:
                         self._finish(reader, _REFUSED)
                 outcomes = await self._application.call(self._answer, readers)
                 del self._due[: len(outcomes)]
-                self.count += len(outcomes)
+                self.count += sum(outcome is not _REFUSED for outcome in outcomes)
                 self._done(Queried(len(outcomes)))
                 for reader, outcome in zip(readers, outcomes, strict=False):
                     self._finish(reader, outcome)
