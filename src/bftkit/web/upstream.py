@@ -16,7 +16,7 @@ from bftkit.client.client import Client
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S, Block
 from bftkit.embedding.background import BackgroundTask
-from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady, Overloaded
+from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady
 from bftkit.typed.calls import value_in
 from bftkit.typed.procedures import Procedure
 from bftkit.web.documents import BlockDocuments, to_json
@@ -292,14 +292,8 @@ class WatchUpstream(Upstream):
 
     async def _read(self, last: bytes | None) -> bytes:
         """Return the present answer, and publish it if it is new."""
-        found = None
-        while found is None:
-            self._client._feed()  # raises once the client is closed
-            try:
-                with self._timeout.attempt() as seconds:
-                    found = await self._client.read(self._query, timeout=seconds)
-            except (NotReady, Overloaded):
-                await anyio.sleep(LONGEST_PAUSE_S)
+        client = self._client
+        found = await self._timeout.repeat(lambda seconds: client.read(self._query, timeout=seconds), client._feed)
         if len(found.answer) > WATCH_BYTES:
             raise HttpProblem(ProblemCode.TOO_LARGE, f"a watched answer has at most {WATCH_BYTES:,} bytes")
         if found.answer != last:

@@ -2,12 +2,18 @@
 
 import logging
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TypeVar
 
 import anyio
 
 from bftkit.errors import NotReady, Overloaded
+
+T = TypeVar("T")
+
+PAUSE_S = 0.5
+"""Between a read that has failed and its repetition."""
 
 LONGEST_S = 60.0
 """The timeout grows no further: a read that was lost in a long outage must be repeated soon after it."""
@@ -40,3 +46,11 @@ class ReadTimeout:
             raise
         finally:
             self._next_s = max(least_s, min(2 * (anyio.current_time() - began), LONGEST_S))
+
+    async def repeat(self, read: Callable[[float], Awaitable[T]], require_open: Callable[[], object]) -> T:
+        """Call `read` with its seconds until it raises neither NotReady nor Overloaded, or `require_open` raises."""
+        while True:
+            require_open()
+            with suppress(NotReady, Overloaded), self.attempt() as seconds:
+                return await read(seconds)
+            await anyio.sleep(PAUSE_S)

@@ -12,7 +12,7 @@ import msgspec
 from bftkit.client.admin_messages import MAX_NUMBER
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.read_timeout import ReadTimeout
-from bftkit.errors import NotReady, Overloaded
+from bftkit.errors import NotReady
 from bftkit.execution.blocks import BlockBody, BlockSummary
 from bftkit.execution.command_proof import NotProved
 from bftkit.execution.events import BlockEvent
@@ -149,17 +149,11 @@ class Subscriptions(Routed, ABC):
         """Yield the answers to a query of bytes, as `watch` does."""
         last, pause, timeout = None, FIRST_PAUSE_S, ReadTimeout()
         while True:
-            feed = self._feed()
-            try:
-                with timeout.attempt() as seconds:
-                    answer = await self.query(request, timeout=seconds)
-            except (NotReady, Overloaded):  # `_feed` raises if that is for good
-                await anyio.sleep(LONGEST_PAUSE_S)
-                continue
+            answer = await timeout.repeat(lambda seconds: self.query(request, timeout=seconds), self._feed)
             if answer == last:
                 await anyio.sleep(pause)
                 pause = min(2 * pause, LONGEST_PAUSE_S)
             else:
                 last, pause = answer, FIRST_PAUSE_S
                 yield answer
-            await feed.await_change(request, answer)
+            await self._feed().await_change(request, answer)
