@@ -1,9 +1,7 @@
 """`Lock`: in virtual time against a cluster that fails as told, and on each event loop against a real one."""
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime
-from functools import wraps
 from itertools import pairwise
 from random import Random
 from types import SimpleNamespace
@@ -11,7 +9,6 @@ from typing import Any
 
 import anyio
 import pytest
-from trio.testing import MockClock
 
 from bftkit import Cluster, NotReady, Rejected, TypedCalls
 from bftkit.batteries.counter import Counter
@@ -19,19 +16,7 @@ from bftkit.batteries.lock import Lock, LockLost
 from bftkit.batteries.locks import Locks
 from bftkit.execution.requests import CommandFailure
 from tests.batteries.timed import Timed, at
-
-
-def in_virtual_time(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @wraps(test)
-    def run(*arguments: Any, **options: Any) -> None:
-        async def bounded() -> None:
-            with anyio.move_on_after(1_000) as scope:
-                await test(*arguments, **options)
-            assert not scope.cancelled_caught, "it does not end"
-
-        anyio.run(bounded, backend="trio", backend_options={"clock": MockClock(autojump_threshold=0)})
-
-    return run
+from tests.virtual_time import in_virtual_time
 
 
 class Machine(TypedCalls):

@@ -5,12 +5,12 @@ from contextlib import aclosing, suppress
 
 import anyio
 import pytest
-from trio.testing import MockClock
 
-from bftkit import Cluster, NotReady
+from bftkit import Cluster, NotReady, Overloaded
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.node.frontend import local_client
 from bftkit.testing.sim.workload import Sum
+from tests.virtual_time import run_in_virtual_time
 
 
 @pytest.mark.parametrize(
@@ -37,9 +37,37 @@ def test_the_timeout_follows_the_reads(needed_s, timeouts_s, warnings, caplog):
                     raise NotReady("no answer")
         return given
 
-    options = {"clock": MockClock(autojump_threshold=0)}
-    assert anyio.run(attempts, backend="trio", backend_options=options) == timeouts_s
+    assert run_in_virtual_time(attempts) == timeouts_s
     assert caplog.text.count("keeps failing") == warnings
+
+
+def test_a_read_is_repeated_with_more_time_until_it_succeeds():
+    given = []
+
+    async def read(seconds):
+        given.append(seconds)
+        if len(given) == 1:
+            raise Overloaded("too many reads")
+        with anyio.move_on_after(seconds):
+            await anyio.sleep(12)
+            return "answer"
+        raise NotReady("no answer")
+
+    assert run_in_virtual_time(ReadTimeout().repeat, read, lambda: None) == "answer"
+    assert given == [5, 5, 10, 20]
+
+
+def test_a_read_is_not_repeated_after_its_client_has_closed():
+    def require_open():
+        if anyio.current_time() >= 3:
+            raise NotReady("closed")
+
+    async def read(seconds):
+        assert anyio.current_time() < 3
+        raise NotReady("no answer")
+
+    with pytest.raises(NotReady, match="closed"):
+        run_in_virtual_time(ReadTimeout().repeat, read, require_open)
 
 
 @pytest.mark.anyio

@@ -15,8 +15,8 @@ from bftkit.client.following.feed import Feed
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.execution.command_proof import NotProved
 from bftkit.execution.requests import Reason
-from tests.batteries.test_lock import in_virtual_time
 from tests.history.diary import chain_of
+from tests.virtual_time import in_virtual_time
 
 BLOCKS = 60
 TRUE, FALSE = chain_of(BLOCKS), chain_of(BLOCKS, b"fake")

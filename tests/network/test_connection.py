@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 import anyio
 import msgspec
 import pytest
-from trio.testing import MockClock
 
 from bftkit.embedding.background import is_trio
 from bftkit.errors import WireError
@@ -20,8 +19,10 @@ from bftkit.network.listener import Listener, Refusals, host_and_port
 from bftkit.wire.framing import Frame, FrameDecoder, FrameType, encode_frame
 from bftkit.wire.priority_channel import BULK, CONTROL, PROPOSALS
 from tests.mutants.library.wire import shake_hands
+from tests.network.stalled_peer import StalledPeer
 from tests.network.tcp_members import QUICK, Cluster, running, vote
 from tests.node.parts import Hands
+from tests.virtual_time import run_in_virtual_time
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -351,8 +352,8 @@ class SuspendedOnce:
         return int(1_000 * anyio.current_time()) + (3_600_000 if self.readings < 0 else 0)
 
 
-class DyingPeer:
-    """The stream to a peer that sends one PING after two seconds, and then nothing."""
+class DyingPeer(StalledPeer):
+    """The stream to a peer that takes every write, sends one PING after two seconds, and then nothing."""
 
     async def deliver(self, on_bytes):
         if anyio.current_time() < 2:
@@ -360,17 +361,8 @@ class DyingPeer:
             on_bytes(b"".join(encode_frame(FrameType.PING)))
         await anyio.sleep_forever()
 
-    def stop_delivery(self):
-        pass
-
-    def decrypt(self, data):
-        return data
-
     def write(self, item):
         return True
-
-    async def aclose(self):
-        pass
 
 
 @pytest.mark.parametrize("readings", range(1, 25))
@@ -383,8 +375,7 @@ def test_a_suspension_at_any_moment_neither_counts_as_silence_nor_hides_it(readi
         return anyio.current_time() - 2
 
     for _ in range(8):  # trio runs the connection's tasks in any order
-        options = {"clock": MockClock(autojump_threshold=0)}
-        assert 10 <= anyio.run(silence_until_the_end_s, backend="trio", backend_options=options) <= 14
+        assert 10 <= run_in_virtual_time(silence_until_the_end_s) <= 14
 
 
 async def test_many_pings_in_one_read_get_one_pong(cluster):

@@ -8,7 +8,6 @@ from functools import partial
 
 import anyio
 import pytest
-from trio.testing import MockClock
 
 from bftkit.client.introduction import _dial_until_room
 from bftkit.errors import HandshakeRefused
@@ -29,6 +28,7 @@ from bftkit.network.listener import (
 from tests.network.tcp_members import QUICK, Cluster
 from tests.network.test_listener import close, fail, try_admit, until
 from tests.node.parts import Hands
+from tests.virtual_time import run_in_virtual_time
 
 HOST = "192.0.2.1"
 WORKER, OPERATOR = Claim(b"worker", is_operator=False), Claim(b"operator", is_operator=True)
@@ -81,10 +81,9 @@ def test_a_fleet_gets_in_within_ten_seconds_and_an_operator_at_once_while_others
 ):
     monkeypatch.setattr("bftkit.network.dialer.random", random.Random(1))
     failing = [Claim(b"%d" % number, is_operator=number == 0) for number in range(4)] + [None]
-    options = {"clock": MockClock(autojump_threshold=0)}
     if host != HOST:
         failing = failing[1:]  # on this machine, operators that fail together may take all places of their entrance
-    handshakes = anyio.run(start_a_fleet, host, failing, backend="trio", backend_options=options)
+    handshakes = run_in_virtual_time(start_a_fleet, host, failing)
     assert handshakes[WORKER] == 1_000
     assert handshakes[OPERATOR] >= 10 / HANDSHAKE_S - 2
     assert handshakes["failed"] <= 10 * 4 + 3 * FREE_FAILURES + NetworkTuning().max_unauthenticated

@@ -1,13 +1,10 @@
 """What a connection does about a peer that floods it, does not read or keeps reconnecting, broken on purpose."""
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import NoReturn
 
 import anyio
 from anyio.streams.stapled import StapledObjectStream
-from trio.testing import MockClock
 
 from bftkit.core.epoch import Revocation
 from bftkit.errors import HandshakeRefused
@@ -22,36 +19,8 @@ from tests.member import test_requests
 from tests.mutants.library.wire import shake_hands
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails
 from tests.network import test_entrances
-
-
-class _Peer:
-    """The stream to a peer that sends the same bytes for every read, and reads nothing."""
-
-    def __init__(self, data: bytes = b"") -> None:
-        self._data = data
-
-    async def receive(self, max_bytes: int = 0) -> bytes:
-        return self._data
-
-    async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
-        while True:
-            await anyio.sleep(0 if self._data else float("inf"))
-            on_bytes(self._data)
-
-    def stop_delivery(self) -> None:
-        pass
-
-    def decrypt(self, data: bytes) -> bytes:
-        return data
-
-    def write(self, item: bytes) -> bool:
-        return False
-
-    async def send(self, item: bytes) -> None:
-        await anyio.sleep_forever()
-
-    async def aclose(self) -> None:
-        pass
+from tests.network.stalled_peer import StalledPeer
+from tests.virtual_time import run_in_virtual_time
 
 
 class _LoopClock:
@@ -64,17 +33,13 @@ class _LoopClock:
         return datetime.fromtimestamp(anyio.current_time(), UTC)
 
 
-def _connection(peer: _Peer, tuning: NetworkTuning) -> FramedConnection:
+def _connection(peer: StalledPeer, tuning: NetworkTuning) -> FramedConnection:
     return FramedConnection(peer, FrameDecoder(), shake_hands("n0", "n0", "n0"), "n0:1", tuning, _LoopClock())
-
-
-def _in_virtual_time(function: Callable[..., Awaitable[float]], *arguments: object) -> float:
-    return anyio.run(function, *arguments, backend="trio", backend_options={"clock": MockClock(autojump_threshold=0)})
 
 
 async def _batches_behind_a_stalled_write() -> int:
     tuning = NetworkTuning(outbox_bytes=1 << 20, write_bytes=1 << 16, ping_interval_ms=STALLED_WRITE_MS)
-    connection = _connection(_Peer(), tuning)
+    connection = _connection(StalledPeer(), tuning)
     while connection.send(encode_frame(FrameType.BODY, bytes(1 << 16)), PROPOSALS):
         pass
     async with anyio.create_task_group() as tasks:
@@ -87,13 +52,13 @@ async def _batches_behind_a_stalled_write() -> int:
 
 def _look_at_a_stalled_write() -> str | None:
     """Old batches do not wait for a peer that has lost some and does not read."""
-    waiting = _in_virtual_time(_batches_behind_a_stalled_write)
+    waiting = run_in_virtual_time(_batches_behind_a_stalled_write)
     return f"{waiting} old batches still wait" if waiting else None
 
 
 async def _seconds_between_reads(kind: FrameType, count: int = 100, size: int = 0) -> float:
     flood = b"".join([*encode_frame(kind, bytes(size)) * count, *encode_frame(FrameType.VOTE, b"vote")])
-    connection = _connection(_Peer(flood), NetworkTuning())
+    connection = _connection(StalledPeer(flood), NetworkTuning())
     times: list[float] = []
 
     def on_frames(frames: object) -> None:
@@ -108,7 +73,7 @@ async def _seconds_between_reads(kind: FrameType, count: int = 100, size: int = 
 def _look_at_a_flood_of_signals() -> str | None:
     """After a hundred PING or PONG frames, a connection is not read for a tenth of a second at least."""
     for kind in (FrameType.PING, FrameType.PONG):
-        pause_s = _in_virtual_time(_seconds_between_reads, kind)
+        pause_s = run_in_virtual_time(_seconds_between_reads, kind)
         if pause_s < 0.1:
             return f"it reads again {pause_s} s after 100 {kind.name} frames"
     return None
@@ -116,7 +81,7 @@ def _look_at_a_flood_of_signals() -> str | None:
 
 def _look_at_long_address_frames() -> str | None:
     """After four ADDRESSES frames of the greatest length, a connection is not read for a tenth of a second at least."""
-    pause_s = _in_virtual_time(_seconds_between_reads, FrameType.ADDRESSES, 4, CAPS[FrameType.ADDRESSES])
+    pause_s = run_in_virtual_time(_seconds_between_reads, FrameType.ADDRESSES, 4, CAPS[FrameType.ADDRESSES])
     return f"it reads again after {pause_s} s" if pause_s < 0.1 else None
 
 
@@ -152,7 +117,7 @@ async def _seconds_for_handshakes(count: int) -> float:
 
 def _look_at_a_member_that_keeps_reconnecting() -> str | None:
     """A member that reconnects as fast as it can needs a second at least for ten handshakes."""
-    took_s = _in_virtual_time(_seconds_for_handshakes, 10)
+    took_s = run_in_virtual_time(_seconds_for_handshakes, 10)
     return f"ten handshakes take {took_s} s" if took_s < 1 else None
 
 
@@ -168,7 +133,7 @@ async def _seconds_for_failures(count: int) -> float:
 
 def _look_at_an_address_that_keeps_failing() -> str | None:
     """A hundred failed handshakes from one address need 19 seconds at least."""
-    took_s = _in_virtual_time(_seconds_for_failures, 100)
+    took_s = run_in_virtual_time(_seconds_for_failures, 100)
     return f"a hundred failed handshakes take {took_s} s" if took_s < 19 else None
 
 
@@ -183,7 +148,7 @@ async def _places_for_a_flood(count: int) -> int:
 
 def _look_at_ever_new_addresses() -> str | None:
     """Of a thousand connections that come at once from new addresses and fail, at most 200 get a handshake."""
-    places = _in_virtual_time(_places_for_a_flood, 1_000)
+    places = run_in_virtual_time(_places_for_a_flood, 1_000)
     return f"{places} get a handshake" if places > 200 else None
 
 

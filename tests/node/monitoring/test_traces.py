@@ -13,7 +13,6 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.trace import NonRecordingSpan, SpanContext, StatusCode, TraceFlags, TraceState
-from trio.testing import MockClock
 
 from bftkit import Client, Cluster, Node, OutcomeUnknown, Rejected
 from bftkit.admin.testnet import NewCluster, write_testnet
@@ -29,6 +28,7 @@ from bftkit.replica.recovery import recover
 from bftkit.wire.trace_note import TraceContext, TraceNote, encode_note
 from tests.machines import KeyValue, put
 from tests.member.test_ingress import PBFT
+from tests.virtual_time import run_in_virtual_time
 
 STEPS = {"bftkit.sync", "bftkit.order", "bftkit.execute"}
 """What every member reports."""
@@ -245,7 +245,7 @@ class Stage:
                 await self.traces.run()
 
         self.now += milliseconds
-        anyio.run(look, backend="trio", backend_options={"clock": MockClock(autojump_threshold=0)})
+        run_in_virtual_time(look)
 
 
 def test_each_sender_has_a_rate_of_its_own():
