@@ -22,7 +22,8 @@ def obstacles(root: Path) -> Iterator[str]:
     sections = re.findall(r"^## (.+)$", (root / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
     if sections[:1] != [version]:
         yield f"CHANGELOG.md: the first section must be called {version}"
-    for previous in sections[1:2]:
+    published = [section for section in sections[1:] if not section.endswith("(not published)")]
+    for previous in published[:1]:
         if not any(root.glob(f"tests/releases/bftkit-{previous}-*.whl")):
             yield f"tests/releases: the wheel of {previous} is missing, so no test has run it beside {version}"
     status = subprocess.run(["git", "status", "--porcelain"], cwd=root, stdout=subprocess.PIPE, check=True)

@@ -1,4 +1,4 @@
-"""The wheels in this folder are earlier releases. Each since 0.2.0 must run in one cluster with the working tree."""
+"""The wheel of each published release is kept in this directory, and must run in one cluster with the working tree."""
 
 import re
 import sys
@@ -13,7 +13,7 @@ from tests.house.sources import ROOT
 from tests.ports import base_port
 from tests.releases.installation import Installation, install
 
-KEPT = sorted(wheel for wheel in Path(__file__).parent.glob("*.whl") if "-0.1.0-" not in wheel.name)
+KEPT = sorted(Path(__file__).parent.glob("*.whl"))
 NODES = ("n0", "n1", "n2", "n3")
 LEDGER = """
 import sys
@@ -47,7 +47,7 @@ def agreed(bftkit: Installation) -> list[dict]:
 @pytest.mark.parametrize("wheel", KEPT or [None], ids=lambda wheel: wheel.name if wheel else "a wheel of this tree")
 @pytest.mark.slow
 def test_a_release_is_upgraded_one_member_at_a_time(wheel, tmp_path):
-    if wheel is None:  # the sdist contains no wheels
+    if wheel is None:  # before the first release, and in the sdist
         (wheel,) = map(Path, WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"]))
     old, new = Installation(tmp_path / "old", tmp_path), Installation(Path(sys.prefix), tmp_path)
     install(wheel, old.prefix)

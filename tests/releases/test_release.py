@@ -21,17 +21,17 @@ def commit(folder: Path) -> None:
 def test_every_obstacle_is_named(tmp_path):
     def prepare(version: str, host: str, section: str) -> None:
         (tmp_path / "pyproject.toml").write_text(f'[project]\nversion = "{version}"\nurls.Source = "https://{host}/"')
-        (tmp_path / "CHANGELOG.md").write_text(f"## {section}\n## 0.1.0\n")
+        (tmp_path / "CHANGELOG.md").write_text(f"## {section}\n## 0.2.0 (not published)\n## 0.1.0\n")
 
     (tmp_path / "tests/releases").mkdir(parents=True)
-    prepare("0.2.0.dev0", PLACEHOLDER, "Unreleased")
+    prepare("0.3.0.dev0", PLACEHOLDER, "Unreleased")
     commit(tmp_path)
     (tmp_path / "forgotten").touch()
     expected = (PLACEHOLDER, "development version", "first section", "wheel of 0.1.0", "not committed")
     for words, obstacle in zip(expected, obstacles(tmp_path), strict=True):
         assert words in obstacle
 
-    prepare("0.2.0", "bftkit.test", "0.2.0")
+    prepare("0.3.0", "bftkit.test", "0.3.0")
     (tmp_path / "tests/releases/bftkit-0.1.0-py3-none-any.whl").touch()
     commit(tmp_path)
     assert not list(obstacles(tmp_path))
@@ -48,7 +48,7 @@ def test_a_release_is_made_as_the_page_says(page):
         shutil.copy(path, copy)
     page.shell("unset VIRTUAL_ENV UV_PROJECT_ENVIRONMENT && export UV_PYTHON_DOWNLOADS=never")
     page.shell(f"export UV_PYTHON={shlex.quote(sys.executable)}")  # it need not be on PATH
-    page.replacements = {"0.2.0": "99.0.0", "-s release": "-s release -- {}.{}".format(*sys.version_info)}
+    page.replacements = {"0.3.0": "99.0.0", "-s release": "-s release -- {}.{}".format(*sys.version_info)}
     page.run(before="nox")
     (page.folder / "CHANGELOG.md").write_text("## 99.0.0\n")
     settings = page.folder / "pyproject.toml"

@@ -164,8 +164,8 @@ REFUSALS = [
         "window: n1 has 2, n0 has 9",
         id="genesis and what differs in it",
     ),
-    pytest.param({"protocols": (3, 4)}, "version 2, and its peer the newer 3 to 4: upgrade n1", "", id="newer"),
-    pytest.param({"protocols": (1, 1)}, "version 2, and its peer the older 1: no release speaks both", "", id="older"),
+    pytest.param({"protocols": (4, 5)}, "version 3, and its peer the newer 4 to 5: upgrade n1", "", id="newer"),
+    pytest.param({"protocols": (2, 2)}, "version 3, and its peer the older 2: no release speaks both", "", id="older"),
     pytest.param({"genesis": b""}, "another genesis: none", "", id="peer without genesis"),
     pytest.param({"role": "client"}, "role 'client' is not accepted", "role", id="client on the peer port"),
     pytest.param({"name": "n2"}, "the certificate of 'n0' cannot be used as 'n2'", "", id="another member's name"),
@@ -327,7 +327,7 @@ def test_a_relay_with_its_own_certificate_is_detected():
     assert_refused(initiator, responder, "not the certificate of the connection")
 
 
-@pytest.mark.parametrize("version", [b"\x00\x00", b"\x00\x01", b"\x00\x03", b"\xff\xff", b"\x00", b""])
+@pytest.mark.parametrize("version", [b"\x00\x00", b"\x00\x02", b"\x00\x04", b"\xff\xff", b"\x00", b""])
 def test_another_protocol_version_is_refused_before_decoding(version):
     _, responder = pair()
     (frame,) = frames_of([b"".join(encode_frame(FrameType.HELLO, version))])

@@ -20,10 +20,10 @@ SIGNATURE_LENGTHS = (SIGNATURE_BYTES, RUN_SIGNATURE_BYTES)
 PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 """Newest version of the messages on a connection. Its two ends use the highest version that both speak."""
 
-OLDEST_PROTOCOL_VERSION = 2
+OLDEST_PROTOCOL_VERSION = 3
 """Oldest version that this release speaks: at most the newest one of the published release before it."""
 
 STATEMENT_VERSION = 1

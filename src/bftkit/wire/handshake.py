@@ -177,7 +177,7 @@ _PROOF: Codec[ProofMessage] = Codec(ProofMessage)
 _REFUSE: Codec[RefuseMessage] = Codec(RefuseMessage)
 _DOMAIN: Final = b"bftkit/handshake"
 _VERSION_BYTES: Final = 2
-_FIRST_UPGRADABLE: Final = 2
+_FIRST_UPGRADABLE: Final = 3
 """The first protocol version from which a running cluster can be upgraded."""
 OTHER_GENESIS: Final = "another genesis"
 """In the reason of a refusal, if the two sides belong to different groups or began differently."""

@@ -2,7 +2,7 @@
 
 ``python -m tests.storage.formats.record tests/storage/formats/N`` when a release first has format N; the folders of
 older ones stay, and are never written again. Where one cannot be read any more, neither can the data of running groups:
-the digest of their genesis, for one, is in every file. Format 1 was never published: its folder must be refused.
+the digest of their genesis, for one, is in every file. Format 2 was never published: its folder must be refused.
 """
 
 from __future__ import annotations

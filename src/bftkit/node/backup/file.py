@@ -35,7 +35,7 @@ from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_pr
 from bftkit.wire.auth import verify
 
 MAGIC = b"bftback\0"
-VERSION = 2
+VERSION = 3
 LONGEST_CHUNK_BYTES = 512 * 1024
 """A chunk and its Merkle path must fit into one frame."""
 SHORTEST_CHUNK_BYTES = 64 * 1024

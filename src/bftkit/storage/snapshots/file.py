@@ -18,7 +18,7 @@ from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_pr
 from bftkit.storage.interface import Buffer, Storage
 
 MAGIC = b"bftsnap\0"
-VERSION = 2
+VERSION = 3
 CHUNK_BYTES = 256 * 1024
 DIGEST_BYTES = 32
 

@@ -16,7 +16,7 @@ from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_pr
 from bftkit.storage.interface import Storage
 
 MAGIC = b"bftslot\0"
-VERSION = 2
+VERSION = 3
 MAX_PAYLOAD_BYTES = 64 * 1024
 
 _FIELDS = struct.Struct(">32sQI")

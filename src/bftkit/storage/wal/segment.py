@@ -21,7 +21,7 @@ from bftkit.storage.wal.record import (
 )
 
 MAGIC = b"bftwal\0\0"
-VERSION = 2
+VERSION = 3
 SUFFIX = ".log"
 WINDOW_BYTES = 64 * 1024
 """Bytes that a scan reads at once; a longer payload is read alone."""
