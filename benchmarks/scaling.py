@@ -20,7 +20,7 @@ from benchmarks.groups import BULK, checked, measured
 from bftkit.bench.load.cluster import PROC, NodeProcess, cpu_seconds
 from bftkit.bench.load.environment import environment
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
-from bftkit.config.groups import MOST_GROUPS
+from bftkit.core.ids import MAX_GROUPS
 
 COSTS_FILE = Path(__file__).with_suffix(".json")
 PAGE = Path(__file__).parents[1] / "docs/explanation/scaling.md"
@@ -135,7 +135,7 @@ def measure_all(repeat: int) -> Measured:
 
 def groups_for(cost: Cost, machines: int, hardware: Hardware) -> int:
     """Return the most groups that leave each member a core."""
-    return min(MOST_GROUPS, machines * hardware.cores // cost.members)
+    return min(MAX_GROUPS, machines * hardware.cores // cost.members)
 
 
 def limits(cost: Cost, machines: int, hardware: Hardware) -> dict[str, float]:
@@ -144,7 +144,7 @@ def limits(cost: Cost, machines: int, hardware: Hardware) -> dict[str, float]:
     # The fullest machine takes part in this share of all commands.
     share = ceil(groups * cost.members / machines) / groups
     return {
-        "groups" if groups == MOST_GROUPS else "cores": groups * 1e6 / cost.busiest_cpu_us,
+        "groups" if groups == MAX_GROUPS else "cores": groups * 1e6 / cost.busiest_cpu_us,
         "link": hardware.link_mbit * 1e6 / 8 / max(cost.sent_bytes, cost.received_bytes) / share,
         "disk": hardware.disk_mb_s * 1e6 / cost.written_bytes / share,
         "syncs": hardware.syncs_s / cost.syncs / share,

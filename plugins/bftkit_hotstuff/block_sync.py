@@ -13,9 +13,9 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import EngineOutput, Send, StartCatchUp
-from bftkit_hotstuff.messages import Block, Blocks, Certificates, FetchBlocks, RelayedProposal, block_of
+from bftkit_hotstuff.messages import MAX_BLOCKS, Block, Blocks, Certificates, FetchBlocks, RelayedProposal, block_of
 from bftkit_hotstuff.state import State, Wanted
-from bftkit_hotstuff.validation import MAX_BLOCKS, window_length
+from bftkit_hotstuff.validation import window_length
 
 MAX_WANTED = 16
 """Blocks that are requested at the same time; a new one replaces the oldest."""

@@ -5,12 +5,14 @@
 
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import DECODE_ERRORS, canonical, number_problem
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import Commit, EngineOutput
 from bftkit_hotstuff.block_sync import report_behind, want_block
@@ -20,7 +22,8 @@ from bftkit_hotstuff.request_timers import note_ordered
 from bftkit_hotstuff.state import MAX_LINKS, State
 from bftkit_hotstuff.validation import block_refs_problem, certificate_problem, window_length
 
-_links = msgspec.msgpack.Decoder(tuple[Header, ...])
+_Chain = Annotated[tuple[Header, ...], Meta(max_length=MAX_LINKS)]
+_links: msgspec.msgpack.Decoder[_Chain] = msgspec.msgpack.Decoder(_Chain)
 
 
 # --- The commit rule --------------------------------------------------------------------------------------------------
@@ -164,7 +167,7 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
     if certificate is None:
         return "a decision without votes"
     chain = headers_of(entry.proof.links)
-    if not chain or len(chain) > MAX_LINKS:
+    if not chain:
         return "the links of a decision cannot be read"
     length = context.options.chain_length
     if certificate.statement.view != chain[0].round or certificate.statement.content != chain[0].id:
@@ -177,11 +180,7 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
         return "the chain leads to another position"
     if chain[-1].content != refs_digest(entry.refs):
         return "the chain leads to other batches"
-    return (
-        number_problem(entry.position, *(header.round for header in chain))
-        or block_refs_problem(context, entry.refs)
-        or certificate_problem(context, certificate)
-    )
+    return block_refs_problem(context, entry.refs) or certificate_problem(context, certificate)
 
 
 # --- History of committed blocks, from which `leader_reputation.py` elects leaders ------------------------------------

@@ -14,10 +14,9 @@ from bftkit.core.statement import Statement
 from bftkit_hotstuff.block_sync import MAX_WANTED
 from bftkit_hotstuff.block_tree import MAX_ASIDE
 from bftkit_hotstuff.commit import headers_of
-from bftkit_hotstuff.messages import PROPOSAL_KIND, TIMEOUT_KIND, VOTE_KIND, block_of, round_of
+from bftkit_hotstuff.messages import MAX_BLOCKS, PROPOSAL_KIND, TIMEOUT_KIND, VOTE_KIND, block_of, round_of
 from bftkit_hotstuff.request_timers import RELAY, RETRANSMIT, ROUND
 from bftkit_hotstuff.state import State
-from bftkit_hotstuff.validation import MAX_BLOCKS
 
 CHAINS = {"jolteon": 2, "three_chain": 3}
 """For each rule set, how many certified blocks in consecutive rounds commit the lowest. Stated again on purpose."""

@@ -8,17 +8,23 @@ round, each with the round of the newest QC that its signer knew (Jolteon, FC'22
 
 from collections.abc import Sequence
 from functools import lru_cache
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.batch import BatchRef
-from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, digest_of
+from bftkit.core.batch import BatchRef, Refs
+from bftkit.core.bounds import Bitmap, Digest, Number, Positive, Signature
+from bftkit.core.certificate import QuorumCertificate, SchemeSignature
+from bftkit.core.ids import MAX_MEMBERS, ZERO_DIGEST, ReplicaIndex, digest_of
 from bftkit.core.statement import SignedMessage, Statement
 
 PROPOSAL_KIND = "proposal"
 VOTE_KIND = "vote"
 TIMEOUT_KIND = "timeout"
+
+MAX_BLOCKS = 16
+"""Blocks in one `Blocks` message; a replica that needs more requests them from the last one on."""
 
 IDS_KEPT = 4_096
 """Block ids in the cache: each step needs those of the newest blocks several times."""
@@ -39,16 +45,16 @@ def refs_digest(refs: Sequence[BatchRef]) -> bytes:
 class Header(WireStruct, frozen=True):
     """All that a block's id covers; so small that a chain of headers can prove a commit."""
 
-    round: int
-    height: int
+    round: Number
+    height: Number
     """The block's position in the log: its parent's height plus one."""
-    parent: bytes
+    parent: Digest
     """Id of the parent."""
-    parent_round: int
-    voters: bytes
+    parent_round: Number
+    voters: Bitmap
     """Bit map of the parent's voters, so that all replicas with this block elect leaders from the same history."""
     author: ReplicaIndex
-    content: bytes
+    content: Digest
     """Digest of the batches, see `refs_digest`."""
 
     @property
@@ -65,10 +71,10 @@ def _id_of(header: Header) -> bytes:
 class Block(WireStruct, frozen=True):
     """Batches on top of a certified parent."""
 
-    round: int
-    height: int
+    round: Positive
+    height: Number
     author: ReplicaIndex
-    refs: tuple[BatchRef, ...]
+    refs: Refs
     justify: QuorumCertificate
     """The QC of the parent."""
 
@@ -124,16 +130,16 @@ class TimeoutVote(WireStruct, frozen=True):
     """One member's part of a TC."""
 
     signer: ReplicaIndex
-    high_qc_round: int
+    high_qc_round: Number
     """Round of the newest QC that the signer knew."""
-    signature: bytes
+    signature: Signature
 
 
 class TimeoutCertificate(WireStruct, frozen=True):
     """A quorum's TIMEOUTs for a round, with the newest QC that any of them names."""
 
-    round: int
-    votes: tuple[TimeoutVote, ...]
+    round: Positive
+    votes: Annotated[tuple[TimeoutVote, ...], Meta(max_length=MAX_MEMBERS)]
     """By signer."""
     high_qc: QuorumCertificate
 
@@ -152,7 +158,7 @@ class Proposal(SignedMessage, tag="proposal", frozen=True):
     block: Block
     tc: TimeoutCertificate | None
     """The TC of the round before, if the block's parent is from an earlier round."""
-    signature: bytes = b""
+    signature: Signature = b""
 
     @property
     def round(self) -> int:
@@ -176,12 +182,12 @@ class Vote(SignedMessage, tag="vote", frozen=True):
     A correct member votes for no other block in the round.
     """
 
-    round: int
-    block: bytes
+    round: Positive
+    block: Digest
     """Id of the block."""
-    share: bytes = b""
+    share: SchemeSignature = b""
     """What certificates consist of if they can't use the signature, see `CertificateScheme`."""
-    signature: bytes = b""
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that the voter signs; a correct member signs one in each round."""
@@ -191,11 +197,11 @@ class Vote(SignedMessage, tag="vote", frozen=True):
 class Timeout(SignedMessage, tag="timeout", frozen=True):
     """The sender's round has timed out: it will not vote in it any more."""
 
-    round: int
+    round: Positive
     high_qc: QuorumCertificate
     tc: TimeoutCertificate | None
     """The TC that began the round, if the newest QC did not."""
-    signature: bytes = b""
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that the sender signs."""
@@ -217,18 +223,18 @@ class Certificates(WireStruct, tag="certificates", frozen=True):
 class FetchBlocks(WireStruct, tag="fetch-blocks", frozen=True):
     """A request for a certified block and its ancestors above a height."""
 
-    block: bytes
-    above: int
+    block: Digest
+    above: Number
 
 
 class Blocks(WireStruct, tag="blocks", frozen=True):
     """The reply: a block and its ancestors, children first; empty if the sender has discarded the block."""
 
-    block: bytes
+    block: Digest
     """Id of the requested block."""
-    committed: int
+    committed: Number
     """Height up to which the sender has committed."""
-    blocks: tuple[Block, ...]
+    blocks: Annotated[tuple[Block, ...], Meta(max_length=MAX_BLOCKS)]
 
 
 HotStuffMessage = Proposal | RelayedProposal | Vote | Timeout | Certificates | FetchBlocks | Blocks

@@ -9,7 +9,7 @@ from typing import Any
 from bftkit.core.batch import BatchRef, refs_problem
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, number_problem
+from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import MemberSignature
 from bftkit_hotstuff.certificates import ED25519, CertificateScheme
 from bftkit_hotstuff.messages import (
@@ -29,9 +29,6 @@ from bftkit_hotstuff.messages import (
     timeout_statement,
 )
 
-MAX_BLOCKS = 16
-"""Blocks in one `Blocks` message; a replica that needs more requests them from the last one on."""
-
 
 def window_length(context: EngineContext) -> int:
     """Return how many heights above the stable checkpoint may hold batches."""
@@ -47,15 +44,7 @@ def window_length(context: EngineContext) -> int:
 
 def check(context: EngineContext, sender: ReplicaIndex, message: HotStuffMessage) -> str | None:
     """Return what is wrong with the form of a message, or None. The caller verifies the signatures."""
-    return _CHECKS[type(message)](context, sender, message)
-
-
-def _round_problem(number: int) -> str | None:
-    return "rounds begin at 1" if number < 1 else number_problem(number)
-
-
-def _digest_problem(digest: bytes) -> str | None:
-    return None if len(digest) == DIGEST_BYTES else "a digest has the wrong length"
+    return None if type(message) is FetchBlocks else _CHECKS[type(message)](context, sender, message)
 
 
 def block_refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | None:
@@ -73,22 +62,17 @@ def certificate_problem(context: EngineContext, certificate: QuorumCertificate) 
     if statement.kind != VOTE_KIND or statement.position:
         return "a certificate is made of something else than votes for a block"
     scheme: CertificateScheme = context.options.scheme
-    return number_problem(statement.view) or _digest_problem(statement.content) or scheme.problem(context, certificate)
+    return scheme.problem(context, certificate)
 
 
 def timeout_certificate_problem(context: EngineContext, tc: TimeoutCertificate) -> str | None:
     """Return what is wrong with the form of a TC, or None: a quorum signed it, and it holds the newest QC they name."""
-    problem = _round_problem(tc.round)
-    if problem is not None:
-        return problem
     signers = [vote.signer for vote in tc.votes]
-    if signers != sorted(set(signers)) or not all(0 <= signer < len(context.membership) for signer in signers):
+    if signers != sorted(set(signers)) or not all(signer < len(context.membership) for signer in signers):
         return "the signers of a timeout certificate are not distinct members in order"
     if len(signers) < context.membership.quorum.quorum:
         return "a timeout certificate has too few signers"
-    if any(len(vote.signature) != SIGNATURE_BYTES for vote in tc.votes):
-        return "a signature has the wrong length"
-    if not all(0 <= vote.high_qc_round < tc.round for vote in tc.votes):
+    if not all(vote.high_qc_round < tc.round for vote in tc.votes):
         return "a timeout certificate names QCs that are newer than itself"
     if round_of(tc.high_qc) != tc.high_qc_round:
         return "a timeout certificate does not hold the newest QC that it names"
@@ -107,15 +91,12 @@ def _entry_problem(context: EngineContext, round_number: int, qc: QuorumCertific
 
 
 def _block_problem(context: EngineContext, block: Block) -> str | None:
-    problem = _round_problem(block.round) or number_problem(block.height)
-    if problem is not None:
-        return problem
     if round_of(block.justify) >= block.round:
         return "a block is not of a later round than its parent"
     first = context.start.position + 1
     if block.height < first or (round_of(block.justify) == 0 and block.height != first):
         return "a block has an impossible height"
-    if not 0 <= block.author < len(context.membership):
+    if block.author >= len(context.membership):
         return "the author of a block is not a member"
     if context.options.leaders == "round_robin" and block.author != context.leaders.leader(block.round):
         return "the author of a block does not lead its round"
@@ -135,18 +116,12 @@ def _check_relayed_proposal(context: EngineContext, sender: ReplicaIndex, messag
 
 def _check_vote(context: EngineContext, sender: ReplicaIndex, message: Vote) -> str | None:
     scheme: CertificateScheme = context.options.scheme
-    return (
-        _round_problem(message.round)
-        or _digest_problem(message.block)
-        or scheme.share_problem(context, sender, message.statement(), message.share)
-    )
+    return scheme.share_problem(context, sender, message.statement(), message.share)
 
 
 def _check_timeout(context: EngineContext, sender: ReplicaIndex, message: Timeout) -> str | None:
-    return (
-        _round_problem(message.round)
-        or certificate_problem(context, message.high_qc)
-        or _entry_problem(context, message.round, message.high_qc, message.tc)
+    return certificate_problem(context, message.high_qc) or _entry_problem(
+        context, message.round, message.high_qc, message.tc
     )
 
 
@@ -157,13 +132,7 @@ def _check_certificates(context: EngineContext, sender: ReplicaIndex, message: C
     return timeout_certificate_problem(context, message.tc)
 
 
-def _check_fetch_blocks(context: EngineContext, sender: ReplicaIndex, message: FetchBlocks) -> str | None:
-    return _digest_problem(message.block) or number_problem(message.above)
-
-
 def _check_blocks(context: EngineContext, sender: ReplicaIndex, message: Blocks) -> str | None:
-    if len(message.blocks) > MAX_BLOCKS:
-        return "too many blocks in one answer"
     expected = message.block
     for block in message.blocks:
         problem = _block_problem(context, block)
@@ -172,7 +141,7 @@ def _check_blocks(context: EngineContext, sender: ReplicaIndex, message: Blocks)
         if block.header().id != expected:
             return "a block that was not requested"
         expected = block.justify.statement.content
-    return _digest_problem(message.block) or number_problem(message.committed)
+    return None
 
 
 _CHECKS: dict[type, Callable[[EngineContext, ReplicaIndex, Any], str | None]] = {
@@ -181,7 +150,6 @@ _CHECKS: dict[type, Callable[[EngineContext, ReplicaIndex, Any], str | None]] = 
     Vote: _check_vote,
     Timeout: _check_timeout,
     Certificates: _check_certificates,
-    FetchBlocks: _check_fetch_blocks,
     Blocks: _check_blocks,
 }
 

@@ -5,19 +5,25 @@ in a later view (PBFT §4.4). The null proposal has no batches.
 """
 
 from collections.abc import Sequence
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.batch import BatchRef
+from bftkit.core.batch import BatchRef, Refs
+from bftkit.core.bounds import Digest, Number, Positive, Signature
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import ReplicaIndex, digest_of
+from bftkit.core.ids import MAX_MEMBERS, ReplicaIndex, digest_of
 from bftkit.core.statement import SignedMessage, Statement
 
 PREPARE_KIND = "prepare"
 COMMIT_KIND = "commit"
 VIEW_CHANGE_KIND = "view-change"
 NEW_VIEW_KIND = "new-view"
+
+MAX_WINDOW = 8_192
+"""More positions than any window has: no message has room for this many prepared certificates."""
 
 
 def proposal_digest(refs: Sequence[BatchRef]) -> bytes:
@@ -38,10 +44,10 @@ class PrePrepare(SignedMessage, tag="pre-prepare", frozen=True):
     It is the primary's PREPARE too: its signature covers the same statement.
     """
 
-    view: int
-    position: int
-    refs: tuple[BatchRef, ...]
-    signature: bytes = b""
+    view: Number
+    position: Positive
+    refs: Refs
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that the primary signs."""
@@ -54,10 +60,10 @@ class Prepare(SignedMessage, tag="prepare", frozen=True):
     The primary sends it only for the proposals in its NEW-VIEW.
     """
 
-    view: int
-    position: int
-    digest: bytes
-    signature: bytes = b""
+    view: Number
+    position: Positive
+    digest: Digest
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that the sender signs."""
@@ -67,10 +73,10 @@ class Prepare(SignedMessage, tag="prepare", frozen=True):
 class CommitVote(SignedMessage, tag="commit", frozen=True):
     """COMMIT: the sender has a prepared certificate for the proposal."""
 
-    view: int
-    position: int
-    digest: bytes
-    signature: bytes = b""
+    view: Number
+    position: Positive
+    digest: Digest
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that the sender signs."""
@@ -83,7 +89,7 @@ class CommitVote(SignedMessage, tag="commit", frozen=True):
 class Suspect(WireStruct, tag="suspect", frozen=True):
     """The sender has waited too long for the primary of this view, but still takes part in the view."""
 
-    view: int
+    view: Number
 
 
 class PreparedProof(WireStruct, frozen=True):
@@ -91,7 +97,7 @@ class PreparedProof(WireStruct, frozen=True):
 
     certificate: QuorumCertificate
     """Over the "prepare" statement."""
-    refs: tuple[BatchRef, ...]
+    refs: Refs
 
     @property
     def view(self) -> int:
@@ -107,13 +113,13 @@ class PreparedProof(WireStruct, frozen=True):
 class ViewChange(SignedMessage, tag="view-change", frozen=True):
     """VIEW-CHANGE: the sender leaves all views below this one and reports its prepared certificates."""
 
-    view: int
+    view: Positive
     """The view to move to."""
     checkpoint: CheckpointCertificate
     """The sender's stable checkpoint: h and C in the paper."""
-    prepared: tuple[PreparedProof, ...]
+    prepared: Annotated[tuple[PreparedProof, ...], Meta(max_length=MAX_WINDOW)]
     """P: for each position in (h, h + L] the prepared certificate of the highest view, by position."""
-    signature: bytes = b""
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that the sender signs.
@@ -129,15 +135,15 @@ class ViewChangeName(WireStruct, frozen=True):
     """A reference to a VIEW-CHANGE in a NEW-VIEW."""
 
     signer: ReplicaIndex
-    digest: bytes
+    digest: Digest
     """Content of the VIEW-CHANGE's statement."""
 
 
 class Reproposal(WireStruct, frozen=True):
     """An element of the set O: the proposal for a position at the start of a view."""
 
-    position: int
-    refs: tuple[BatchRef, ...]
+    position: Positive
+    refs: Refs
 
 
 class NewView(SignedMessage, tag="new-view", frozen=True):
@@ -146,12 +152,12 @@ class NewView(SignedMessage, tag="new-view", frozen=True):
     It replaces the PRE-PREPAREs in O; there are no separate ones.
     """
 
-    view: int
-    votes: tuple[ViewChangeName, ...]
+    view: Positive
+    votes: Annotated[tuple[ViewChangeName, ...], Meta(max_length=MAX_MEMBERS)]
     """V, by signer."""
-    proposals: tuple[Reproposal, ...]
+    proposals: Annotated[tuple[Reproposal, ...], Meta(max_length=MAX_WINDOW)]
     """O, by position, without gaps; a null proposal where nothing prepared."""
-    signature: bytes = b""
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that the view's primary signs."""
@@ -164,9 +170,9 @@ class NewView(SignedMessage, tag="new-view", frozen=True):
 class FetchViewChange(WireStruct, tag="fetch-view-change", frozen=True):
     """A request for a VIEW-CHANGE that a NEW-VIEW names."""
 
-    view: int
+    view: Number
     signer: ReplicaIndex
-    digest: bytes
+    digest: Digest
 
 
 class ViewChangeCopy(WireStruct, tag="view-change-copy", frozen=True):
@@ -179,7 +185,7 @@ class ViewChangeCopy(WireStruct, tag="view-change-copy", frozen=True):
 class FetchNewView(WireStruct, tag="fetch-new-view", frozen=True):
     """A request for the NEW-VIEW of this view or a later one."""
 
-    view: int
+    view: Number
 
 
 class NewViewCopy(WireStruct, tag="new-view-copy", frozen=True):
@@ -192,8 +198,8 @@ class NewViewCopy(WireStruct, tag="new-view-copy", frozen=True):
 class FetchProposal(WireStruct, tag="fetch-proposal", frozen=True):
     """A request for a proposal that other members vote for."""
 
-    view: int
-    position: int
+    view: Number
+    position: Positive
 
 
 class PrePrepareCopy(WireStruct, tag="pre-prepare-copy", frozen=True):

@@ -10,14 +10,13 @@ from bftkit.core.batch import BatchRef, refs_problem
 from bftkit.core.certificate import certificate_problem
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import DIGEST_BYTES, ReplicaIndex, number_problem
+from bftkit.core.ids import ReplicaIndex
 from bftkit.core.log import CommitEntry
 from bftkit.core.statement import MemberSignature
 from bftkit_pbft.messages import (
     COMMIT_KIND,
     PREPARE_KIND,
     CommitVote,
-    FetchNewView,
     FetchProposal,
     FetchViewChange,
     NewView,
@@ -27,7 +26,6 @@ from bftkit_pbft.messages import (
     PreparedProof,
     PrePrepare,
     PrePrepareCopy,
-    Suspect,
     ViewChange,
     ViewChangeCopy,
     proposal_digest,
@@ -39,15 +37,8 @@ from bftkit_pbft.window import window_length
 
 def check(context: EngineContext, sender: ReplicaIndex, message: PbftMessage) -> str | None:
     """Return what is wrong with the form of a message, or None. The caller verifies the signatures."""
-    return _CHECKS[type(message)](context, sender, message)
-
-
-def _place_problem(view: int, position: int) -> str | None:
-    return "positions begin at 1" if position < 1 else number_problem(view, position)
-
-
-def _digest_problem(digest: bytes) -> str | None:
-    return None if len(digest) == DIGEST_BYTES else "a digest has the wrong length"
+    rule = _CHECKS.get(type(message))  # the types of the other messages say all about their form
+    return None if rule is None else rule(context, sender, message)
 
 
 def _refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | None:
@@ -56,18 +47,11 @@ def _refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | Non
 
 
 def _check_pre_prepare(context: EngineContext, sender: ReplicaIndex, message: PrePrepare) -> str | None:
-    problem = _place_problem(message.view, message.position)
-    if problem is not None:
-        return problem
     if sender != context.leaders.leader(message.view):
         return "the sender of a pre-prepare is not the primary of its view"
     if not message.refs:
         return "a pre-prepare names no batch; null proposals stand in new views only"
     return _refs_problem(context, message.refs)
-
-
-def _check_vote(context: EngineContext, sender: ReplicaIndex, message: Prepare | CommitVote) -> str | None:
-    return _place_problem(message.view, message.position) or _digest_problem(message.digest)
 
 
 def _checkpoint_problem(context: EngineContext, checkpoint: CheckpointCertificate) -> str | None:
@@ -78,9 +62,7 @@ def _checkpoint_problem(context: EngineContext, checkpoint: CheckpointCertificat
     if checkpoint.position <= context.start.position:
         return "the start of an epoch has no certificate"
     quorum = context.membership.quorum.quorum
-    return number_problem(checkpoint.position) or certificate_problem(
-        checkpoint.certificate, context.membership, quorum
-    )
+    return certificate_problem(checkpoint.certificate, context.membership, quorum)
 
 
 def _prepared_problem(context: EngineContext, view: int, proof: PreparedProof) -> str | None:
@@ -94,16 +76,10 @@ def _prepared_problem(context: EngineContext, view: int, proof: PreparedProof) -
     quorum = context.membership.quorum.quorum
     if len(proof.certificate.signatures) > quorum:
         return "a prepared certificate holds more votes than it takes"  # a longer one may not fit a forwarded copy
-    return (
-        _place_problem(statement.view, statement.position)
-        or certificate_problem(proof.certificate, context.membership, quorum)
-        or _refs_problem(context, proof.refs)
-    )
+    return certificate_problem(proof.certificate, context.membership, quorum) or _refs_problem(context, proof.refs)
 
 
 def _check_view_change(context: EngineContext, sender: ReplicaIndex, message: ViewChange) -> str | None:
-    if message.view < 1 or number_problem(message.view):
-        return "no view change leads to this view"
     problem = _checkpoint_problem(context, message.checkpoint)
     if problem is not None:
         return problem
@@ -121,42 +97,30 @@ def _check_view_change(context: EngineContext, sender: ReplicaIndex, message: Vi
 
 def _check_new_view(context: EngineContext, sender: ReplicaIndex, message: NewView) -> str | None:
     members = len(context.membership)
-    if message.view < 1 or number_problem(message.view):
-        return "no view change leads to this view"
     if sender != context.leaders.leader(message.view):
         return "the sender of a new view is not its primary"
     signers = [name.signer for name in message.votes]
-    if signers != sorted(set(signers)) or not all(0 <= signer < members for signer in signers):
+    if signers != sorted(set(signers)) or not all(signer < members for signer in signers):
         return "the view changes of a new view are not of distinct members in order"
     if len(signers) < context.membership.quorum.quorum:
         return "a new view names too few view changes"
-    if any(len(name.digest) != DIGEST_BYTES for name in message.votes):
-        return "a digest has the wrong length"
     if len(message.proposals) > window_length(context):
         return "a new view begins with more proposals than the window holds"
     for index, proposal in enumerate(message.proposals):
         if proposal.position != message.proposals[0].position + index:
             return "the proposals of a new view have a gap"
-        problem = _place_problem(message.view, proposal.position) or _refs_problem(context, proposal.refs)
+        problem = _refs_problem(context, proposal.refs)
         if problem is not None:
             return problem
     return None
 
 
 def _check_signer(context: EngineContext, signer: ReplicaIndex) -> str | None:
-    return None if 0 <= signer < len(context.membership) else "the signer of a forwarded message is not a member"
+    return None if signer < len(context.membership) else "the signer of a forwarded message is not a member"
 
 
 def _check_fetch_view_change(context: EngineContext, sender: ReplicaIndex, message: FetchViewChange) -> str | None:
-    return number_problem(message.view) or _check_signer(context, message.signer) or _digest_problem(message.digest)
-
-
-def _check_view(context: EngineContext, sender: ReplicaIndex, message: FetchNewView | Suspect) -> str | None:
-    return number_problem(message.view)
-
-
-def _check_fetch_proposal(context: EngineContext, sender: ReplicaIndex, message: FetchProposal) -> str | None:
-    return _place_problem(message.view, message.position)
+    return _check_signer(context, message.signer)
 
 
 def _check_view_change_copy(context: EngineContext, sender: ReplicaIndex, message: ViewChangeCopy) -> str | None:
@@ -173,16 +137,11 @@ def _check_pre_prepare_copy(context: EngineContext, sender: ReplicaIndex, messag
 
 _CHECKS: dict[type, Callable[[EngineContext, ReplicaIndex, Any], str | None]] = {
     PrePrepare: _check_pre_prepare,
-    Prepare: _check_vote,
-    CommitVote: _check_vote,
     ViewChange: _check_view_change,
     NewView: _check_new_view,
     FetchViewChange: _check_fetch_view_change,
     ViewChangeCopy: _check_view_change_copy,
-    Suspect: _check_view,
-    FetchNewView: _check_view,
     NewViewCopy: _check_new_view_copy,
-    FetchProposal: _check_fetch_proposal,
     PrePrepareCopy: _check_pre_prepare_copy,
 }
 
@@ -254,8 +213,6 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
         return "the votes are about other batches"
     if entry.proof.links:
         return "a decision of PBFT has no links"
-    return (
-        _place_problem(statement.view, statement.position)
-        or _refs_problem(context, entry.refs)
-        or certificate_problem(certificate, context.membership, context.membership.quorum.quorum)
+    return _refs_problem(context, entry.refs) or certificate_problem(
+        certificate, context.membership, context.membership.quorum.quorum
     )

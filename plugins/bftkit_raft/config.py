@@ -4,6 +4,7 @@ import msgspec
 
 from bftkit.core.batch import REF_BYTES
 from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS
+from bftkit_raft.messages import MAX_ENTRIES
 
 MAX_TIMEOUT_MS = 3_600_000
 """Upper limit of every timeout: an hour."""
@@ -62,7 +63,7 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "in_flight": (self.in_flight, 1, 1_024),
             "batches_per_entry": (self.batches_per_entry, 1, 64),
             "uncommitted_bytes": (self.uncommitted_bytes, 1, 1 << 34),
-            "entries_per_message": (self.entries_per_message, 1, 1_024),
+            "entries_per_message": (self.entries_per_message, 1, MAX_ENTRIES),
             "peer_messages": (self.peer_messages, 1, 1_024),
             "peer_bytes": (self.peer_bytes, 1, 1 << 30),
             "relay_delay_ms": (self.relay_delay_ms or 0, 0, MAX_TIMEOUT_MS),

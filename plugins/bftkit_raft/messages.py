@@ -3,10 +3,17 @@
 An entry's index in the log is called its *position*. Every message carries its sender's term (Raft §3.3).
 """
 
-import msgspec
+from typing import Annotated
 
-from bftkit.core.batch import BatchRef
+import msgspec
+from msgspec import Meta
+
+from bftkit.core.batch import Refs
+from bftkit.core.bounds import Number, Positive
 from bftkit.core.ids import ReplicaIndex
+
+MAX_ENTRIES = 1_024
+"""Maximum number of entries in one message, with any options."""
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -16,9 +23,9 @@ class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 class LogEntry(WireStruct, frozen=True):
     """An entry of the log."""
 
-    term: int
+    term: Positive
     """Term of the leader that appended it."""
-    refs: tuple[BatchRef, ...]
+    refs: Refs
     """Batches in order; none in the entry with which a leader begins its term (Raft §6.4)."""
 
 
@@ -28,10 +35,10 @@ class LogEntry(WireStruct, frozen=True):
 class RequestVote(WireStruct, tag="request-vote", frozen=True):
     """A candidate's request for a vote; with `pre` a pre-vote, which asks whether it would get one (Raft §9.6)."""
 
-    term: int
+    term: Positive
     """The candidate's term; with `pre`, the term in which it would be a candidate."""
-    last_position: int
-    last_term: int
+    last_position: Number
+    last_term: Number
     pre: bool = False
     transfer: bool = False
     """The leader has asked for this election, so voters ignore that it is alive (Raft §4.2.3)."""
@@ -40,9 +47,9 @@ class RequestVote(WireStruct, tag="request-vote", frozen=True):
 class RequestVoteReply(WireStruct, tag="vote", frozen=True):
     """The reply to a `RequestVote`."""
 
-    term: int
+    term: Number
     """The voter's own term, also in a refusal: the candidate adopts it."""
-    asked: int
+    asked: Number
     """The term in the request."""
     granted: bool
     pre: bool = False
@@ -51,7 +58,7 @@ class RequestVoteReply(WireStruct, tag="vote", frozen=True):
 class TimeoutNow(WireStruct, tag="timeout-now", frozen=True):
     """The leader tells the target of a leadership transfer to start an election (Raft §3.10)."""
 
-    term: int
+    term: Positive
 
 
 # --- Replication, Raft §3.5 -------------------------------------------------------------------------------------------
@@ -60,46 +67,46 @@ class TimeoutNow(WireStruct, tag="timeout-now", frozen=True):
 class AppendEntries(WireStruct, tag="append-entries", frozen=True):
     """The leader's entries after a position; a heartbeat if there are none."""
 
-    term: int
-    previous_position: int
-    previous_term: int
+    term: Positive
+    previous_position: Number
+    previous_term: Number
     """Term of the entry there; 0 if the leader does not know it, which only happens at committed positions."""
-    entries: tuple[LogEntry, ...]
-    commit: int
+    entries: Annotated[tuple[LogEntry, ...], Meta(max_length=MAX_ENTRIES)]
+    commit: Number
     """The leader's commit index."""
-    round: int
+    round: Number
     """Number of the leader's round of heartbeats. A reply confirms that the sender was the leader then (Raft §6.4)."""
 
 
 class AppendAccepted(WireStruct, tag="append-accepted", frozen=True):
     """The sender's log equals the leader's up to a position, and is persisted up to there."""
 
-    term: int
-    position: int
-    round: int
+    term: Positive
+    position: Number
+    round: Number
     """Newest round that the sender has received."""
 
 
 class AppendRejected(WireStruct, tag="append-rejected", frozen=True):
     """The sender's log differs from the leader's at `previous_position`, or the sender is in a later term."""
 
-    term: int
-    position: int
+    term: Positive
+    position: Number
     """The rejected `previous_position`."""
-    conflict_term: int
+    conflict_term: Number
     """Term of the sender's entry there; 0 if it has none (Raft §3.5, end)."""
-    conflict_position: int
+    conflict_position: Number
     """First position of that term in the sender's log; without an entry there, the position after its last."""
-    round: int
+    round: Number
 
 
 class SnapshotNeeded(WireStruct, tag="snapshot-needed", frozen=True):
     """The leader has compacted entries that the receiver lacks; the receiver must catch up otherwise (Raft §5)."""
 
-    term: int
-    position: int
+    term: Positive
+    position: Number
     """The leader's log begins after this position; everything up to it is committed."""
-    round: int
+    round: Number
 
 
 # --- Reads, Raft §6.4 -------------------------------------------------------------------------------------------------
@@ -108,19 +115,19 @@ class SnapshotNeeded(WireStruct, tag="snapshot-needed", frozen=True):
 class ReadIndex(WireStruct, tag="read-index", frozen=True):
     """A follower's request for the position up to which it must execute before it serves its reads."""
 
-    term: int
-    incarnation: int
+    term: Positive
+    incarnation: Number
     """Number of the sender's process lifetime: replies to requests from before a crash are ignored."""
-    number: int
+    number: Number
 
 
 class ReadIndexReply(WireStruct, tag="read-index-reply", frozen=True):
     """The reply of a leader that has confirmed its leadership."""
 
-    term: int
-    incarnation: int
-    number: int
-    position: int
+    term: Positive
+    incarnation: Number
+    number: Number
+    position: Number
 
 
 RaftMessage = (

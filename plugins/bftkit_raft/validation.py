@@ -9,24 +9,19 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef, refs_problem
+from bftkit.core.bounds import Positive
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, ReplicaIndex, canonical, number_problem
+from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, ReplicaIndex, canonical
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import MemberSignature
 from bftkit_raft.messages import (
-    AppendAccepted,
     AppendEntries,
-    AppendRejected,
     RaftMessage,
-    ReadIndex,
-    ReadIndexReply,
     RequestVote,
     RequestVoteReply,
-    SnapshotNeeded,
-    TimeoutNow,
 )
 
-_terms = msgspec.msgpack.Decoder(int)
+_terms: msgspec.msgpack.Decoder[int] = msgspec.msgpack.Decoder(Positive)
 
 
 def window_length(context: EngineContext) -> int:
@@ -40,12 +35,8 @@ def window_length(context: EngineContext) -> int:
 
 def check(context: EngineContext, sender: ReplicaIndex, message: RaftMessage) -> str | None:
     """Return what is wrong with the form of a message, or None."""
-    # A member is in term 0 until its first election, and only its refusals and pre-votes can show that.
-    if message.term < 1 and (type(message) is not RequestVoteReply or (message.granted and not message.pre)):
-        return "terms begin at 1"
-    if not 0 <= message.term < LARGEST_NUMBER:
-        return "a number is out of range"
-    return _CHECKS[type(message)](context, message)
+    rule = _CHECKS.get(type(message))  # the types of the other messages say all about their form
+    return None if rule is None else rule(context, message)
 
 
 def _refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | None:
@@ -58,13 +49,14 @@ def _check_request_vote(context: EngineContext, message: RequestVote) -> str | N
         return "a pre-vote and a leadership transfer exclude each other"
     if message.last_term >= message.term:
         return "the last entry of a candidate is not of an earlier term"
-    return number_problem(message.last_position, message.last_term)
+    return None
 
 
 def _check_vote(context: EngineContext, message: RequestVoteReply) -> str | None:
     if message.granted and message.term > message.asked:
         return "a vote is granted for an earlier term than the voter's"
-    return number_problem(message.asked)
+    # A member is in term 0 until its first election, and only its refusals and pre-votes can show that.
+    return "terms begin at 1" if message.granted and not message.pre and not message.term else None
 
 
 def _check_append_entries(context: EngineContext, message: AppendEntries) -> str | None:
@@ -78,46 +70,13 @@ def _check_append_entries(context: EngineContext, message: AppendEntries) -> str
         problem = _refs_problem(context, entry.refs)
         if problem is not None:
             return problem
-    if message.entries and message.entries[0].term < 1:
-        return "terms begin at 1"
-    last = message.previous_position + len(message.entries)
-    return number_problem(message.previous_position, message.previous_term, last, message.commit, message.round)
-
-
-def _check_append_accepted(context: EngineContext, message: AppendAccepted) -> str | None:
-    return number_problem(message.position, message.round)
-
-
-def _check_append_rejected(context: EngineContext, message: AppendRejected) -> str | None:
-    return number_problem(message.position, message.conflict_term, message.conflict_position, message.round)
-
-
-def _check_snapshot_needed(context: EngineContext, message: SnapshotNeeded) -> str | None:
-    return number_problem(message.position, message.round)
-
-
-def _check_read_index(context: EngineContext, message: ReadIndex) -> str | None:
-    return number_problem(message.incarnation, message.number)
-
-
-def _check_read_index_reply(context: EngineContext, message: ReadIndexReply) -> str | None:
-    return number_problem(message.incarnation, message.number, message.position)
-
-
-def _check_timeout_now(context: EngineContext, message: TimeoutNow) -> str | None:
-    return None
+    return None if message.previous_position + len(message.entries) < LARGEST_NUMBER else "a number is out of range"
 
 
 _CHECKS: dict[type, Callable[[EngineContext, Any], str | None]] = {
     RequestVote: _check_request_vote,
     RequestVoteReply: _check_vote,
-    TimeoutNow: _check_timeout_now,
     AppendEntries: _check_append_entries,
-    AppendAccepted: _check_append_accepted,
-    AppendRejected: _check_append_rejected,
-    SnapshotNeeded: _check_snapshot_needed,
-    ReadIndex: _check_read_index,
-    ReadIndexReply: _check_read_index_reply,
 }
 
 
@@ -155,15 +114,13 @@ def term_of_proof(proof: CommitProof) -> int:
         term = _terms.decode(proof.links)
     except DECODE_ERRORS:
         return 0
-    return term if 0 < term < LARGEST_NUMBER and canonical(term) == proof.links else 0
+    return term if canonical(term) == proof.links else 0
 
 
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
     """Return why an entry's proof is malformed, or None. Its sender may only crash, so no votes are needed."""
     if entry.proof.certificate is not None:
         return "a decision of Raft has no votes"
-    if entry.position < 1:
-        return "positions begin at 1"
     if term_of_proof(entry.proof) == 0:
         return "a decision of Raft names the term of its entry"
-    return number_problem(entry.position) or _refs_problem(context, entry.refs)
+    return _refs_problem(context, entry.refs)

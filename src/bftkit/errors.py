@@ -33,9 +33,10 @@ Misbehaviour of a peer is not an exception: engines report it as a value (`Rejec
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
+from msgspec import Meta
 
 
 class BftkitError(Exception):
@@ -166,14 +167,17 @@ class ActivityCode(StrEnum):
     NO_LEADER = "no_leader"
 
 
+_Progress = Annotated[int, Meta(gt=-(2**53), lt=2**53)]  # `bftkit.core.bounds.Integer`, from a layer above this one
+
+
 class Activity(msgspec.Struct, frozen=True, gc=False):
     """What a node does while it is not ready: programs decide by `code`, people read `text`."""
 
     code: ActivityCode
-    text: str
-    done: int | None = None
+    text: Annotated[str, Meta(max_length=1 << 20)]
+    done: _Progress | None = None
     """With `total`, the progress; None where it is not known."""
-    total: int | None = None
+    total: _Progress | None = None
 
 
 class NotReady(ClientError):

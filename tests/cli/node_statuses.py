@@ -10,15 +10,12 @@ from bftkit.core.quorum import FaultModel
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.observability.node_status import NodeStatus, SilentNode
 
-_EMPTY = {"str": "", "int": 0, "bool": False, "dict": {}, "tuple": ()}
+_EMPTY = {"StrType": "", "IntType": 0, "BoolType": False, "DictType": {}, "VarTupleType": ()}
 
 
 def replica(name: str, **fields: Any) -> NodeStatus:
     """Return the status of a PBFT member at height 5; every other field is empty."""
-    values: dict[str, Any] = {}
-    for field in msgspec.structs.fields(NodeStatus):
-        kind = getattr(field.type, "__name__", None) or str(getattr(field.type, "__origin__", ""))
-        values[field.name] = _EMPTY.get(kind.partition("[")[0])
+    values = {each.name: _EMPTY.get(type(each.type).__name__) for each in msgspec.inspect.type_info(NodeStatus).fields}
     known = {"id": name, "engine": "pbft", "leader": "n0", "height": 5, "state_root": "ab" * 32, "quorum": 3}
     known["fault_model"] = FaultModel.BYZANTINE
     others = tuple(other for other in ("n0", "n1", "n2", "n3") if other != name)

@@ -102,7 +102,7 @@ def test_a_late_refusal_of_an_envelope_does_not_refuse_its_first_command():
     assert outcome_of(good, place)[0] == RunRefused("a bad command")
 
 
-FOR_EVER_MS = 2**62
+FOR_EVER_MS = 2**53 - 1
 
 
 def test_a_byzantine_replica_cannot_prevent_the_opening_by_refusing_it():

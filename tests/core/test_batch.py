@@ -23,6 +23,7 @@ from bftkit.core.batch import (
 )
 from bftkit.core.ids import canonical
 from bftkit.core.limits import HIGHEST
+from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 
 blobs = st.lists(st.binary(max_size=20), min_size=1, max_size=30)
 
@@ -70,8 +71,8 @@ def test_the_header_of_an_array_is_msgpack(length):
         canonical(BatchHeader(0, 0, -1)),
         canonical(BatchHeader(-1, 0, 1)),
         canonical(BatchHeader(0, 0, 1, number=-1)),
-        canonical(BatchHeader(0, 0, 1, signature=b"short")),
-        canonical(BatchHeader(0, 0, 1, readings=(SignedReading(0, 1, b"short"),))),
+        canonical(BatchHeader(0, 0, 1, signature=bytes(169))),
+        canonical(BatchHeader(0, 0, 1, readings=(SignedReading(0, 1, bytes(169)),))),
         canonical(BatchHeader(0, 0, 1, readings=(SignedReading(0, 0, bytes(64)),))),
         canonical(BatchHeader(0, 0, 1, readings=(SignedReading(0, MAX_TIME_MS + 1, bytes(64)),))),
         b"\x94\xcd\x00\x00\x00\x01\xc2",
@@ -92,24 +93,25 @@ def test_the_time_of_a_batch_is_the_least_of_its_readings():
 def test_a_reference_of_a_peer_is_checked():
     ref = make_batch(0, 1, [canonical(b"x")], 1).ref
     wrong: list[tuple[dict[str, Any], str]] = [
-        ({"digest": b"short"}, "digest"),
+        ({"digest": bytes(169)}, OUT_OF_BOUNDS),
         ({"origin": 4}, "origin"),
-        ({"origin": -1}, "origin"),
-        ({"count": -1}, "empty"),
+        ({"origin": -1}, OUT_OF_BOUNDS),
+        ({"count": -1}, OUT_OF_BOUNDS),
         ({"size": 0}, "empty"),
         ({"size": 101}, "too large"),
-        ({"content": bytes(33)}, "digest"),
-        ({"count": 2**32}, "too large"),
-        ({"epoch": -1}, "out of range"),
-        ({"epoch": 2**32}, "out of range"),
-        ({"number": -1}, "out of range"),
-        ({"number": 2**63}, "out of range"),
-        ({"time_ms": -1}, "out of range"),
-        ({"time_ms": MAX_TIME_MS + 1}, "out of range"),
+        ({"content": bytes(33)}, OUT_OF_BOUNDS),
+        ({"count": 2**32}, OUT_OF_BOUNDS),
+        ({"epoch": -1}, OUT_OF_BOUNDS),
+        ({"epoch": 2**32}, OUT_OF_BOUNDS),
+        ({"number": -1}, OUT_OF_BOUNDS),
+        ({"number": 2**63}, OUT_OF_BOUNDS),
+        ({"time_ms": -1}, OUT_OF_BOUNDS),
+        ({"time_ms": MAX_TIME_MS + 1}, OUT_OF_BOUNDS),
     ]
     assert ref_problem(ref, 4, 100) is None
     for fields, words in wrong:
-        problem = ref_problem(msgspec.structs.replace(ref, **fields), 4, 100)
+        changed = msgspec.structs.replace(ref, **fields)
+        problem = decoding_problem(changed) or ref_problem(changed, 4, 100)
         assert problem is not None
         assert words in problem
 

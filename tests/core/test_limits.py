@@ -25,7 +25,7 @@ def rows_below(title: str) -> dict[str, list[str]]:
 
 def test_the_page_has_every_limit_of_the_group_as_the_code_has_it():
     assert {name: cells[:3] for name, cells in rows_below("Limits of the group").items()} == {
-        name: [f"{default:,}", f"{HIGHEST[name]:,}" if name in HIGHEST else "", "no" if name in FIXED else "yes"]
+        name: [f"{default:,}", f"{HIGHEST[name]:,}", "no" if name in FIXED else "yes"]
         for name, default in msgspec.structs.asdict(Limits()).items()
     }
     assert set(LimitsSection.__struct_fields__) == set(Limits.__struct_fields__)
@@ -41,7 +41,7 @@ def test_the_page_has_the_other_limits_as_the_code_has_them():
 
 
 def test_the_highest_limits_fit_each_other_and_the_connections():
-    highest = Limits(**HIGHEST)
+    highest = Limits(**{**HIGHEST, "max_command_bytes": 1 << 19})
     assert limits_problems(highest) == limits_problems(Limits()) == []
     assert highest.max_batch_bytes + 4096 <= min(CAPS[FrameType.BODY], CAPS[FrameType.REQUEST])
     assert CLIENT_UNREAD_BYTES + longest_reply(highest) < CLIENT_OUTBOX_BYTES
@@ -64,4 +64,5 @@ def test_a_change_of_limits_is_refused_with_the_reason(changed, problem):
 
 
 def test_all_other_limits_can_be_raised():
-    assert raise_problem(Limits(), Limits(max_command_bytes=1 << 19, **HIGHEST)) is None
+    raised = {name: value for name, value in HIGHEST.items() if name not in FIXED} | {"max_command_bytes": 1 << 19}
+    assert raise_problem(Limits(), Limits(**raised)) is None

@@ -82,7 +82,7 @@ def test_nothing_else_in_the_proof_can_be_changed():
     assert changed(genesis=elsewhere) == "a signature is not valid"
     assert changed(batch=msgspec.structs.replace(batch, blob=batch.blob[:-1])) == "the batch is another one"
     assert changed(batch=proved(BATCH, signers=(0, 1))) == "2 signatures where 3 are needed"
-    for height in (0, 2, 1 << 64):
+    for height in (0, 2, 2**53 - 1):
         path = msgspec.structs.replace(batch.path, height=height)
         moved = msgspec.structs.replace(batch, path=path)
         assert changed(batch=moved) == "the log does not lead to the checkpoint"

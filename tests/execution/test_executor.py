@@ -13,6 +13,7 @@ from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.context import caller
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import (
+    LAST_SEQUENCE,
     MAX_REQUESTS,
     CommandFailure,
     Deferred,
@@ -250,7 +251,7 @@ def test_an_acknowledgement_may_pass_an_envelope_of_its_own_batch():
 def test_an_acknowledgement_far_ahead_is_harmless():
     runner = Runner()
     session = runner.session()
-    (answer,) = runner.run(envelope(session, 2**60, [b"a"], acknowledged=2**60 - 1))
+    (answer,) = runner.run(envelope(session, LAST_SEQUENCE, [b"a"], acknowledged=2**53 - 1))
     assert isinstance(answer.reply, Reply)
 
 

@@ -35,7 +35,7 @@ from tests.typed.council import Council
 
 N5 = Member("n5", KEYS[5].public_key)
 RAFT = EngineChoice.of(load_engine("raft"))
-UNSIGNED = QuorumCertificate.of(Statement("", 0, 0, b""), {}, 1)
+UNSIGNED = QuorumCertificate.of(Statement("", 0, 0, bytes(32)), {}, 1)
 """The executor verifies no signature of a control command: the replicas that ordered it have done so."""
 
 
@@ -112,7 +112,7 @@ def test_requests_are_carried_out_in_their_order_and_new_members_learn_first():
         (([Member("n5", KEYS[0].public_key)], []), "key"),
         (([Member("n5", bytes(32))], []), "key"),
         (([Member("../n5", N5.public_key)], []), "name"),
-        (([replace(N5, weight=0)], []), "weight"),
+        (([], ["n" * 257]), "the maximum is 256"),
         (([N5], ["n0", "n1", "n2", "n3", "n4"]), "one member must stay"),
         (([N5], [], 0), "lasts"),
     ],

@@ -56,10 +56,9 @@ def test_a_repeated_envelope_gets_the_same_reply():
     assert reply == Reply((1, 0), 1, 2, 2, (b"a", b"b"))
 
 
-@pytest.mark.parametrize(("first", "count"), [(0, 1), (-1, 1), (1, 0), (1, -1), (1, 9)])
-def test_sequences_out_of_range_are_refused(first, count):
+def test_more_sequences_than_the_window_are_refused():
     sessions = table()
-    refusal = sessions.admit(sessions.open(b"k", b"n", 1, 0), first, count, 0)
+    refusal = sessions.admit(sessions.open(b"k", b"n", 1, 0), 1, 9, 0)
     assert isinstance(refusal, Refusal)
     assert not refusal.executed
 

@@ -357,7 +357,7 @@ async def test_an_empty_batch_and_a_message_that_does_not_decode(tmp_path: Path)
             transport = liar.runtime._parts.transport
             assert transport.send("n0", 1, [frame_header(FrameType.BODY, size), *parts])
             transport.flush()
-            await net.refused("n0", "batch header is out of range")
+            await net.refused("n0", "batch header: ")
             payload = b"\xc1" * 40
             assert transport.send("n0", 0, [frame_header(FrameType.VOTE, len(payload)) + payload])
             transport.flush()

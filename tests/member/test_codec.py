@@ -7,10 +7,10 @@ import pytest
 from bftkit.core.batch import BatchRef, make_batch
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.core.merkle import MerkleRoot
+from bftkit.core.merkle import MAX_PATH, MerkleRoot
 from bftkit.member.codec import ENGINE_KIND, REPLICA_KIND, PeerCodec, body_frame
 from bftkit.plugins import load_engine
-from bftkit.replica.messages import MAX_PATH, CheckpointVote, Commits, FetchBodies, OfferBodies, SnapshotChunk
+from bftkit.replica.messages import CheckpointVote, Commits, FetchBodies, OfferBodies, SnapshotChunk
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.wire.envelope import decode_body, decode_envelope
 from bftkit.wire.framing import FrameType
@@ -25,7 +25,7 @@ LONGEST_PATH = (bytes(32),) * MAX_PATH
 LONGEST_CHUNK = SnapshotChunk(
     1, MerkleRoot(1, 1, bytes(32)), 0, bytes(ReplicaTuning().snapshot_chunk_bytes), LONGEST_PATH
 )
-LARGEST_REFS = (BatchRef(b"d" * 32, 2**31, 2**31, 2**31, True, 2**31, 2**62, b"c" * 32),) * 512
+LARGEST_REFS = (BatchRef(b"d" * 32, 511, 2**31, 2**31, True, 2**31, 2**52, b"c" * 32),) * 512
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ from bftkit.member.requests import PER_CLIENT, PER_TURN
 from bftkit.replica.inputs import Submission, Submitted
 from bftkit.replica.outputs import EnterEpoch, Refuse
 from bftkit.wire.framing import FrameType
+from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.member.parts import Driven, Group, Line, command, only
 from tests.member.test_ingress import CHANGE, GOVERNED
 from tests.node.parts import executor_with, frames_of
@@ -145,10 +146,10 @@ REFUSED = {
     "changed commands": (spoilt(commands=msgspec.Raw(canonical([b"b"]))), "signature"),
     "changed acknowledgement": (spoilt(acknowledged=1), "signature"),
     "signed with another's key": (envelope(SESSION, 1, [b"a"], key=KEYS[0]), "signature"),
-    "sequence zero": (envelope(SESSION, 0, [b"a"]), "range"),
-    "no command": (envelope(SESSION, 1, []), "range"),
+    "sequence zero": (envelope(SESSION, 0, [b"a"]), OUT_OF_BOUNDS),
+    "no command": (envelope(SESSION, 1, []), OUT_OF_BOUNDS),
     "more than the window": (envelope(SESSION, 1, [b"a"], count=LIMITS.session_window + 1), "range"),
-    "negative acknowledgement": (envelope(SESSION, 1, [b"a"], -1), "range"),
+    "negative acknowledgement": (envelope(SESSION, 1, [b"a"], -1), OUT_OF_BOUNDS),
     "not a list": (spoilt(commands=msgspec.Raw(b"\x01")), "list"),
     "not bytes": (spoilt(commands=msgspec.Raw(b"\x91\x01")), "list"),
     "nested": (spoilt(commands=msgspec.Raw(b"\x91" * 200 + b"\x90")), "list"),
@@ -157,7 +158,7 @@ REFUSED = {
     "too long": (envelope(SESSION, 1, [b"a", LONG]), "65 bytes, and the limit is 64"),
     "unknown session": (envelope((7, 7), 1, [b"a"]), "not known"),
     "read with another's key": (read_request(key=KEYS[0]), "another key"),
-    "read with no name": (read_request(nonce=b""), "length"),
+    "read with no name": (read_request(nonce=b""), OUT_OF_BOUNDS),
     "forged read": (msgspec.structs.replace(read_request(), nonce=b"y" * 16), "signature"),
     "another question": (msgspec.structs.replace(read_request(), request=b"x"), "signature"),
     "long question": (read_request(LONG), "65 bytes, and the limit is 64"),
@@ -167,6 +168,10 @@ REFUSED = {
 @pytest.mark.parametrize(("request_", "reason"), REFUSED.values(), ids=REFUSED.keys())
 def test_an_invalid_request_is_refused_with_a_reason(request_, reason):
     rig = Rig()
+    if reason == OUT_OF_BOUNDS:
+        assert decoding_problem(request_)
+        assert (rig.take(request_), rig.submitted) == ([], [])
+        return
     good = envelope(SESSION, 9, [b"good"])
     (busy,) = rig.take(request_, good)
     assert isinstance(busy, Busy)

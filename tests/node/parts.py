@@ -12,11 +12,13 @@ import msgspec
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
 from bftkit.execution.executor import Executor
 from bftkit.execution.requests import AnyReply, SessionId
+from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.node import Node
 from bftkit.node.reconfig.proposer import Proposer
 from bftkit.wire.auth import verify
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import HEADER_BYTES, Frame, FrameDecoder
+from bftkit.wire.permissions import SenderRole
 from tests.replica.parts import Journal, genesis_of
 
 _replies: Codec[Any] = Codec(AnyReply)
@@ -37,6 +39,9 @@ class Hands:
 
 class Channel:
     """A client's connection that records its writes."""
+
+    sender_role = SenderRole.OPERATOR
+    authorized_requests = ClientConnection.authorized_requests
 
     def __init__(self, public_key: bytes) -> None:
         self.public_key = public_key

@@ -38,10 +38,10 @@ REFUSED = {
     "nothing": ({"engine": "scripted"}, "nothing would change"),
     "no members": ({"members": ()}, "at least one member"),
     "a member twice": ({"members": (*MEMBERS, MEMBERS[0])}, "one name"),
-    "a key that is none": ({"members": (*MEMBERS[:3], Member("n3", b"short"))}, "32 bytes, not 5"),
+    "a key that is none": ({"members": (*MEMBERS[:3], Member("n3", b"short"))}, "the minimum is 32"),
     "a name that no node can have": ({"learners": (Member("n4\x1b[2K", KEYS[4].public_key),)}, "a name has 1 to 63"),
     "an operator twice": ({"operators": Operators((KEY, KEY))}, "listed twice"),
-    "an operator without a key": ({"operators": Operators((b"short",))}, "32 bytes"),
+    "an operator without a key": ({"operators": Operators((b"short",))}, "the minimum is 32"),
     "an operator whose signatures bind nothing": ({"operators": Operators((bytes(32),))}, "small order"),
     "more operators than there are": ({"operators": Operators((KEY,), 2)}, "2 operators must agree"),
     "no operator is enough": ({"operators": Operators((KEY,), 0)}, "0 operators must agree"),
@@ -84,7 +84,7 @@ def test_the_engine_to_fall_back_to_must_be_one_that_the_group_could_have_now(fi
 @pytest.mark.parametrize("time_ms", [-1, 1 << 48, 1 << 63])
 def test_a_time_without_a_date_is_refused(time_ms):
     """Every member tells what it waits for, as a date."""
-    assert "no date" in (change_problem(GENESIS, change_of(GENESIS, not_before_ms=time_ms)) or "")
+    assert "not_before_ms must be" in (change_problem(GENESIS, change_of(GENESIS, not_before_ms=time_ms)) or "")
 
 
 def test_a_group_becomes_crash_tolerant_only_if_the_request_allows_it():

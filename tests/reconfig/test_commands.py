@@ -27,6 +27,7 @@ from bftkit.reconfig.commands import (
     ready_statement,
 )
 from bftkit.wire.auth import verify
+from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.replica.epochs.changes import OPERATOR, change_of, governed, next_config, request_of, signed
 from tests.replica.parts import KEYS
 
@@ -217,7 +218,7 @@ REFUSED = {
         CommitChange(0, change_of(governed(5)), sealed(A).ready),
         "ready for something else",
     ),
-    "no digest": (msgspec.structs.replace(cancel(GENESIS, A.digest(), [OPERATOR]), change=b"short"), "digest"),
+    "no digest": (msgspec.structs.replace(cancel(GENESIS, A.digest(), [OPERATOR]), change=b"short"), OUT_OF_BOUNDS),
     "taking another one back": (
         msgspec.structs.replace(cancel(GENESIS, A.digest(), [OPERATOR]), change=B.digest()),
         "signed something else",
@@ -231,4 +232,4 @@ REFUSED = {
 
 @pytest.mark.parametrize(("command", "reason"), REFUSED.values(), ids=REFUSED.keys())
 def test_an_invalid_command_is_refused_with_the_reason(command, reason):
-    assert reason in str(control_problem(GENESIS, command))
+    assert reason in str(decoding_problem(command) or control_problem(GENESIS, command))

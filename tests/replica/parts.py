@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchBody, BatchRef, make_batch, parse_body
+from bftkit.core.bounds import LongText, Name, Number, Payload, Signature
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineSpec, EngineStatus, SigningRule
@@ -67,17 +68,17 @@ CLIENT = SigningKey(b"c" * 32)
 class Note(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="note"):
     """An unsigned message of the scripted engine."""
 
-    text: str
+    text: LongText
 
 
 class Vote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="vote"):
     """A signed one."""
 
-    view: int
-    position: int
-    content: bytes
-    kind: str = "vote"
-    signature: bytes = b""
+    view: Number
+    position: Number
+    content: Payload
+    kind: Name = "vote"
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         return Statement(self.kind, self.view, self.position, self.content)

@@ -19,11 +19,13 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage
 from bftkit.reconfig.commands import AnyControl, encode_control
+from bftkit.reconfig.epoch_chain import MAX_LINKS
 from bftkit.replica.message_validation import REDUNDANT, validate_body, validate_message
-from bftkit.replica.messages import MAX_LINKS, Commits, EpochTransitions, SnapshotAvailable
+from bftkit.replica.messages import Commits, EpochTransitions, SnapshotAvailable
 from bftkit.replica.replica import Replica
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.wire.auth import verify
+from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.replica.epochs.changes import OPERATOR, SPECS, chain_from, change_of, governed, place, signed
 from tests.replica.parts import (
     KEYS,
@@ -91,9 +93,9 @@ def test_proofs_of_an_epoch_that_is_not_the_own_are_left_to_others():
 TWICE = replace(CHAIN[0], successors=QuorumCertificate(CHAIN[0].certificate.statement, b"\xff\xff", ()))
 REFUSED = {
     "a chain with a gap": (EpochTransitions((CHAIN[0], CHAIN[2])), "does not follow"),
-    "a chain that is too long": (EpochTransitions((CHAIN[0],) * (MAX_LINKS + 1)), "too many"),
+    "a chain that is too long": (EpochTransitions((CHAIN[0],) * (MAX_LINKS + 1)), OUT_OF_BOUNDS),
     "invalid signers, where no other signature is needed": (EpochTransitions((TWICE,)), "signed twice"),
-    "a state with half a digest": (replace(offer(FIRST), head=MerkleRoot(100, 10, bytes(31))), "malformed digest"),
+    "a state with half a digest": (replace(offer(FIRST), head=MerkleRoot(100, 10, bytes(31))), OUT_OF_BOUNDS),
     "a state of a later epoch than the chain leads to": (offer(LATER, CHAIN[:1]), "do not lead"),
     "a state of an earlier epoch than the chain leads to": (offer(FIRST, CHAIN[:1]), "do not lead"),
     "a state behind a broken chain": (offer(LATER, (CHAIN[0], CHAIN[0])), "does not follow"),
@@ -104,6 +106,9 @@ REFUSED = {
 
 @pytest.mark.parametrize(("message", "reason"), REFUSED.values(), ids=REFUSED.keys())
 def test_what_proves_nothing_is_refused(message, reason):
+    if reason == OUT_OF_BOUNDS:
+        assert decoding_problem(message)
+        return
     with pytest.raises(MalformedMessage, match=reason):
         validate_message(HERE, verify, 1, message)
 

@@ -8,11 +8,10 @@ import pytest
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.core.merkle import MerkleRoot
+from bftkit.core.merkle import MAX_PATH, MerkleRoot
 from bftkit.core.statement import MemberSignature
 from bftkit.replica.messages import (
     MAX_LISTED,
-    MAX_PATH,
     AnyReplicaMessage,
     CheckpointVote,
     Commits,
@@ -33,6 +32,7 @@ from bftkit.replica.messages import (
     message_problem,
 )
 from bftkit.wire.codec import Codec
+from tests.decoding import decoding_problem
 from tests.replica.parts import SIGNATURE, certified, checkpoint_at, settings_of
 
 SETTINGS = settings_of()
@@ -64,7 +64,7 @@ GOOD_MESSAGES = [
     SnapshotAvailable(GOOD, HEAD),
     FetchSnapshot(1, HEAD, 0),
     SnapshotChunk(4, HEAD, 0, b"x" * 10, ()),
-    SnapshotChunk(4, HEAD, 2**60, b"", (A,) * MAX_PATH),
+    SnapshotChunk(4, HEAD, 2**53 - 1, b"", (A,) * MAX_PATH),
     SnapshotChunk(4, HEAD, 0, b"x", (b"nodes before", b"nodes behind")),
 ]
 
@@ -114,7 +114,7 @@ BAD_MESSAGES = [
     changed(VOTE, checkpoint=changed(VOTE.checkpoint, log_root=b"")),
     changed(VOTE, checkpoint=changed(VOTE.checkpoint, state_root=b"")),
     changed(VOTE, checkpoint=changed(VOTE.checkpoint, sessions_root=b"")),
-    changed(VOTE, signature=b""),
+    changed(VOTE, signature=bytes(65)),
     *(StableCheckpoint(proof) for proof in BAD_PROOFS),
     *(SnapshotAvailable(proof, HEAD) for proof in BAD_PROOFS),
     SnapshotAvailable(GOOD, MerkleRoot(1, 1, b"")),
@@ -127,7 +127,6 @@ BAD_MESSAGES = [
     FetchSnapshot(0, HEAD, 0),
     FetchSnapshot(1, HEAD, -1),
     FetchSnapshot(1, MerkleRoot(1, 1, b""), 0),
-    SnapshotChunk(4, HEAD, 0, b"", (b"x",)),
     SnapshotChunk(4, HEAD, 0, b"", (A,) * (MAX_PATH + 1)),
     Commits((ENTRY, changed(ENTRY, position=5)), 9),
     Commits((ENTRY, ENTRY), 9),
@@ -140,7 +139,7 @@ BAD_MESSAGES = [
 
 @pytest.mark.parametrize("message", BAD_MESSAGES, ids=lambda message: type(message).__name__)
 def test_what_is_malformed_is_refused_with_a_reason(message):
-    assert problem(message)
+    assert decoding_problem(message) or problem(message)
 
 
 def claims(message) -> list[MemberSignature]:

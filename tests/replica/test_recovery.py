@@ -414,13 +414,13 @@ def test_records_that_form_no_history_are_corruption(record):
         Host(settings_of(), records=[record])
 
 
-@pytest.mark.parametrize("number", [0, 127, 128, 255, 256, 65535, 65536, 2**32 - 1, 2**32, 2**63])
+@pytest.mark.parametrize("number", [0, 127, 128, 255, 256, 65535, 65536, 2**32 - 1, 2**32, 2**53 - 1])
 def test_a_stored_body_is_split_where_its_header_ends(number):
     for body in (
-        make_batch(number, 1, [b"\xc0"], 1),
-        make_batch(0, number, [b"\xc0"], 1, number=number),
+        make_batch(number % 2**32, 1, [b"\xc0"], 1),
+        make_batch(0, number % 512, [b"\xc0"], 1, number=number),
         make_batch(0, 1, [], 0, number=number, signer=(b"domain", lambda statement: bytes(64))),
-        make_batch(0, 1, [b"\xc0" * 3], max(number, 1), control=True),
+        make_batch(0, 1, [b"\xc0" * 3], max(number % 2**32, 1), control=True),
     ):
         header, blob = split_body(body.header + bytes(body.blob))
         assert (header, bytes(blob)) == (body.header, body.blob)

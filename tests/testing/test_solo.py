@@ -25,6 +25,7 @@ from bftkit.core.outputs import Commit, Persist, ReadIndexReady, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.testing.solo import Durable, OrderedPosition, Retained, SoloOptions, bftkit_engine, check, solo_spec
 from bftkit.wire.codec import Codec
+from tests.decoding import decoding_problem
 
 SPEC = solo_spec()
 
@@ -126,7 +127,7 @@ def test_messages_of_others_and_absurd_ones_are_refused():
     context = context_of()
     assert check(context, 0, Durable(1)) is None
     assert check(context, 1, Durable(1)) is not None
-    assert check(context, 0, Durable(0)) is not None
+    assert decoding_problem(Durable(0))
     assert not list(SPEC.claims(0, Durable(1)))
     assert not list(SPEC.references(Durable(1)))
     assert len(SPEC.lane_key(Durable(-1))) == 8

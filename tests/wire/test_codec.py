@@ -7,32 +7,33 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import Meta
 
+from bftkit.core.bounds import Integer, Name, Number, Payload
 from bftkit.errors import ConfigurationError, MalformedMessage
 from bftkit.wire.codec import Codec
 
 
 class Vote(msgspec.Struct, array_like=True, tag="vote", frozen=True, gc=False, forbid_unknown_fields=True):
-    view: int
-    digest: bytes
-    name: str = ""
+    view: Integer
+    digest: Payload
+    name: Name = ""
 
 
 class Tree(msgspec.Struct, array_like=True, tag="tree", frozen=True, forbid_unknown_fields=True):
-    children: tuple["Tree", ...] = ()
-    names: dict[str, int] = {}
-    ids: frozenset[int] = frozenset()
+    children: Annotated[tuple[Vote, ...], Meta(max_length=3)] = ()
+    names: Annotated[dict[Name, Integer], Meta(max_length=3)] = {}
+    ids: Annotated[frozenset[Integer], Meta(max_length=9)] = frozenset()
 
 
 CODEC: Codec[Vote | Tree] = Codec(Vote | Tree)
-SMALL_INTS = st.integers(-(2**63), 2**64 - 1)
+SMALL_INTS = st.integers(1 - 2**53, 2**53 - 1)
 VOTES = st.builds(Vote, SMALL_INTS, st.binary(max_size=80), st.text(max_size=20))
-TREES = st.recursive(
-    st.builds(
-        Tree, st.just(()), st.dictionaries(st.text(max_size=3), SMALL_INTS, max_size=3), st.frozensets(SMALL_INTS)
-    ),
-    lambda children: st.builds(Tree, st.lists(children, max_size=3).map(tuple)),
-    max_leaves=6,
+TREES = st.builds(
+    Tree,
+    st.lists(VOTES, max_size=3).map(tuple),
+    st.dictionaries(st.text(max_size=3), SMALL_INTS, max_size=3),
+    st.frozensets(SMALL_INTS, max_size=9),
 )
 
 
@@ -111,17 +112,15 @@ def test_integers_beyond_64_bits_cannot_be_encoded():
         CODEC.encode(Vote(2**64, b""))
 
 
-def test_a_bound_in_the_type_holds_integers_below_two_to_the_63():
-    height = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-    codec: Codec = Codec(msgspec.defstruct("Bounded", [("height", height)], array_like=True, tag="b"))
-    assert codec.decode(b"\x92\xa1b\xcf\x7f" + b"\xff" * 7).height == 2**63 - 1
+def test_a_value_beyond_the_bound_of_its_type_is_malformed():
+    assert CODEC.decode(CODEC.encode(Vote(2**53 - 1, b""))).view == 2**53 - 1
     with pytest.raises(MalformedMessage):
-        codec.decode(b"\x92\xa1b\xcf\x80" + bytes(7))
+        CODEC.decode(CODEC.encode(Vote(2**53, b"")))
 
 
 def test_a_message_that_its_constructor_refuses_is_malformed():
-    class Even(msgspec.Struct, array_like=True, tag="even"):
-        number: int
+    class Even(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag="even"):
+        number: Number
 
         def __post_init__(self):
             if self.number % 2:
@@ -141,7 +140,7 @@ def test_the_reason_is_short_and_printable():
 
 
 @pytest.mark.parametrize(
-    "kind", [float, datetime, Any, list[float], dict[str, float], tuple[int, float], tuple[float, ...]]
+    "kind", [int, float, datetime, Any, list[float], dict[str, float], tuple[int, float], tuple[float, ...]]
 )
 def test_types_without_one_checked_encoding_are_refused(kind):
     message = msgspec.defstruct("Loose", [("field", kind)], array_like=True, tag=True)

@@ -5,15 +5,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bftkit.core.batch import MAX_HEADER_BYTES
 from bftkit.errors import MalformedMessage
-from bftkit.wire.envelope import (
-    BODY_HEADER_BYTES,
-    LANE_KEY_BYTES,
-    decode_body,
-    decode_envelope,
-    encode_body,
-    encode_envelope,
-)
+from bftkit.wire.envelope import LANE_KEY_BYTES, decode_body, decode_envelope, encode_body, encode_envelope
 from bftkit.wire.framing import CAPS, FrameType
 
 BODIES = st.recursive(
@@ -25,7 +19,7 @@ BODIES = st.recursive(
 
 @given(
     st.integers(0, 2**32 - 1),
-    st.integers(0, 2**63 - 1),
+    st.integers(0, 2**53 - 1),
     st.binary(max_size=LANE_KEY_BYTES),
     st.integers(0, 255),
     BODIES,
@@ -73,7 +67,7 @@ def test_the_body_is_a_view_and_not_decoded():
     assert decode_envelope(payload).lane_key == b"key"
 
 
-@given(st.binary(max_size=BODY_HEADER_BYTES), st.binary(max_size=200))
+@given(st.binary(max_size=MAX_HEADER_BYTES), st.binary(max_size=200))
 def test_body_round_trip(header, blob):
     buffers = encode_body(header, blob)
     assert buffers[-1] is blob
@@ -87,7 +81,7 @@ def test_the_blob_is_a_view_of_the_payload():
 
 
 def test_a_mebibyte_of_blob_fits_beside_the_longest_header():
-    assert sum(map(len, encode_body(bytes(BODY_HEADER_BYTES), bytes(1024 * 1024)))) == CAPS[FrameType.BODY]
+    assert sum(map(len, encode_body(bytes(MAX_HEADER_BYTES), bytes(1024 * 1024)))) == CAPS[FrameType.BODY]
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x00", b"\x00\x02a", b"\xff\xff" + bytes(65_536)])
@@ -98,4 +92,4 @@ def test_truncated_bodies_are_refused(payload):
 
 def test_too_long_a_header_is_refused_at_the_sender():
     with pytest.raises(MalformedMessage, match="body header"):
-        encode_body(bytes(BODY_HEADER_BYTES + 1), b"")
+        encode_body(bytes(MAX_HEADER_BYTES + 1), b"")

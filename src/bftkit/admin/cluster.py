@@ -14,13 +14,13 @@ from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
 from bftkit.client.reconfigure import date_of
 from bftkit.clock import Clock
-from bftkit.config.groups import MOST_GROUPS
 from bftkit.core.batch import MAX_TIME_MS
+from bftkit.core.bounds import bounds_problem
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits, Operators
 from bftkit.core.genesis_arguments import encode_arguments
-from bftkit.core.ids import canonical
+from bftkit.core.ids import MAX_GROUPS, canonical
 from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Member
 from bftkit.embedding.home import Home
@@ -179,7 +179,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             application_version=supported_version(machine),
             governed=Governed() if application_governs else msgspec.UNSET,
         )
-        too_large = spec.window_problem(EngineContext(0, config.membership(), chosen, bounds))
+        too_large = bounds_problem(config) or spec.window_problem(EngineContext(0, config.membership(), chosen, bounds))
         if too_large is not None:
             raise ConfigurationError(too_large)
         genesis = Genesis(config, EMPTY_CHECKPOINT, arguments=encode_arguments(genesis_arguments))
@@ -189,8 +189,8 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     def _divided(self, count: int) -> Self:
         """Make this cluster, which has not run, stand for so many groups with the same machines."""
-        if not 1 <= count <= MOST_GROUPS:
-            raise ConfigurationError(f"a cluster has from 1 to {MOST_GROUPS} groups, not {count}")
+        if not 1 <= count <= MAX_GROUPS:
+            raise ConfigurationError(f"a cluster has from 1 to {MAX_GROUPS} groups, not {count}")
         replace, first = msgspec.structs.replace, self.genesis
         alone = [replace(first, config=replace(first.config, group=number)) for number in range(count)]
         digests = tuple(each.cluster_digest() for each in alone)

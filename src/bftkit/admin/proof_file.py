@@ -7,7 +7,6 @@ import msgspec
 
 from bftkit.config.chain_file import first_genesis_problem
 from bftkit.config.file_format import read_json_file
-from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError
 from bftkit.execution.command_proof import CommandProof, NotProved, verify_command_proof
 from bftkit.reconfig.epoch_chain import weakest_fault_model
@@ -81,9 +80,7 @@ def write_proof(path: Path, proof: CommandProof) -> None:
 def read_proof(path: Path) -> CommandProof:
     """Read a proof; raises ConfigurationError if the file has none."""
     with decoding_file(path, "proof of a command"):
-        proof = msgspec.json.decode(read_json_file(path, PROOF_FORMAT), type=ProofFile).proof
-        canonical(proof)  # the signed encoding has bounded numbers, and JSON does not
-    return proof
+        return msgspec.json.decode(read_json_file(path, PROOF_FORMAT), type=ProofFile).proof
 
 
 def judge_proof(proof: CommandProof, genesis_file: Path | None) -> ProofVerdict:

@@ -7,15 +7,18 @@ decoded from the very bytes that are signed. Signatures for a wrong genesis are 
 from collections.abc import Iterator, Sequence
 from enum import Enum
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
+from msgspec import Meta
 
 from bftkit.admin.testnet import OPERATOR_FOLDER
 from bftkit.client.reconfigure import certificate_of, date_of, operator_signatures
 from bftkit.config.file_format import read_json_file
+from bftkit.core.bounds import Name, Signature
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.ids import MAX_MEMBERS
 from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import ConfigurationError, Rejected
@@ -37,7 +40,7 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     change: Change
     cancels: bool = False
     """Whether this request takes the change back."""
-    signatures: dict[str, bytes] = {}
+    signatures: Annotated[dict[Name, Signature], Meta(max_length=MAX_MEMBERS)] = {}
     """By the operator's public key in hexadecimal digits."""
     format: Literal["bftkit change request 1"] = REQUEST_FORMAT
 

@@ -29,7 +29,7 @@ from bftkit.client.config import OPERATOR_TLS_FOLDER
 from bftkit.config.addresses import next_port
 from bftkit.config.file_format import FORMAT_LINES
 from bftkit.config.genesis_schema import GroupSection
-from bftkit.config.groups import MOST_GROUPS, PORTS_OF_A_GROUP, group_genesis
+from bftkit.config.groups import PORTS_OF_A_GROUP, group_genesis
 from bftkit.config.loader import (
     GENESIS_FILE,
     ClusterSection,
@@ -45,6 +45,7 @@ from bftkit.config.render import toml_key, toml_value
 from bftkit.config.schema import reachable_address_rule, split_address
 from bftkit.core.engine import EngineSpec
 from bftkit.core.genesis_arguments import encode_arguments
+from bftkit.core.ids import MAX_GROUPS
 from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
 from bftkit.network.credentials import (
@@ -231,8 +232,8 @@ def _groups(cluster: NewCluster, machines: list[str]) -> tuple[GroupSection, ...
 
 def _shape_problem(cluster: NewCluster, spec: EngineSpec) -> str | None:
     machines = len(cluster.machines) or cluster.replicas
-    if not 1 <= cluster.groups <= MOST_GROUPS:
-        return f"a cluster has from 1 to {MOST_GROUPS} groups, not {cluster.groups}"
+    if not 1 <= cluster.groups <= MAX_GROUPS:
+        return f"a cluster has from 1 to {MAX_GROUPS} groups, not {cluster.groups}"
     if cluster.replication > machines:
         return f"groups of {cluster.replication} members need as many machines, not {machines}"
     if 0 < cluster.groups * cluster.replication < machines:

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import anyio
 import msgspec
@@ -20,11 +20,12 @@ from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt
+from bftkit.core.bounds import Integer
 from bftkit.errors import NotReady
 from bftkit.execution.command_proof import CommandProof
 from bftkit.execution.requests import Reason, RefusalCode
 from bftkit.observability.causes import Survey
-from bftkit.observability.node_status import NodeStatus, Silence, SilentNode
+from bftkit.observability.node_status import NodeStatus, Sentences, Silence, SilentNode
 
 UNREADABLE = "its answer cannot be read"
 """The problem of a replica whose response has the wrong form."""
@@ -246,15 +247,18 @@ def _silent_node(name: str, problem: str, answer: AdminResponse) -> SilentNode:
     cause = Silence.OTHER if answer.refusal is None else _SILENCES.get(answer.refusal.code, Silence.OTHER)
     if cause is Silence.STALLED:
         with suppress(ValueError, RecursionError):  # `null`, or nonsense from a faulty member
-            return SilentNode(name, problem, cause, msgspec.json.decode(answer.body, type=tuple[int, int]))
+            return SilentNode(name, problem, cause, msgspec.json.decode(answer.body, type=tuple[Integer, Integer]))
     return SilentNode(name, problem, cause)
+
+
+_EXPLANATION: Any = Sentences
 
 
 def explanations(answers: Mapping[str, AdminResponse]) -> dict[str, list[str]]:
     """Decode the answers to `GetExplanation`: by name, what each replica waits for."""
-    decoded = {name: read_answer(answer, list[str]) for name, answer in sorted(answers.items())}
+    decoded = {name: read_answer(answer, _EXPLANATION) for name, answer in sorted(answers.items())}
     return {
-        name: [f"It does not answer: {problem}."] if lines is None else lines
+        name: [f"It does not answer: {problem}."] if lines is None else list(lines)
         for name, (lines, problem) in decoded.items()
     }
 

@@ -4,17 +4,32 @@ from enum import IntEnum
 from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.config.chain_file import AddressHints
+from bftkit.core.bounds import (
+    MAX_RESULT_BYTES,
+    Digest,
+    Integer,
+    Number,
+    OptionalDigest,
+    Payload,
+    Signature,
+    Text,
+    clipped,
+)
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
+from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.execution.blocks import BlockSummary
 from bftkit.execution.requests import Reason
 from bftkit.execution.sessions import TAG_BYTES
-from bftkit.network.addresses.record import AddressRecord
+from bftkit.network.addresses.record import AddressRecords
 from bftkit.reconfig.change import Change
 from bftkit.reconfig.commands import CancelChange, ProposeChange
-from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.reconfig.epoch_chain import MAX_EPOCHS, Links
 from bftkit.reconfig.inclusion_proof import InclusionProof
+from bftkit.state.proof import ProofSteps
 from bftkit.wire.codec import Codec
 
 NOTIFICATION = 0
@@ -32,15 +47,11 @@ whenever that changes, and the last one on each new connection."""
 OperatorsCommand = ProposeChange | CancelChange
 """What operators may have ordered."""
 
-MAX_NUMBER = 2**62
-"""Greatest epoch or height that a request may name."""
 
 MAX_SUMMARIES = 256
 """Most blocks in one `BlockList`."""
 BODIES_BYTES = 512 * 1024
 """Most bytes in the response to one `GetBodies`."""
-
-_Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
 
 # The tags are part of the protocol with clients, so they must not change.
@@ -63,35 +74,35 @@ class GetExplanation(_Operation, frozen=True, tag=2):
 class GetEpochs(_Operation, frozen=True, tag=3):
     """Return the `EpochHistory` after an epoch."""
 
-    after: _Number
+    after: Number
 
 
 class StaleQuery(_Operation, frozen=True, tag=4):
     """Return the application's answer, from a state that may be old."""
 
-    query: bytes
+    query: Payload
 
 
 class LinearizableQuery(_Operation, frozen=True, tag=5):
     """Return the application's answer, from a state that has reached the read index: see `bftkit.member.reads`."""
 
-    query: bytes
-    epoch: _Number
+    query: Payload
+    epoch: Number
     """A node in another epoch refuses: its answer would mean something else than the client thinks."""
 
 
 class ProveBatch(_Operation, frozen=True, tag=6):
     """Return the batch at a height, with an `InclusionProof`."""
 
-    height: _Number
+    height: Number
 
 
 class ProveRow(_Operation, frozen=True, tag=7):
     """Return a row at a certified checkpoint, as a `RowAnswer`."""
 
-    row: bytes
+    row: Payload
     """Its key, see `bftkit.typed.keys`."""
-    height: int
+    height: Number
     """The state must be of this height or a later one."""
 
 
@@ -110,18 +121,18 @@ class TryChange(_Operation, frozen=True, tag=9):
 class IsChangeClosed(_Operation, frozen=True, tag=10):
     """Return whether the change with this digest can no longer begin, as JSON."""
 
-    digest: bytes
+    digest: Digest
 
 
 class GetSnapshot(_Operation, frozen=True, tag=11):
     """Return the `SnapshotList` of the node, or one chunk of a snapshot; for operators only."""
 
-    operator: bytes
+    operator: Annotated[bytes, Meta(max_length=PUBLIC_KEY_BYTES)]
     """Public key of the operator who signs."""
-    signature: bytes
-    height: int = 0
+    signature: Signature
+    height: Number = 0
     """With `chunk`, the height of its snapshot. Without: the node takes a snapshot unless it has one as high."""
-    chunk: int | None = None
+    chunk: Number | None = None
 
 
 class Listen(_Operation, frozen=True, tag=12):
@@ -140,22 +151,22 @@ class Listen(_Operation, frozen=True, tag=12):
 class GetBlocks(_Operation, frozen=True, tag=13):
     """Return a `BlockList` of the blocks after a height, as soon as the node has executed one."""
 
-    after: _Number
+    after: Number
 
 
 class GetBodies(_Operation, frozen=True, tag=14):
     """Return a part of the encoded bodies of the blocks from a height on, which follow each other without a frame."""
 
-    first: _Number
-    offset: _Number
-    length: _Number
+    first: Number
+    offset: Number
+    length: Number
 
 
 class AwaitChange(_Operation, frozen=True, tag=15):
     """Return nothing, as soon as the node's answer to a query is another one."""
 
-    query: bytes
-    digest: Annotated[bytes, msgspec.Meta(max_length=32)]
+    query: Payload
+    digest: OptionalDigest
     """SHA-256 of the answer that the client has."""
 
 
@@ -163,12 +174,12 @@ class OfferEpochs(_Operation, frozen=True, tag=20):
     """Show a machine of a sharded cluster where a group is, and return its failure domain; for operators only."""
 
     genesis: Genesis
-    links: tuple[EpochTransition, ...]
+    links: Links
     """The next part of the chain."""
     is_last: bool
-    addresses: dict[str, tuple[str, str]]
+    addresses: AddressHints
     """As in a chain file."""
-    records: tuple[AddressRecord, ...]
+    records: AddressRecords
 
 
 class GetChangedHeight(_Operation, frozen=True, tag=16):
@@ -205,7 +216,7 @@ AdminOperation = NodeOperation | AnyQuery | Subscription | Listen
 class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A request to one node."""
 
-    id: int
+    id: Integer
     """Number of the request; the response repeats it."""
     operation: AdminOperation
 
@@ -213,10 +224,10 @@ class AdminRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 class AdminResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The response to an `AdminRequest`."""
 
-    id: int
-    body: bytes = b""
+    id: Integer
+    body: Annotated[bytes, Meta(max_length=2 * MAX_RESULT_BYTES)] = b""
     """What the operation returns. A refusal has none, except `STALLED`: the `NodeStatus.stalled_command`, as JSON."""
-    height: int = 0
+    height: Number = 0
     """Height up to which the application had executed the log."""
     refusal: Reason | None = None
     """Why the node does not serve the request; None if it does."""
@@ -248,25 +259,28 @@ class ChangePhase(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """The progress of a reconfiguration at one replica: programs decide by `step`, people read `text`."""
 
     step: ChangeStep
-    text: str
+    text: Text
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "text", clipped(self.text))  # it may quote an engine's exception
 
 
 class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The epoch that a node is in, and the transitions that led there from an epoch that the requester knows."""
 
-    epoch: int
+    epoch: Number
     """The epoch that the node is in."""
-    height: int
+    height: Number
     """Height up to which it has executed the log."""
     phase: ChangePhase | None
     """Progress of the reconfiguration under way; None without one."""
-    change: bytes
+    change: OptionalDigest
     """Digest of the reconfiguration under way; empty without one."""
-    ends_at: int
+    ends_at: Number
     """Last height of the epoch; 0 until that is ordered."""
-    links: tuple[EpochTransition, ...]
+    links: Links
     """The transitions after the requested epoch, as many as fit; request the rest from the last of them on."""
-    pauses_ms: tuple[tuple[int, int, int], ...] = ()
+    pauses_ms: Annotated[tuple[tuple[Number, Integer, Integer], ...], Meta(max_length=MAX_EPOCHS)] = ()
     """(epoch, pause, part of it): how long callers had to wait at this node for the epoch's first replies, and how
     much of that time had passed when the epoch began."""
 
@@ -275,13 +289,13 @@ class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """The stable checkpoint of a node, and the steps from its state root to a row."""
 
     checkpoint: CheckpointCertificate
-    steps: tuple[bytes, ...]
+    steps: ProofSteps
 
 
 class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The blocks of a node after a height."""
 
-    oldest: _Number
+    oldest: Number
     """The first height after it that the node has, or will have."""
     blocks: Annotated[tuple[BlockSummary, ...], msgspec.Meta(max_length=MAX_SUMMARIES)]
     """Some successive blocks; none unless the node has the very next one."""

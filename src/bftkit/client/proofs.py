@@ -6,7 +6,6 @@ from typing import TypeVar
 import anyio
 
 from bftkit.client.admin_messages import (
-    MAX_NUMBER,
     PROOFS,
     ROW_ANSWERS,
     AdminOperation,
@@ -18,6 +17,7 @@ from bftkit.client.admin_queries import AdminQueries, SendQuery
 from bftkit.client.epoch_tracker import EpochTracker
 from bftkit.client.receipt import Receipt
 from bftkit.core.epoch import Genesis
+from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.execution.command_proof import CommandProof, NotProved, commands_signed_by
 from bftkit.execution.requests import client_domain
@@ -47,7 +47,7 @@ class ClientProofs:
     async def fetch(self, command: Receipt | tuple[int, bytes], timeout: float) -> CommandProof:
         """Return the proof of a command that this client has signed; raises as `ClientAdmin.prove`."""
         height, genesis = command.height if isinstance(command, Receipt) else command[0], self._genesis()
-        if not 0 <= height <= MAX_NUMBER:
+        if not 0 <= height < LARGEST_NUMBER:
             raise Rejected(f"there is no height {height}")
 
         def verified(data: bytes) -> InclusionProof:

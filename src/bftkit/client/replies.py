@@ -1,7 +1,10 @@
 """Replies of replicas, decoded only as far as needed to count them: results stay encoded until a quorum agrees."""
 
+from collections.abc import Callable
+
 import msgspec
 
+from bftkit.core.bounds import Number
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import CommandFailed, MalformedMessage, Rejected
 from bftkit.execution.requests import (
@@ -12,6 +15,7 @@ from bftkit.execution.requests import (
     Refusal,
     ReplyMessage,
     Result,
+    Results,
     SessionClosed,
     SessionId,
     SessionOpened,
@@ -23,9 +27,9 @@ class ReplyHead(ReplyMessage, frozen=True, tag=1):
     """A `Reply` with encoded results: of f + 1 equal replies, only one is decoded further."""
 
     session: SessionId
-    first: int
-    count: int
-    height: int
+    first: Number
+    count: Number
+    height: Number
     results: msgspec.Raw
 
 
@@ -35,7 +39,7 @@ SessionReply = SessionOpened | SessionClosed | ReplyHead | Deferred | Refusal | 
 """The replies that belong to a session."""
 
 _decode_head = msgspec.msgpack.Decoder(AnyReplyHead).decode
-_decode_results = msgspec.msgpack.Decoder(tuple[Result, ...]).decode
+_decode_results: Callable[[msgspec.Raw], Results] = msgspec.msgpack.Decoder(Results).decode
 
 
 def decode_reply(payload: bytes | memoryview) -> AnyReplyHead:

@@ -13,8 +13,8 @@ from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, Transmi
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady
-from bftkit.execution.requests import Busy, SessionClosed, SessionId, SessionOpened
-from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
+from bftkit.execution.requests import NONCE_BYTES, Busy, SessionClosed, SessionId, SessionOpened
+from bftkit.execution.sessions import TAG_BYTES
 from bftkit.wire.auth import SigningKey
 
 TURN_BYTES = 1_048_576

@@ -7,18 +7,26 @@ first genesis is also compared with the `genesis.toml` of the cluster that is me
 import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
+from msgspec import Meta
 
 from bftkit.config.file_format import read_json_file, toml_format_problem
 from bftkit.config.genesis_schema import GenesisConfig
 from bftkit.config.groups import group_genesis
+from bftkit.core.bounds import Name, Text
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import canonical
 from bftkit.core.membership import sorted_by_name
 from bftkit.errors import ConfigurationError
-from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain, weakest_fault_model
+from bftkit.reconfig.epoch_chain import (
+    MAX_EPOCHS,
+    BrokenChain,
+    EpochTransition,
+    WholeChain,
+    verify_epoch_chain,
+    weakest_fault_model,
+)
 from bftkit.storage.plain_file import decoding_file, write_json
 from bftkit.wire.auth import verify
 
@@ -26,15 +34,18 @@ CHAIN_FILE = "chain.json"
 """Name of an exported chain in the folder of a node or client."""
 CHAIN_FORMAT: Final = "bftkit chain 1"
 
+AddressHints = Annotated[dict[Name, tuple[Text, Text]], Meta(max_length=MAX_EPOCHS)]
+"""The peer address and the client address of present and former members, by name."""
+
 
 class ChainFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of the file. In JSON, bytes are in base64."""
 
     genesis: Genesis
     """The genesis of the first epoch."""
-    links: tuple[EpochTransition, ...]
+    links: WholeChain
     format: Literal["bftkit chain 1"] = CHAIN_FORMAT
-    addresses: dict[str, tuple[str, str]] = {}
+    addresses: AddressHints = {}
     """Where members and clients reached each member when the file was written; hints, which no signature covers."""
 
 
@@ -73,9 +84,7 @@ def write_chain(
 def read_chain(path: Path) -> ChainFile:
     """Read a chain without verifying it; ConfigurationError if the file does not hold one."""
     with decoding_file(path, "chain of epochs"):
-        chain = msgspec.json.decode(read_json_file(path, CHAIN_FORMAT), type=ChainFile)
-        canonical(chain)  # raises for a number that is valid in JSON and too long for what is signed
-    return chain
+        return msgspec.json.decode(read_json_file(path, CHAIN_FORMAT), type=ChainFile)
 
 
 def read_proved_links(path: Path, genesis_file: Path, group: int | None = None) -> tuple[EpochTransition, ...]:

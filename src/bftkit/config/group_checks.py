@@ -4,11 +4,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from bftkit.config.errors import did_you_mean
-from bftkit.config.groups import MOST_GROUPS, PORTS_OF_A_GROUP
+from bftkit.config.groups import PORTS_OF_A_GROUP
 from bftkit.config.hosts import host_key
 from bftkit.config.node_schema import NodeSection
 from bftkit.config.toml_file import ConfigFile, Values
 from bftkit.config.toml_positions import KeyPath
+from bftkit.core.ids import MAX_GROUPS
 
 _LAST_PORT = 65_535
 
@@ -16,8 +17,8 @@ _LAST_PORT = 65_535
 def check_groups(file: ConfigFile, values: Values) -> None:
     """Report the problems of `[[groups]]`, given the valid keys of a genesis file."""
     groups, members = values["groups"], values.get("members", [])
-    if not 2 <= len(groups) <= MOST_GROUPS:
-        file.note(("groups",), f"a sharded cluster has from 2 to {MOST_GROUPS} groups", at_key=True)
+    if not 2 <= len(groups) <= MAX_GROUPS:
+        file.note(("groups",), f"a sharded cluster has from 2 to {MAX_GROUPS} groups", at_key=True)
     if values.get("cluster", {}).get("group"):
         file.note(("cluster", "group"), "[[groups]] are numbered by their order", "remove this key")
     if "start" in values:

@@ -11,7 +11,6 @@ from msgspec.structs import asdict, replace
 from bftkit.config.genesis_schema import GenesisConfig, MemberSection
 from bftkit.errors import ConfigurationError
 
-MOST_GROUPS = 256
 PORTS_OF_A_GROUP = 2
 """One for members and one for clients."""
 

@@ -3,8 +3,9 @@
 Everything in this package is pure: no I/O, no clock, no randomness, no logging.
 """
 
-from bftkit.core.batch import BatchRef, CommittedBatch
+from bftkit.core.batch import BatchRef, CommittedBatch, Refs
 from bftkit.core.batch_queue import PendingBatches
+from bftkit.core.bounds import Digest, Number, Signature
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineContext, EngineSpec, EngineStatus, SigningRule
@@ -21,6 +22,7 @@ __all__ = [
     "CheckpointCertificate",
     "CommittedBatch",
     "ConsensusEngine",
+    "Digest",
     "EngineContext",
     "EngineSpec",
     "EngineStatus",
@@ -32,10 +34,13 @@ __all__ = [
     "Member",
     "MemberSignature",
     "Membership",
+    "Number",
     "PendingBatches",
     "Quorum",
     "QuorumCertificate",
+    "Refs",
     "RoundRobin",
+    "Signature",
     "SignedMessage",
     "SigningRule",
     "Statement",

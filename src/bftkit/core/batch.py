@@ -7,12 +7,14 @@ execution.
 
 from collections.abc import Callable, Sequence
 from hashlib import sha256
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Digest, Number, OptionalDigest, RunSignature
 from bftkit.core.epoch import Limits
-from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, SIGNATURE_LENGTHS, ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.statement import Statement
 
 REF_BYTES = 111
@@ -43,8 +45,22 @@ MAX_TIME_MS = 253_402_300_799_999
 MAX_READINGS = 50
 """Most clock readings that fit into the header of a batch."""
 
-_MAX_NUMBER = 2**63
-_MAX_COUNT = 2**32
+MAX_HEADER_BYTES = 10 * 1024 - 2
+"""Maximum length of the encoded header of a batch. With the two bytes of its length, it takes 10 KiB of a frame."""
+
+MAX_REFS = 1_024
+"""Maximum number of batches at one position, for any engine."""
+
+TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
+"""Unix milliseconds that can be shown as a date; 0 for no time."""
+
+ReadingMs = Annotated[int, Meta(ge=1, le=MAX_TIME_MS)]
+"""What a wall clock shows, in Unix milliseconds."""
+
+EncodedHeader = Annotated[bytes, Meta(max_length=MAX_HEADER_BYTES)]
+"""A `BatchHeader` in its canonical encoding."""
+
+_Count = Annotated[int, Meta(ge=0, lt=2**32)]  # `REF_BYTES` allows five bytes for each
 
 
 # `gc=False` here and in the messages: these objects cannot be part of a reference cycle, so the garbage collector need
@@ -52,50 +68,54 @@ _MAX_COUNT = 2**32
 class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The identity and size of a batch. Engines order these references, never the commands."""
 
-    digest: bytes
+    digest: Digest
     """SHA-256 over the other fields, 32 bytes."""
     origin: ReplicaIndex
     """The member that made the batch."""
-    count: int
+    count: _Count
     """Number of commands in the batch, as its header states it; 0 in a batch that only fills a position."""
-    size: int
+    size: _Count
     """Length of the blob in bytes."""
     control: bool = False
     """Whether the batch holds one reconfiguration command, which the replica itself interprets, and no client
     requests."""
-    epoch: int = 0
+    epoch: _Count = 0
     """The epoch in which it was made. No other one orders it."""
-    number: int = 0
+    number: Number = 0
     """Its place among the batches of its origin in that epoch, from 1. Each number takes effect once."""
-    content: bytes = b""
+    content: OptionalDigest = b""
     """SHA-256 over header and blob."""
     reads: bool = False
     """Whether the batch holds reads and nothing else. It changes no state, and gets no height."""
-    time_ms: int = 0
+    time_ms: TimeMs = 0
     """The least of the clock readings in its header, in Unix milliseconds; 0 if it has none."""
+
+
+Refs = Annotated[tuple[BatchRef, ...], Meta(max_length=MAX_REFS)]
+"""The batches at one position."""
 
 
 class SignedReading(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """What the wall clock of a member showed, in Unix milliseconds, with that member's signature."""
 
     signer: ReplicaIndex
-    time_ms: int
-    signature: bytes
+    time_ms: ReadingMs
+    signature: RunSignature
 
 
 class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """First part of a batch body; `BatchRef` explains the fields."""
 
-    epoch: int
+    epoch: _Count
     origin: ReplicaIndex
-    count: int
+    count: _Count
     control: bool = False
-    number: int = 0
+    number: Number = 0
     # The digest covers it, so no member can pass on a batch with another signature than its origin gave it.
-    signature: bytes = b""
+    signature: RunSignature = b""
     """The origin's signature of `batch_statement`; empty in an epoch that tolerates no Byzantine member."""
     reads: bool = False
-    readings: tuple[SignedReading, ...] = ()
+    readings: Annotated[tuple[SignedReading, ...], Meta(max_length=MAX_READINGS)] = ()
     """Readings of f + 1 members, in the order of the members; none in a batch that does not advance the time."""
 
 
@@ -193,12 +213,6 @@ def parse_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     # same header always has the same digest.
     if canonical(parsed) != header:
         raise ValueError("batch header is not in canonical form")
-    is_negative = min(parsed.origin, parsed.count, parsed.epoch, parsed.number) < 0
-    if is_negative or len(parsed.signature) not in (0, *SIGNATURE_LENGTHS):
-        raise ValueError("batch header is out of range")
-    for reading in parsed.readings:
-        if not 0 < reading.time_ms <= MAX_TIME_MS or len(reading.signature) not in SIGNATURE_LENGTHS:
-            raise ValueError("batch header has a malformed clock reading")
     return _body(parsed, header, blob)
 
 
@@ -262,19 +276,12 @@ def full_us(max_bytes: int) -> int:
 
 
 def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
-    """Return why a batch reference from a peer is malformed, or None."""
-    if len(ref.digest) != DIGEST_BYTES or len(ref.content) > DIGEST_BYTES:
-        return "a batch digest has the wrong length"
-    # Engines use the origin as an index, see `PendingBatches.add`. There a large number from a Byzantine peer would
-    # raise, and a negative one would put the batch into the queue of another member.
-    if not 0 <= ref.origin < members:
+    """Return why a batch reference from a peer does not fit the group, or None."""
+    # Engines use the origin as an index, see `PendingBatches.add`.
+    if ref.origin >= members:
         return "a batch names an origin that is no member"
-    if not (0 <= ref.count < _MAX_COUNT and 0 < ref.size <= max_bytes):
+    if not 0 < ref.size <= max_bytes:
         return "a batch is empty or too large"
-    if not (0 <= ref.epoch < _MAX_COUNT and 0 <= ref.number < _MAX_NUMBER):
-        return "the epoch or the number of a batch is out of range"
-    if not 0 <= ref.time_ms <= MAX_TIME_MS:
-        return "the time of a batch is out of range"
     return "a control batch says that it holds reads" if ref.control and ref.reads else None
 
 

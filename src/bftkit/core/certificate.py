@@ -1,20 +1,26 @@
 """Quorum certificates: one statement with the signatures of many members."""
 
 from collections.abc import Iterator, Mapping, Sized
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.ids import SIGNATURE_BYTES, ReplicaIndex
+from bftkit.core.bounds import Bitmap
+from bftkit.core.ids import MAX_MEMBERS, SIGNATURE_BYTES, ReplicaIndex
 from bftkit.core.statement import MemberSignature, Statement
+
+SchemeSignature = Annotated[bytes, Meta(max_length=96)]
+"""A signature in a certificate. An engine may use another scheme than Ed25519, such as BLS12-381."""
 
 
 class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Proof that a quorum of members signed one statement."""
 
     statement: Statement
-    bitmap: bytes
+    bitmap: Bitmap
     """Bit i % 8 (lowest first) of byte i // 8 is set if member i signed; ceil(n / 8) bytes."""
-    signatures: tuple[bytes, ...]
+    signatures: Annotated[tuple[SchemeSignature, ...], Meta(max_length=MAX_MEMBERS)]
     """One signature for each set bit, in the order of the members."""
 
     @classmethod

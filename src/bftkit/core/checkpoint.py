@@ -2,6 +2,7 @@
 
 import msgspec
 
+from bftkit.core.bounds import Digest, Number, Payload
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ZERO_DIGEST, digest_of
 from bftkit.core.statement import Statement
@@ -13,18 +14,18 @@ CHECKPOINT_KIND = "checkpoint"
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Digests of the replicated state after every position up to `position` was executed."""
 
-    position: int
+    position: Number
     """Position in the log. Positions continue across epochs: a new epoch starts behind the last position of the
     previous one."""
-    height: int
+    height: Number
     """Number of batches executed so far, in all epochs."""
-    log_root: bytes
+    log_root: Digest
     """Hash chain over the digests of all executed batches, see `bftkit.core.log.extend_log_root`."""
-    state_root: bytes
+    state_root: Digest
     """Digest of the application's state."""
-    sessions_root: bytes
+    sessions_root: Digest
     """Digest of the client sessions and of pending reconfigurations, which are part of the replicated state too."""
-    tracks: bytes = b""
+    tracks: Payload = b""
     """The numbers of each origin's batches that are used in this epoch, see `bftkit.replica.batching.used_numbers`."""
 
     @property

@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.bounds import unbounded_fields
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
@@ -198,7 +199,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
     `ConsensusEngine.step`.
 
     The defaults suit a crash-tolerant engine that signs nothing. Raises ValueError if an engine that signs has no
-    `claims`, or a Byzantine one has no `claims` or no `commit_problem`.
+    `claims`, or a Byzantine one has no `claims` or no `commit_problem`, or if a field of a message is not bounded.
     """
 
     name: str
@@ -207,7 +208,9 @@ class EngineSpec(msgspec.Struct, frozen=True):
     """Version of the protocol. All members of an epoch must run the same one."""
     fault_model: FaultModel
     messages: Any
-    """Union of the message types: tagged, frozen, array-like Structs. The node encodes and decodes them."""
+    """Union of the message types: tagged, frozen, array-like Structs. The node encodes and decodes them.
+
+    Every field needs a bounded type: see `bftkit.core.bounds`."""
     records: Any
     """Union of the types of records in `Persist` outputs."""
     options_type: type[msgspec.Struct]
@@ -286,6 +289,8 @@ class EngineSpec(msgspec.Struct, frozen=True):
     """Whether the engine gets `MembersAway`. A node then stops only once the other members know of it."""
 
     def __post_init__(self) -> None:
+        if unbounded := unbounded_fields(self.messages):
+            raise ValueError(f"the messages of {self.name} are not bounded: {'; '.join(unbounded)}")
         # With these defaults, a replica would accept forged votes and decisions.
         is_byzantine = self.fault_model is FaultModel.BYZANTINE
         if (is_byzantine or self.signing) and self.claims is no_claims:

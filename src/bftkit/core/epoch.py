@@ -1,14 +1,26 @@
 """Epochs: the configuration of a group, and the genesis from which each epoch starts."""
 
 from hashlib import sha256
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import MAX_PAYLOAD_BYTES, MAX_RESULT_BYTES, Digest, Name, Number, Payload, PublicKey
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint
-from bftkit.core.ids import STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
+from bftkit.core.ids import MAX_GROUPS, MAX_MEMBERS, STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
 from bftkit.core.leader_schedule import LeaderSchedule, schedule_of, weighted_order
-from bftkit.core.membership import Member, Membership, sorted_by_name
+from bftkit.core.membership import Members, Membership, sorted_by_name
 from bftkit.core.quorum import FaultModel
+
+MAX_SESSION_WINDOW = 1 << 24
+"""Highest value of `Limits.session_window`."""
+
+MAX_REVOCATIONS = 4_096
+"""Maximum number of revoked certificates in a configuration."""
+
+GroupDigests = Annotated[tuple[Digest, ...], Meta(max_length=MAX_GROUPS)]
+"""One digest for each group of a sharded cluster."""
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -17,49 +29,49 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `bftkit.core.limits` has the rules between them, and says which of them a reconfiguration can raise.
     """
 
-    max_command_bytes: int = 65_536
+    max_command_bytes: Annotated[int, Meta(ge=1, le=MAX_PAYLOAD_BYTES)] = 65_536
     """Maximum length of a command, and of a query."""
-    max_batch_bytes: int = 524_288
+    max_batch_bytes: Annotated[int, Meta(ge=1, le=MAX_PAYLOAD_BYTES)] = 524_288
     """Maximum length of a batch's blob."""
-    checkpoint_interval: int = 128
+    checkpoint_interval: Annotated[int, Meta(ge=1, le=1 << 20)] = 128
     """Positions between two checkpoints (K in PBFT §4.3)."""
-    max_sessions: int = 10_000
+    max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
     """Maximum number of open client sessions. Beyond it one is evicted, see `EvictionOrder`."""
-    session_window: int = 65_536
+    session_window: Annotated[int, Meta(ge=1, le=MAX_SESSION_WINDOW)] = 65_536
     """How far the sequence numbers of a session may run ahead of the last result that the client acknowledged."""
-    session_reply_bytes: int = 4_194_304
+    session_reply_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 4_194_304
     """Bytes of unacknowledged results of one session from which on its further commands are deferred."""
-    open_batches: int = 6
+    open_batches: Annotated[int, Meta(ge=1, le=1_024)] = 6
     """Batches of one member that may wait for their decision or their execution."""
-    max_key_bytes: int = 4_096
+    max_key_bytes: Annotated[int, Meta(ge=1, le=1 << 14)] = 4_096
     """Maximum length of the encoded key of a row, with the name of its table."""
-    max_row_bytes: int = 8_388_608
+    max_row_bytes: Annotated[int, Meta(ge=1, le=1 << 27)] = 8_388_608
     """Maximum length of an encoded row, or plain field, of a typed class."""
-    max_result_bytes: int = 16_777_216
+    max_result_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 16_777_216
     """Maximum length of the result of a command."""
-    max_answer_bytes: int = 16_777_216
+    max_answer_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 16_777_216
     """Maximum length of the answer to a query."""
-    clock_ms: int = 250
+    clock_ms: Annotated[int, Meta(ge=0, le=60_000)] = 250
     """Milliseconds after which an origin of batches requests new clock readings; 0: applications have no time."""
 
 
 class Operators(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The keys that may order a reconfiguration, and how many of them must sign it."""
 
-    keys: tuple[bytes, ...] = ()
+    keys: Annotated[tuple[PublicKey, ...], Meta(max_length=MAX_MEMBERS)] = ()
     """Raw Ed25519 public keys. Without any, only an application that governs can change the group."""
-    threshold: int = 1
+    threshold: Number = 1
 
 
 class Fallback(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The engine that takes over if an epoch decides nothing."""
 
-    engine: str
-    engine_version: str
+    engine: Name
+    engine_version: Name
     fault_model: FaultModel
-    options: bytes
+    options: Payload
     """The engine's options Struct in canonical msgpack."""
-    after_ms: int = 15_000
+    after_ms: Number = 15_000
     """How long enough members must have waited together without a decision before they abandon the epoch, in
     milliseconds."""
 
@@ -67,50 +79,50 @@ class Fallback(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The certificate of a client that members refuse."""
 
-    name: str
+    name: Name
     """The name in it. The sessions in this name are evicted when `epoch` begins."""
-    certificate: bytes
+    certificate: Digest
     """SHA-256 of its signed part."""
-    epoch: int
+    epoch: Number
     """The first epoch that refuses it."""
 
 
 class Governed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The permission for the application to change the members and the engine."""
 
-    min_faults: int = 0
+    min_faults: Number = 0
     """Faulty members that the group must tolerate after each of its changes."""
 
 
 class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration that all replicas of an epoch share."""
 
-    cluster: str
-    group: int
-    epoch: int
-    engine: str
-    engine_version: str
+    cluster: Name
+    group: Number
+    epoch: Number
+    engine: Name
+    engine_version: Name
     fault_model: FaultModel
-    options: bytes
+    options: Payload
     """The engine's options Struct in canonical msgpack."""
-    members: tuple[Member, ...]
+    members: Members
     limits: Limits = Limits()
     operators: Operators = Operators()
     fallback: Fallback | None = None
     """The engine that takes over if this epoch decides nothing; None: the members keep trying."""
     # Raft thesis §4.2.1: a member that still lacks the log would count in every quorum without being of use (decision
     # 0025).
-    learners: tuple[Member, ...] = ()
+    learners: Members = ()
     """Replicas that follow the log and have no vote. A future member catches up as a learner first."""
-    application: str = ""
+    application: Name = ""
     """Name of the application that every replica runs; empty: any."""
-    application_version: int = 1
+    application_version: Number = 1
     """Version of the application in force. Replicas that cannot run it have no part in the epoch."""
-    revoked: tuple[Revocation, ...] = ()
+    revoked: Annotated[tuple[Revocation, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
     """The revoked certificates of clients, also those of earlier epochs."""
     governed: Governed | msgspec.UnsetType = msgspec.UNSET
     """Set if the application may change the group. It is the same in all epochs, and not encoded if it is unset."""
-    first_turn: int | msgspec.UnsetType = msgspec.UNSET
+    first_turn: Number | msgspec.UnsetType = msgspec.UNSET
     """The turn of the leader schedule at which the epoch begins. Only groups of a sharded cluster set it."""
 
     @property
@@ -192,13 +204,13 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     start: Checkpoint
     """The last checkpoint of the previous epoch, or the state of the backup that a cluster was restored from. Positions
     and heights continue from there."""
-    parent: bytes = ZERO_DIGEST
+    parent: Digest = ZERO_DIGEST
     """Digest of the previous epoch's genesis; zeros for the first epoch. The first epoch of a restored cluster names
     the epoch of the backup instead."""
-    arguments: bytes | msgspec.UnsetType = msgspec.UNSET
+    arguments: Payload | msgspec.UnsetType = msgspec.UNSET
     """The arguments of the application's `genesis`, as a map in canonical msgpack. Only a first epoch may have some;
     without any, the field is not encoded."""
-    groups: tuple[bytes, ...] | msgspec.UnsetType = msgspec.UNSET
+    groups: GroupDigests | msgspec.UnsetType = msgspec.UNSET
     """The `cluster_digest` of every group of a sharded cluster, by its number. Only a first epoch has them."""
 
     @property

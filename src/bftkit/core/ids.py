@@ -1,7 +1,7 @@
 """Digests, canonical encoding, and the bounds of numbers from peers."""
 
 from hashlib import sha256
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -14,8 +14,6 @@ SIGNATURE_BYTES = 64
 RUN_SIGNATURE_BYTES = 168
 """Length of a run key's signature, with its certificate; see `bftkit.wire.run_key`."""
 
-SIGNATURE_LENGTHS = (SIGNATURE_BYTES, RUN_SIGNATURE_BYTES)
-"""The possible lengths where a run key may sign for a member."""
 
 PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
@@ -34,7 +32,16 @@ It is part of every statement of a member. Signatures outlive connections and re
 ZERO_DIGEST = bytes(DIGEST_BYTES)
 """First value of a hash chain."""
 
-ReplicaIndex = int
+MAX_MEMBERS = 256
+"""Maximum number of members in a group. The same limit applies to its learners, and to its operators."""
+
+MAX_REPLICAS = 2 * MAX_MEMBERS
+"""Maximum number of members and learners together."""
+
+MAX_GROUPS = 256
+"""Maximum number of groups in a sharded cluster."""
+
+ReplicaIndex = Annotated[int, msgspec.Meta(ge=0, lt=MAX_REPLICAS)]
 """Index of a replica in the membership of one epoch, from 0. It may have another index in the next epoch."""
 
 DECODE_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
@@ -56,11 +63,3 @@ def digest_of(label: str, value: Any) -> bytes:
 
 LARGEST_NUMBER = 2**53
 """Exclusive upper bound of terms, views, rounds and positions, so that no arithmetic on them exceeds 64 bits."""
-
-
-def number_problem(*numbers: int) -> str | None:
-    """Return why numbers from a peer are not valid terms, views, rounds or positions, or None."""
-    for number in numbers:
-        if not 0 <= number < LARGEST_NUMBER:
-            return "a number is out of range"
-    return None

@@ -7,17 +7,8 @@ from bftkit.core.epoch import Limits
 ENVELOPE_BYTES = 256
 """The most that a client request and a batch add to a single command."""
 
-HIGHEST = {
-    "max_batch_bytes": 1 << 20,  # a batch is sent in one frame
-    "max_key_bytes": 1 << 14,  # each piece of a row holds the key
-    "max_row_bytes": 1 << 27,
-    "max_result_bytes": 1 << 28,
-    "max_answer_bytes": 1 << 28,
-    "session_reply_bytes": 1 << 28,
-    "max_sessions": 10_000_000,
-    "clock_ms": 60_000,
-}
-"""Highest values that a group may choose. The longest command follows from the longest batch."""
+HIGHEST: dict[str, int] = {field.name: field.type.__metadata__[0].le for field in msgspec.structs.fields(Limits)}
+"""Highest values that a group may choose, as the types of `Limits` declare them."""
 
 FIXED = {
     "checkpoint_interval": "the places of checkpoints and the windows of engines follow from it",
@@ -50,7 +41,7 @@ def limits_problems(limits: Limits) -> list[tuple[str, str]]:
     problems = [
         (name, f"{getattr(limits, name):,} is more than the highest possible value, {highest:,}")
         for name, highest in HIGHEST.items()
-        if getattr(limits, name) > highest
+        if getattr(limits, name) > highest and name != "max_command_bytes"  # that follows from the batch, below
     ]
     batch = min(limits.max_batch_bytes, HIGHEST["max_batch_bytes"])
     if limits.max_command_bytes + ENVELOPE_BYTES > batch:

@@ -4,7 +4,8 @@ from hashlib import sha256
 
 import msgspec
 
-from bftkit.core.batch import BatchRef
+from bftkit.core.batch import Refs
+from bftkit.core.bounds import Payload, Positive
 from bftkit.core.certificate import QuorumCertificate
 
 LEAST_LOG_BYTES = 16 << 20
@@ -19,15 +20,15 @@ class CommitProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
     certificate: QuorumCertificate | None = None
     """Signatures of the members whose votes decided the position."""
-    links: bytes = b""
+    links: Payload = b""
     """Data that connects the statement of the certificate to the batches, in the engine's own encoding."""
 
 
 class CommitEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A decided position."""
 
-    position: int
-    refs: tuple[BatchRef, ...]
+    position: Positive
+    refs: Refs
     """Batches in the order of their execution; empty for a null request or an empty block."""
     proof: CommitProof
 

@@ -1,10 +1,14 @@
 """The replicas of an epoch: members, which vote, and learners, which only follow the log."""
 
 import re
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.ids import ReplicaIndex
+from bftkit.core.bounds import Name, PublicKey
+from bftkit.core.ids import MAX_MEMBERS, MAX_REPLICAS, ReplicaIndex
+from bftkit.core.leader_schedule import MAX_WEIGHT
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum
 
@@ -21,11 +25,18 @@ def name_problem(name: str) -> str | None:
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The name and key of one replica. Its addresses are no part of the configuration (decision 0056)."""
 
-    name: str
-    public_key: bytes
+    name: Name
+    public_key: PublicKey
     """Raw Ed25519 public key, 32 bytes. It verifies everything that the replica signs."""
-    weight: int = 1
+    weight: Annotated[int, Meta(ge=1, le=MAX_WEIGHT)] = 1
     """How often the member leads, compared with the others. Quorums ignore it."""
+
+
+Members = Annotated[tuple[Member, ...], Meta(max_length=MAX_MEMBERS)]
+"""The members of a group, or its learners."""
+
+Names = Annotated[tuple[Name, ...], Meta(max_length=MAX_REPLICAS)]
+"""Names of members and learners."""
 
 
 class Membership:

@@ -7,10 +7,19 @@ another peer.
 
 from collections.abc import Sequence
 from hashlib import sha256
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Digest, Number, Payload, Positive
 from bftkit.core.ids import digest_of
+
+MAX_PATH = 64
+"""Maximum number of digests between a chunk and the root."""
+
+ChunkPath = Annotated[tuple[Payload, ...], Meta(max_length=MAX_PATH)]
+"""What proves a chunk: the digests between it and the root or, for a typed state, the nodes before and after it."""
 
 
 # No quorum signs this root, because members with equal states may encode them differently. If f + 1 members offer it, a
@@ -18,11 +27,11 @@ from bftkit.core.ids import digest_of
 class MerkleRoot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Identity of some data: its size and the digest over all of its chunks."""
 
-    size: int
+    size: Number
     """Length of the data in bytes."""
-    chunk_bytes: int
+    chunk_bytes: Positive
     """Length of each chunk; the last one may be shorter."""
-    root: bytes
+    root: Digest
     """Digest over all chunks, the size and the chunk length."""
 
     @property

@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from bftkit.core.bounds import Digest, Name, Number
 from bftkit.core.ids import ReplicaIndex, canonical
 
 # Replicas use the same key in the handshake. The prefix prevents that a signature from there is valid as a vote.
@@ -41,13 +42,13 @@ class Statement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     contents for one slot prove equivocation.
     """
 
-    kind: str
+    kind: Name
     """Type of the vote, unique among those of the engine and the replica: "prepare", "checkpoint"."""
-    view: int
+    view: Number
     """Term, view or round; 0 if the kind has none."""
-    position: int
+    position: Number
     """Position in the log; 0 if the kind has none."""
-    content: bytes
+    content: Digest
     """Digest of everything else that the member confirms, 32 bytes."""
 
     @property
@@ -64,7 +65,7 @@ def statement_bytes(domain: bytes, statement: Statement) -> bytes:
 class SignedMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Base class of messages that their sender signs.
 
-    A subclass has a last field `signature: bytes = b""`. An engine leaves it empty: the runtime holds the key, and
+    A subclass has a last field `signature: Signature = b""`. An engine leaves it empty: the runtime holds the key, and
     signs the message when it performs the output.
     """
 

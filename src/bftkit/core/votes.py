@@ -2,6 +2,7 @@
 
 import msgspec
 
+from bftkit.core.bounds import Signature
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import MemberSignature, Statement
@@ -12,9 +13,9 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
     signer: ReplicaIndex
     first: Statement
-    first_signature: bytes
+    first_signature: Signature
     second: Statement
-    second_signature: bytes
+    second_signature: Signature
 
     def claims(self) -> tuple[MemberSignature, MemberSignature]:
         """Return both signatures, for verification."""

@@ -5,11 +5,13 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
-from typing import Any, Protocol, Self
+from typing import Annotated, Any, Protocol, Self
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.batch import CommittedBatch
+from bftkit.core.batch import MAX_TIME_MS, CommittedBatch, TimeMs
+from bftkit.core.bounds import Digest, Name, Number, OptionalDigest, Payload, PublicKey
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.errors import Rejected
@@ -18,25 +20,25 @@ from bftkit.execution.requests import CommandFailure, Result
 
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
-_LAST_MS = (datetime.max.replace(tzinfo=UTC) - UNIX_EPOCH) // _MILLISECOND
+_ENTRIES = Meta(max_length=1 << 24)  # more than the limits on batches and events allow in one block
 
 
 class BlockHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """What is known of a block before its commands are executed. It is equal on all replicas."""
 
-    height: int = 0
+    height: Number = 0
     """Number of the block, from 1 and through all epochs; 0 stands for the state before the first block."""
-    time_ms: int = 0
+    time_ms: TimeMs = 0
     """The agreed time in milliseconds since 1970."""
-    parent: bytes = b""
+    parent: OptionalDigest = b""
     """Hash of the block before, 32 bytes; the first block has the digest of the genesis."""
-    origin: str = ""
+    origin: Name = ""
     """Name of the member that made the block's batch."""
 
     @property
     def time(self) -> datetime:
         """Return the agreed time, in UTC."""
-        return UNIX_EPOCH + min(self.time_ms, _LAST_MS) * _MILLISECOND
+        return UNIX_EPOCH + self.time_ms * _MILLISECOND
 
     @classmethod
     def of(cls, batch: CommittedBatch) -> Self:
@@ -48,28 +50,28 @@ class LastBlock(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """The newest block. It is part of the replicated state, so checkpoints certify its hash."""
 
     header: BlockHeader = BlockHeader()
-    hash: bytes = b""
+    hash: OptionalDigest = b""
 
 
 class BlockBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """What has happened in a block."""
 
-    clients: Sequence[tuple[bytes, int]]
+    clients: Annotated[Sequence[tuple[PublicKey, Number]], _ENTRIES]
     """Public key of each client, with the number of its successive commands."""
-    commands: Sequence[bytes]
-    results: Sequence[Result]
-    hook_failures: Sequence[CommandFailure]
+    commands: Annotated[Sequence[Payload], _ENTRIES]
+    results: Annotated[Sequence[Result], _ENTRIES]
+    hook_failures: Annotated[Sequence[CommandFailure], _ENTRIES]
     """A hook that succeeds leaves no trace here, so a new program may add one that waits for its version."""
-    events: Sequence[BlockEvent]
+    events: Annotated[Sequence[BlockEvent], _ENTRIES]
 
 
 class BlockSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """An executed block without its body."""
 
     header: BlockHeader
-    body_digest: bytes
+    body_digest: Digest
     """SHA-256 of the encoded `BlockBody`."""
-    body_bytes: int
+    body_bytes: Number
 
     @property
     def hash(self) -> bytes:
@@ -104,7 +106,7 @@ def milliseconds_of(moment: datetime) -> int:
     """Return the first millisecond since 1970 that is not before a moment; raise TypeError without a time zone."""
     if getattr(moment, "tzinfo", None) is None:
         raise TypeError("a time must be a datetime with a time zone, such as now() + timedelta(seconds=5)")
-    return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), _LAST_MS)
+    return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), MAX_TIME_MS)
 
 
 class BlockUse:

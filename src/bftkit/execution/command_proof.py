@@ -14,21 +14,22 @@ from collections.abc import Iterator
 import msgspec
 
 from bftkit.core.batch import parse_body
+from bftkit.core.bounds import Number, Payload, PublicKey
 from bftkit.core.epoch import Genesis
 from bftkit.core.statement import VerifySignature
 from bftkit.execution.requests import SessionId, SignedCommands, client_domain, open_batch, request_statement
-from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
 from bftkit.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
 
 
 class ClientCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One command with its client, session and sequence number."""
 
-    client: bytes
+    client: PublicKey
     """The client's public key."""
     session: SessionId
-    sequence: int
-    command: bytes
+    sequence: Number
+    command: Payload
 
 
 class CommandProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,7 +38,7 @@ class CommandProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     command: ClientCommand
     genesis: Genesis
     """Genesis of the first epoch. The verifier must compare it with the one that it trusts."""
-    links: tuple[EpochTransition, ...]
+    links: WholeChain
     """Every epoch transition since then, at least up to the epoch whose members certified the batch."""
     batch: InclusionProof
 

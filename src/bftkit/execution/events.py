@@ -2,9 +2,12 @@
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Integer
 from bftkit.errors import Rejected
 
 CALL_EVENT_BYTES = 1024 * 1024
@@ -21,11 +24,11 @@ EVENT_OVERHEAD_BYTES = 32
 class BlockEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """What a command or hook has passed to `emit`."""
 
-    command: int
+    command: Integer
     """Index of the command in its block; hooks and scheduled commands count from -1 downwards."""
-    kind: str
+    kind: Annotated[str, Meta(max_length=CALL_EVENT_BYTES)]
     """Name of the event's class; empty for bytes."""
-    data: bytes
+    data: Annotated[bytes, Meta(max_length=CALL_EVENT_BYTES)]
     """The event in msgpack, or the bytes themselves."""
 
 

@@ -42,7 +42,7 @@ from bftkit.execution.requests import (
     open_batch,
     request_claims,
 )
-from bftkit.execution.sessions import MAX_HOLDER_BYTES, NONCE_BYTES, TAG_BYTES, Session, SessionTable
+from bftkit.execution.sessions import TAG_BYTES, Session, SessionTable
 from bftkit.execution.shard import Shard
 from bftkit.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_image
 from bftkit.execution.state_machine import (
@@ -306,8 +306,8 @@ class Executor:
         key, nonce = request.public_key, request.nonce
         if isinstance(request, CloseSession):
             self.sessions.close(key, nonce)
-            return Answer(key, SessionClosed(nonce[:NONCE_BYTES]), nonce[-TAG_BYTES:])
-        if public_key_problem(key) is not None or len(nonce) != NONCE_BYTES or len(request.holder) > MAX_HOLDER_BYTES:
+            return Answer(key, SessionClosed(nonce), nonce[-TAG_BYTES:])
+        if public_key_problem(key) is not None:
             return None
         session = self.sessions.open(key, nonce, height, index, request.holder)
         return Answer(key, SessionOpened(nonce, session.id), nonce[-TAG_BYTES:])

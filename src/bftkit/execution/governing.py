@@ -8,6 +8,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from bftkit.core.bounds import bounds_problem
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member, sorted_by_name
@@ -168,6 +169,8 @@ def _request(request: RequestedChange) -> None:
     config, runner = _config(), current_runner.get()
     if runner is None or runner.group_calls is None or runner.running is None:
         raise RuntimeError("only a command or a hook can request a change of the group")
+    if problem := bounds_problem(request):
+        raise Rejected(problem)
     try:
         # A Struct takes values of any type. In the state, they would make its snapshots unreadable.
         request = msgspec.msgpack.decode(canonical(request), type=RequestedChange)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from bftkit.core.bounds import Number
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StateDamaged
@@ -46,7 +47,7 @@ class LibraryRows(NamedTuple):
         """Read them from their tree. Raises StateDamaged."""
         rows = {key: tree.read(nodes, root, key) or b"" for key in tree.keys_in(nodes, root)}
         try:
-            height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[int, ChangeState])
+            height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[Number, ChangeState])
             last_block = msgspec.msgpack.decode(rows.pop(_BLOCK, b""), type=LastBlock)
         except DECODE_ERRORS as error:
             raise StateDamaged(f"the state has no height: {error}") from error

@@ -9,10 +9,8 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
 from bftkit.core.epoch import Limits
-from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.core.limits import excess
 from bftkit.execution.requests import ReadReply, ReadRequest, Reason, RefusalCode, Result
-from bftkit.execution.sessions import NONCE_BYTES
 from bftkit.execution.user_code import CommandRunner
 
 MAX_ANSWERS_BYTES = 4 * 1024 * 1024
@@ -23,11 +21,6 @@ RECENT_READS, RECENT_BYTES = 16_384, 32 * 1024 * 1024
 
 CROWDED = Reason(RefusalCode.OVERLOADED, "the other reads of this batch took all the room for answers")
 """The one refusal after which the client may try again, with another nonce."""
-
-
-def is_well_formed(request: ReadRequest) -> bool:
-    """Return whether key and nonce of a read have the right length."""
-    return len(request.public_key) == PUBLIC_KEY_BYTES and len(request.nonce) == NONCE_BYTES
 
 
 def answer_problem(answer: Result, limits: Limits) -> Reason | None:
@@ -58,7 +51,7 @@ class OrderedQueries:
         """
         room = MAX_ANSWERS_BYTES
         # A Byzantine member may repeat a read in its batch.
-        for identity, read in {(read.public_key, read.nonce): read for read in filter(is_well_formed, reads)}.items():
+        for identity, read in {(read.public_key, read.nonce): read for read in reads}.items():
             reply = self._recent.get(identity)
             # Every replica takes the reads in the order of the batch, so the room ends at the same one everywhere.
             if room <= 0:

@@ -14,13 +14,29 @@ from hashlib import sha256
 from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.batch import MAX_ENVELOPE_COMMANDS
+from bftkit.core.bounds import MAX_RESULT_BYTES, Number, Payload, PublicKey, Signature, Text, clipped
 from bftkit.core.epoch import Genesis, Limits
-from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, canonical
 from bftkit.core.limits import excess
 from bftkit.core.statement import SignedBytes
 
-SessionId = tuple[int, int]
+NONCE_BYTES = 16
+"""Length of the nonces in client requests."""
+
+MAX_HOLDER_BYTES = 256
+"""Maximum length of the holder of a session."""
+
+LAST_SEQUENCE = LARGEST_NUMBER // 2
+"""Highest sequence number with which an envelope may begin. Its end is then still a `Number`, as the state needs."""
+
+Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
+Holder = Annotated[bytes, Meta(max_length=MAX_HOLDER_BYTES)]
+Commands = Annotated[list[Payload], Meta(max_length=MAX_ENVELOPE_COMMANDS)]
+
+SessionId = tuple[Number, Number]
 """Height of the batch that opened the session, and the request's index in it."""
 
 OBSERVERS_HOLDER = b"(observers)"
@@ -36,12 +52,12 @@ class ClientRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 class OpenSession(ClientRequest, frozen=True, tag=0):
     """Open a session. The same key and nonce return the same session for as long as it is open."""
 
-    public_key: bytes
+    public_key: PublicKey
     """Ed25519 key that identifies the client."""
-    nonce: bytes
+    nonce: Nonce
     """16 random bytes. Another nonce opens another session."""
-    signature: bytes
-    holder: bytes = b""
+    signature: Signature
+    holder: Holder = b""
     """The name in the client's certificate, in whose share the session counts. The member that takes the request
     compares it with the connection."""
 
@@ -49,36 +65,36 @@ class OpenSession(ClientRequest, frozen=True, tag=0):
 class CloseSession(ClientRequest, frozen=True, tag=3):
     """Remove all that the state holds of the sessions with this key and nonce. The client never uses them again."""
 
-    public_key: bytes
-    nonce: bytes
-    signature: bytes
+    public_key: PublicKey
+    nonce: Nonce
+    signature: Signature
 
 
 class SignedCommands(ClientRequest, frozen=True, tag=1):
     """An envelope: a run of commands of one session, under one signature."""
 
     session: SessionId
-    first: int
+    first: Annotated[int, Meta(ge=1, le=LAST_SEQUENCE)]
     """Sequence number of the first command, from 1. The others follow without a gap."""
-    count: int
-    acknowledged: int
+    count: Annotated[int, Meta(ge=1, le=MAX_ENVELOPE_COMMANDS)]
+    acknowledged: Number
     """The client has the results of every sequence up to this one, so replicas may delete them."""
     commands: msgspec.Raw
-    """Msgpack array of byte strings, not decoded before execution."""
-    signature: bytes
+    """The encoded `Commands`: the signature covers these bytes."""
+    signature: Signature
 
 
 class ReadRequest(ClientRequest, frozen=True, tag=2):
     """Read the application's state after everything up to this place in the log."""
 
-    public_key: bytes
+    public_key: PublicKey
     """Ed25519 key of the client that receives the answer."""
-    nonce: bytes
+    nonce: Nonce
     """16 random bytes, new for each read, which identify it."""
-    request: bytes | None
+    request: Payload | None
     """Argument for the application's `query`. None for a barrier: its answer is the last height at which a session
     was used, in decimal digits. No later command has changed the state."""
-    signature: bytes
+    signature: Signature
 
 
 AnyRequest = OpenSession | SignedCommands | ReadRequest | CloseSession
@@ -126,7 +142,11 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """The reason of a refusal: programs decide by `code`, people read `text`."""
 
     code: RefusalCode
-    text: str
+    text: Text
+
+    def __post_init__(self) -> None:
+        # The text may quote a client or the application, and its receiver must be able to decode it.
+        msgspec.structs.force_setattr(self, "text", clipped(self.text))
 
     @classmethod
     def invalid(cls, text: str) -> "Reason":
@@ -174,22 +194,22 @@ class ReplyMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 class SessionOpened(ReplyMessage, frozen=True, tag=0):
     """The session that an `OpenSession` request opened."""
 
-    nonce: bytes
+    nonce: Nonce
     session: SessionId
 
 
 class SessionClosed(ReplyMessage, frozen=True, tag=5):
     """The state holds nothing any more of the sessions that a `CloseSession` request named."""
 
-    nonce: bytes
+    nonce: Nonce
 
 
 class CommandFailure(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The result of a command or query that raised an exception."""
 
-    kind: str
+    kind: Text
     """Name of the exception's type; empty for `Rejected`."""
-    reason: str = ""
+    reason: Text = ""
     """The reason that a `Rejected` gives, or the limit that a result has exceeded."""
 
     @property
@@ -202,8 +222,11 @@ class CommandFailure(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
         return 4 * (len(self.kind) + len(self.reason)) + 8
 
 
-Result = bytes | CommandFailure
+Result = Annotated[bytes, Meta(max_length=MAX_RESULT_BYTES)] | CommandFailure
 """What the execution of one command returns."""
+
+Results = Annotated[tuple[Result, ...], Meta(max_length=MAX_ENVELOPE_COMMANDS)]
+"""The results of one envelope."""
 
 
 class Reply(ReplyMessage, frozen=True, tag=1):
@@ -214,10 +237,10 @@ class Reply(ReplyMessage, frozen=True, tag=1):
     """
 
     session: SessionId
-    first: int
-    count: int
-    height: int
-    results: tuple[Result, ...]
+    first: Number
+    count: Number
+    height: Number
+    results: Results
 
 
 class Deferred(ReplyMessage, frozen=True, tag=7):
@@ -227,9 +250,9 @@ class Deferred(ReplyMessage, frozen=True, tag=7):
     """
 
     session: SessionId
-    first: int
-    count: int
-    acknowledged: int
+    first: Number
+    count: Number
+    acknowledged: Number
     """That of the envelope, so that the client can ignore what replicas say about an older copy."""
 
 
@@ -237,8 +260,8 @@ class Refusal(ReplyMessage, frozen=True, tag=2):
     """The replicated state refuses these commands for good: this request will never execute."""
 
     session: SessionId
-    first: int
-    count: int
+    first: Number
+    count: Number
     reason: Reason
 
     @property
@@ -251,12 +274,12 @@ class Busy(ReplyMessage, frozen=True, tag=3):
     """One replica did not accept a request. Another replica may accept it, or the same one later."""
 
     session: SessionId
-    first: int
+    first: Number
     reason: Reason
-    retry_after_ms: int = 0
-    nonce: bytes = b""
+    retry_after_ms: Number = 0
+    nonce: Annotated[bytes, Meta(max_length=NONCE_BYTES)] = b""
     """Nonce of the refused read; empty for other requests."""
-    count: int = 0
+    count: Number = 0
     """Number of commands in the refused envelope, since another envelope may begin with the same sequence; 0 if
     unknown."""
 
@@ -264,8 +287,8 @@ class Busy(ReplyMessage, frozen=True, tag=3):
 class ReadReply(ReplyMessage, frozen=True, tag=4):
     """The application's answer to a `ReadRequest`."""
 
-    nonce: bytes
-    height: int
+    nonce: Nonce
+    height: Number
     """Height of the state that was read: the last one of the position at which the read was ordered."""
     answer: Result
     problem: Reason | None = None
@@ -288,7 +311,7 @@ _result: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
 _Requests = Annotated[list[AnyRequest], msgspec.Meta(max_length=MAX_REQUESTS)]
 _requests: msgspec.msgpack.Decoder[list[AnyRequest]] = msgspec.msgpack.Decoder(_Requests)
 _request: msgspec.msgpack.Decoder[AnyRequest] = msgspec.msgpack.Decoder(AnyRequest)
-_commands = msgspec.msgpack.Decoder(list[bytes])
+_commands: msgspec.msgpack.Decoder[list[bytes]] = msgspec.msgpack.Decoder(Commands)
 
 
 def encode_result(result: Result) -> bytes:

@@ -16,22 +16,33 @@ sequences never ran, so that the client may send those commands in another sessi
 
 from collections.abc import Container, Iterable, Iterator
 from hashlib import sha256
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.epoch import Limits
-from bftkit.core.ids import canonical
+from bftkit.core.bounds import Number
+from bftkit.core.epoch import MAX_SESSION_WINDOW, Limits
+from bftkit.core.ids import PUBLIC_KEY_BYTES, canonical
+from bftkit.core.limits import HIGHEST
 from bftkit.execution.eviction import EvictionOrder
-from bftkit.execution.requests import EVICTED, Deferred, Reason, Refusal, RefusalCode, Reply, Result, SessionId
-
-NONCE_BYTES = 16
-"""Length of the nonces in client requests."""
+from bftkit.execution.requests import (
+    EVICTED,
+    NONCE_BYTES,
+    Deferred,
+    Holder,
+    Reason,
+    Refusal,
+    RefusalCode,
+    Reply,
+    Result,
+    Results,
+    SessionId,
+)
 
 TAG_BYTES = 8
 """Length of the end that all nonces of one client share. Members route replies by it; it is not part of any rule."""
 
-MAX_HOLDER_BYTES = 256
-"""Longest holder of a session."""
 
 LEAST_TOMBSTONES = 10_000
 """The table keeps as many tombstones as sessions, and at least this many."""
@@ -45,12 +56,12 @@ RESULT_OVERHEAD_BYTES = 8
 
 # These Structs are encoded in snapshots and hashed for the sessions root. Another order of fields would give this
 # version other roots than the rest of its group.
-class _Kept(msgspec.Struct, array_like=True, gc=False):
+class _Kept(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """An executed envelope whose results the client has not acknowledged."""
 
-    count: int
-    height: int
-    results: tuple[Result, ...]
+    count: Number
+    height: Number
+    results: Results
     """Those of its first commands, or of all."""
 
 
@@ -82,19 +93,20 @@ class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True
     """A session as a snapshot holds it."""
 
     id: SessionId
-    public_key: bytes
-    nonce: bytes
-    last_height: int
-    low: int
-    executed: bytes
-    kept: list[tuple[int, _Kept]]
-    kept_bytes: int
-    deferred: int
-    holder: bytes
+    public_key: Annotated[bytes, Meta(max_length=PUBLIC_KEY_BYTES)]
+    nonce: Annotated[bytes, Meta(max_length=NONCE_BYTES)]
+    last_height: Number
+    low: Number
+    executed: Annotated[bytes, Meta(max_length=MAX_SESSION_WINDOW // 8)]
+    kept: Annotated[list[tuple[Number, _Kept]], Meta(max_length=MAX_SESSION_WINDOW)]
+    kept_bytes: Number
+    deferred: Number
+    holder: Holder
     is_evicted: bool
 
 
-_stored = msgspec.msgpack.Decoder(list[_StoredSession])
+_MAX_ENTRIES = 2 * HIGHEST["max_sessions"] + 1  # sessions, tombstones and the mark
+_stored = msgspec.msgpack.Decoder(Annotated[list[_StoredSession], Meta(max_length=_MAX_ENTRIES)])
 _stored_one = msgspec.msgpack.Decoder(_StoredSession)
 
 
@@ -213,7 +225,7 @@ class SessionTable:
         def refuse(text: str, code: RefusalCode = RefusalCode.INVALID) -> Refusal:
             return Refusal(session.id, first, count, Reason(code, text))
 
-        if first < 1 or count < 1 or count > self._limits.session_window:
+        if count > self._limits.session_window:
             return refuse("the sequences are out of range")
         # This comes before the check of `low`: an envelope is kept until all of its sequences are acknowledged, so its
         # first one may be at or below `low` already.

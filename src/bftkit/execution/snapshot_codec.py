@@ -9,9 +9,12 @@ were written, wherever the stream was cut into chunks in between.
 """
 
 from collections.abc import Iterable, Iterator
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Number
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ApplicationError, StorageError
 from bftkit.execution.blocks import LastBlock
@@ -23,8 +26,8 @@ _LENGTH_BYTES = 8
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The library's own part of the replicated state."""
 
-    height: int
-    sessions: bytes
+    height: Number
+    sessions: Annotated[bytes, Meta(max_length=2**32 - 1)]
     changes: ChangeState
     last_block: LastBlock
 

@@ -15,6 +15,7 @@ from typing import Any, ParamSpec, TypeVar
 import msgspec
 
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.bounds import clipped
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.limits import excess
 from bftkit.errors import ApplicationError, Rejected
@@ -364,13 +365,8 @@ def failure_of(error: BaseException) -> CommandFailure:
         except Exception:  # a subclass may lack it, or compute it
             reason = None
         if isinstance(reason, str):
-            return CommandFailure("", encodable(reason[:MAX_REASON_CHARACTERS]))
-    return CommandFailure(encodable(type(error).__name__[:MAX_REASON_CHARACTERS]))
-
-
-def encodable(text: str) -> str:
-    """Replace lone surrogates, which msgpack cannot hold."""
-    return text.encode("utf-8", "replace").decode()
+            return CommandFailure("", clipped(reason, MAX_REASON_CHARACTERS))
+    return CommandFailure(clipped(type(error).__name__, MAX_REASON_CHARACTERS))
 
 
 def call(what: str, function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:

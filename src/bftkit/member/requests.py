@@ -18,7 +18,6 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import Rejected
 from bftkit.execution.checks import state_check_of
 from bftkit.execution.executor import Executor
-from bftkit.execution.ordered_queries import is_well_formed
 from bftkit.execution.requests import (
     OBSERVERS_HOLDER,
     OVERLOADED,
@@ -344,8 +343,6 @@ class ClientRequests(ABC):
         elif isinstance(request, OpenSession) and request.holder != holder:
             return Reason.invalid("the session is requested in another name than that of the certificate")
         elif isinstance(request, ReadRequest):
-            if not is_well_formed(request):
-                return Reason.invalid("the nonce of a read has the wrong length")
             size, limits = len(request.request or b""), self._limits
             if size > limits.max_command_bytes:
                 return Reason.too_long("a query", size, limits)
@@ -357,7 +354,7 @@ class ClientRequests(ABC):
 
     def _envelope_problem(self, signer: bytes, envelope: SignedCommands) -> Reason | None:
         limits = self._limits
-        if envelope.first < 1 or not 1 <= envelope.count <= limits.session_window or envelope.acknowledged < 0:
+        if envelope.count > limits.session_window:
             return Reason.invalid("the sequences are out of range")
         try:
             commands = decode_commands(envelope.commands)

@@ -71,7 +71,7 @@ class KnownEpochs:
     def _claims_problem(self, epoch: int, claims: Iterable[MemberSignature]) -> str | None:
         members, domain = self._signers[epoch]
         for signer, statement, signature in claims:
-            if not 0 <= signer < len(members):
+            if signer >= len(members):
                 return "a signer is not a member"
             if not self._verify(members.public_key(signer), statement_bytes(domain, statement), signature):
                 return FORGED

@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import MAX_READINGS
+from bftkit.core.batch import MAX_READINGS, TimeMs
+from bftkit.core.bounds import Number, bounds_problem
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
@@ -31,9 +32,6 @@ REQUEST_KIND = "requested"
 LEAST_PATIENCE_MS = 1_000
 """Shortest time after which an epoch may be abandoned: a slow network could silence an engine for less."""
 
-LAST_DATE_MS = 253_402_300_799_999
-"""End of the year 9999, in milliseconds since 1970: later times cannot be shown as dates."""
-
 
 class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The configuration of the next epoch, and the conditions on which the present one may end."""
@@ -41,15 +39,15 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     config: EpochConfig
     # Only one change can be open at a time. If its members never got ready, it would block all others until operators
     # cancel it.
-    expires: int
+    expires: Number
     """Height with which the change lapses, unless the end of the epoch is ordered by then."""
-    at: int = 0
+    at: Number = 0
     """Height with which the epoch ends, if that is still ahead once all members are ready; else it ends at once."""
     allow_missing: bool = False
     """Whether as many members as may be faulty need not be ready."""
     allow_downgrade: bool = False
     """Whether a group that tolerates Byzantine faults may become one that tolerates crashes only."""
-    not_before_ms: int = 0
+    not_before_ms: TimeMs = 0
     """Milliseconds since 1970 (UTC): the end of the epoch counts only in a batch of this time or a later one."""
 
     def digest(self) -> bytes:
@@ -131,6 +129,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         return "the change is for another cluster or group"
     if problem := raise_problem(old.limits, new.limits):
         return problem
+    if problem := bounds_problem(change):
+        return problem
     if new.application != old.application:
         return "the application of a running group cannot be changed, only its version"
     if new.governed != old.governed:
@@ -138,8 +138,6 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     # The state may hold what only the present version understands.
     if new.application_version < old.application_version:
         return f"the group runs version {old.application_version} of its application, and cannot return to an older one"
-    if not 0 <= change.not_before_ms <= LAST_DATE_MS:
-        return "the change is to wait for a time that has no date"
     if change.not_before_ms and Quorum.of(old.fault_model, len(old.members)).clocks > MAX_READINGS:
         return "a group of this size has no agreed time for which a change could wait"
     # Such a change would interrupt the group without an effect.

@@ -6,14 +6,17 @@ copy is part of snapshots and of the sessions root. Both apply the same commands
 """
 
 from collections.abc import Collection, Iterator
-from typing import NamedTuple, Self
+from typing import Annotated, NamedTuple, Self
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Digest, Number, PublicKey
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
-from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER, SIGNATURE_BYTES, ReplicaIndex, canonical
+from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex, canonical
+from bftkit.core.membership import Names
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
@@ -45,7 +48,7 @@ MAX_OVER = 64
 class ControlCommand(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Base of the commands in control batches; each has an effect in its own epoch only."""
 
-    epoch: int
+    epoch: Number
 
 
 # The tags are part of the log's format. They must stay as they are even if the classes get other names.
@@ -71,7 +74,7 @@ class CommitChange(ControlCommand, frozen=True, tag="seal"):
 class CancelChange(ControlCommand, frozen=True, tag="cancel"):
     """Cancel a change before the epoch has ended, whether it has begun or was only signed."""
 
-    change: bytes
+    change: Digest
     """Its digest."""
     authority: QuorumCertificate
 
@@ -79,7 +82,7 @@ class CancelChange(ControlCommand, frozen=True, tag="cancel"):
 class ReportEvidence(ControlCommand, frozen=True, tag="evidence"):
     """Give the application the proof that a member has equivocated in this epoch."""
 
-    public_key: bytes
+    public_key: PublicKey
     """That of the member."""
     evidence: Evidence
 
@@ -137,9 +140,6 @@ def evidence_problem(evidence: Evidence, engine_kinds: Collection[str]) -> str |
         return "evidence is not about a vote of the engine"
     if not evidence.proves_equivocation:
         return "the statements of evidence do not contradict each other"
-    for _, statement, signature in evidence.claims():
-        if len(statement.content) != DIGEST_BYTES or len(signature) != SIGNATURE_BYTES:
-            return "evidence has a digest or a signature of the wrong length"
     return None
 
 
@@ -155,12 +155,10 @@ def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
                 config, request.change.statement(), request.authority
             )
         case CancelChange(_, change, authority):
-            if len(change) != DIGEST_BYTES:
-                return "a change is named by its digest"
             return authority_problem(config, cancel_statement(change), authority)
         case ReportEvidence(_, public_key, evidence):
             members = config.membership().members
-            is_member = 0 <= evidence.signer < len(members) and members[evidence.signer].public_key == public_key
+            is_member = evidence.signer < len(members) and members[evidence.signer].public_key == public_key
             return None if is_member else "evidence is not about a member"
         # Any member may order this command, so the command itself must prove that the next members are ready.
         case CommitChange(_, change, ready):
@@ -193,9 +191,9 @@ class OpenChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """A pending change."""
 
     request: ChangeRequest
-    prepared_at: int
+    prepared_at: Number
     """Height of its `ProposeChange`."""
-    ends_at: int = 0
+    ends_at: Number = 0
     """Height with which the epoch ends; 0 until that is ordered."""
 
     @property
@@ -209,19 +207,19 @@ class OpenChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """What the log says about epochs up to a height."""
 
-    epoch: int = 0
+    epoch: Number = 0
     open: OpenChange | None = None
-    over: tuple[tuple[bytes, int], ...] = ()
+    over: Annotated[tuple[tuple[Digest, Number], ...], Meta(max_length=MAX_OVER)] = ()
     """Changes of this epoch that can never begin: they lapsed, were cancelled, or came behind another one.
 
     Each is a digest with the height at which the request expires.
     """
-    application_version: int = 1
+    application_version: Number = 1
     """Version of the application in force, see `EpochConfig`. All replicas execute the next height with it."""
     # None, so that the root of a restored state does not depend on the limits in the genesis file of its new cluster.
     limits: Limits | None = None
     """The limits in force; None in the first epoch, whose genesis has them."""
-    group: tuple[str, ...] | Governance = ()
+    group: Names | Governance = ()
     """`names` alone, unless there is more to keep. Only the executor keeps `Governance` up to date."""
 
     @property
@@ -301,7 +299,7 @@ class ChangeStateMachine:
                     self._close(height)
                 else:
                     # The command does not say when the request expires, so the entry stays for the whole epoch.
-                    self._rule_out(height, digest, LARGEST_NUMBER)
+                    self._rule_out(height, digest, LARGEST_NUMBER - 1)
             case CommitChange(_, change, ready):
                 open_change = state.open
                 if open_change is None or open_change.ends_at or open_change.change != change:

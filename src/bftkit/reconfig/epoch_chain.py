@@ -10,14 +10,16 @@ attack): without a recent link that it trusts, a verifier learns that a chain is
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Digest
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import EpochConfig, Genesis, fallback_config
-from bftkit.core.ids import DIGEST_BYTES, ReplicaIndex
+from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.reconfig.change import (
@@ -50,7 +52,7 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """
     start: Checkpoint
     """The last position of the epoch that ended, and the roots there."""
-    parent: bytes
+    parent: Digest
     """Digest of the genesis of the epoch that ended."""
     certificate: QuorumCertificate
     """Signatures of the members of the epoch that ended, in its domain."""
@@ -74,6 +76,19 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     def genesis(self) -> Genesis:
         """Return the genesis of the next epoch."""
         return Genesis(self.config, self.start, self.parent)
+
+
+MAX_LINKS = 64
+"""Maximum number of epoch transitions in one message. A party that needs more asks again."""
+
+Links = Annotated[tuple[EpochTransition, ...], Meta(max_length=MAX_LINKS)]
+"""Successive transitions in one message."""
+
+MAX_EPOCHS = 1 << 20
+"""Maximum number of transitions in a file."""
+
+WholeChain = Annotated[tuple[EpochTransition, ...], Meta(max_length=MAX_EPOCHS)]
+"""All transitions since the first epoch."""
 
 
 def epoch_at(links: Sequence[EpochTransition], position: int) -> int:
@@ -158,8 +173,6 @@ def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     start = link.start
     if start.position <= genesis.start.position or start.height <= genesis.start.height:
         return "it ends the epoch before anything was ordered in it"
-    if any(len(root) != DIGEST_BYTES for root in (start.log_root, start.state_root, start.sessions_root)):
-        return "a root has the wrong length"
     problem = change_problem(genesis, change) or authority_problem(
         genesis.config, change.statement(), link.request.authority
     )

@@ -5,17 +5,18 @@ Requests wait in the replicated state, and are carried out one after the other. 
 """
 
 from collections.abc import Mapping
-from typing import Any, Self
+from typing import Annotated, Any, Self
 
 import msgspec
+from msgspec import Meta
 from msgspec.structs import replace
 
+from bftkit.core.bounds import Name, Number, Payload
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Governed
 from bftkit.core.ids import SIGNATURE_BYTES, canonical
-from bftkit.core.leader_schedule import MAX_WEIGHT
-from bftkit.core.membership import Member
+from bftkit.core.membership import Members, Names
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Rejected
 from bftkit.reconfig.change import Change, change_problem
@@ -33,10 +34,10 @@ _AROUND_CHANGE_BYTES = 1_024
 class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An engine with its version and all its options, for `change_engine`. It may be an argument of a command."""
 
-    name: str
-    version: str
+    name: Name
+    version: Name
     fault_model: FaultModel
-    options: bytes
+    options: Payload
     """The engine's options Struct in canonical msgpack."""
 
     @classmethod
@@ -55,12 +56,12 @@ class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class RequestedChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One call of `change_members` or `change_engine`."""
 
-    height: int
+    height: Number
     """Height of the block with the call."""
-    lasts: int
+    lasts: Number
     """Heights after which a step of it lapses."""
-    add: tuple[Member, ...] = ()
-    remove: tuple[str, ...] = ()
+    add: Members = ()
+    remove: Names = ()
     engine: EngineChoice | None = None
     allow_downgrade: bool = False
 
@@ -76,15 +77,15 @@ class ChangeOutcome(msgspec.Struct, frozen=True):
 class Governance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The part of `ChangeState` for an application that governs, or has got evidence."""
 
-    names: tuple[str, ...] = ()
+    names: Names = ()
     """As `ChangeState.names`."""
     config: EpochConfig | None = None
     """The configuration in force if the application governs; None in the first epoch, whose genesis has it."""
-    requests: tuple[RequestedChange, ...] = ()
+    requests: Annotated[tuple[RequestedChange, ...], Meta(max_length=MAX_REQUESTS)] = ()
     """Those without an outcome, the oldest first."""
     change: Change | None = None
     """The next step of the oldest request: the only change that correct members sign."""
-    accused: tuple[str, ...] = ()
+    accused: Names = ()
     """Members against which this epoch has ordered evidence."""
 
 
@@ -154,8 +155,6 @@ def _request_problem(config: EpochConfig, request: RequestedChange) -> str | Non
             return f"{member.name} is taken: a new member needs a name of its own"
         if learners.get(member.name, member.public_key) != member.public_key:
             return f"{member.name} is a learner with another key"
-        if not 1 <= member.weight <= MAX_WEIGHT:
-            return f"the weight of a member is 1 to {MAX_WEIGHT}, not {member.weight}"
     return None if members.difference(request.remove) else "one member must stay, so that clients find the group"
 
 

@@ -6,13 +6,17 @@ whose signatures count there (see `bftkit.reconfig.epoch_chain`); each transitio
 """
 
 from collections.abc import Callable, Sequence
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.batch import parse_body
+from bftkit.core.batch import EncodedHeader, parse_body
+from bftkit.core.bounds import MAX_RESULT_BYTES, Digest, Payload, Positive
 from bftkit.core.certificate import certificate_problem
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
+from bftkit.core.ids import DIGEST_BYTES
 from bftkit.core.log import extend_log_root
 from bftkit.reconfig.epoch_chain import EpochTransition, certificate_claims, links_to
 
@@ -20,11 +24,11 @@ from bftkit.reconfig.epoch_chain import EpochTransition, certificate_claims, lin
 class InclusionPath(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The height of a batch, and the hash chain from there to a checkpoint."""
 
-    height: int
-    digest: bytes
-    before: bytes
+    height: Positive
+    digest: Digest
+    before: Digest
     """Log root before the batch."""
-    behind: tuple[bytes, ...]
+    behind: Annotated[tuple[Digest, ...], Meta(max_length=MAX_RESULT_BYTES // DIGEST_BYTES)]
     """Digests of the batches behind it, up to the checkpoint."""
 
 
@@ -34,8 +38,8 @@ class InclusionProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     path: InclusionPath
     checkpoint: CheckpointCertificate
     """Without a certificate, it is the start of an epoch, which the transition to that epoch certifies."""
-    header: bytes
-    blob: bytes
+    header: EncodedHeader
+    blob: Payload
     """The stored batch; the clients' requests are in the blob."""
 
 
@@ -64,9 +68,6 @@ def inclusion_problem(
         return str(error)
     if body.ref.digest != path.digest:
         return "the batch is another one"
-    # The upper bound prevents an OverflowError in `extend_log_root`, which encodes heights in eight bytes.
-    if not 0 < path.height <= checkpoint.height < 1 << 64:
-        return "the log does not lead to the checkpoint"
     root, height = path.before, path.height - 1
     # Hash the chain forward from the root before the batch. Only the true digests lead to the log root that the members
     # signed.

@@ -36,7 +36,6 @@ from bftkit.reconfig.commands import (
 )
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.replica.messages import (
-    MAX_LINKS,
     VOTER_ONLY_MESSAGES,
     AnyReplicaMessage,
     Commits,
@@ -44,7 +43,6 @@ from bftkit.replica.messages import (
     PeerStatus,
     SnapshotAvailable,
     checkpoint_problem,
-    head_problem,
     message_claims,
     message_problem,
 )
@@ -152,8 +150,6 @@ def _verify_claims(
 
 def _verify_links(genesis: Genesis, links: Sequence[EpochTransition], verify: VerifySignature) -> Genesis:
     """Return the genesis to which a chain of epoch transitions leads; raise MalformedMessage if it is not valid."""
-    if len(links) > MAX_LINKS:
-        raise MalformedMessage("too many epoch transitions")
     try:
         return verify_epoch_chain(genesis, links, verify)
     except BrokenChain as error:
@@ -165,9 +161,6 @@ def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature,
 
     The signers of an earlier epoch may have left since: `StateTransfer` decides whether to believe them.
     """
-    malformed = head_problem(message)
-    if malformed is not None:
-        raise MalformedMessage(malformed)
     if message.epoch > settings.epoch and not message.links:
         return None  # the sender takes this replica to be further than it is: it has lost its data, for example
     known = settings.genesis if message.epoch >= settings.epoch else settings.earlier.get(message.epoch)
@@ -236,7 +229,7 @@ def _readings_problem(settings: ReplicaSettings, verify: VerifySignature, body: 
     signers = [reading.signer for reading in readings]
     if len(signers) != membership.quorum.clocks or signers != sorted(set(signers)):
         return "a batch with a time lacks the clock readings of f + 1 members"
-    if signers[0] < 0 or signers[-1] >= len(membership):
+    if signers[-1] >= len(membership):
         return "a clock reading in a batch is not that of a member"
     for signer, time_ms, signature in map(msgspec.structs.astuple, readings):
         statement = statement_bytes(settings.domain, reading_statement(time_ms))

@@ -1,32 +1,29 @@
 """Messages between replicas beside those of the engine: batch bodies, checkpoints, catching up, and epochs."""
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.batch import MAX_TIME_MS, BatchBody, BatchRef, SignedReading, reading_statement, ref_problem
+from bftkit.core.batch import BatchBody, BatchRef, ReadingMs, SignedReading, reading_statement, ref_problem
+from bftkit.core.bounds import Digest, Integer, Number, Payload, Positive, RunSignature, Signature
 from bftkit.core.certificate import certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
-from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, SIGNATURE_LENGTHS, ReplicaIndex, canonical
+from bftkit.core.ids import MAX_MEMBERS, ReplicaIndex, canonical
 from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Membership
-from bftkit.core.merkle import MerkleRoot
+from bftkit.core.merkle import ChunkPath, MerkleRoot
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement
 from bftkit.reconfig.change import request_statement
 from bftkit.reconfig.commands import ready_statement
-from bftkit.reconfig.epoch_chain import EpochTransition, transition_statement
+from bftkit.reconfig.epoch_chain import MAX_LINKS, EpochTransition, Links, transition_statement
 from bftkit.replica.rollback.incarnation import ProgressMark, mark_problem
 
 MAX_LISTED = 512
 """Maximum number of digests, references or entries in one message."""
 
-MAX_PATH = 64
-"""Maximum number of digests between a snapshot chunk and the Merkle root."""
-
-MAX_LINKS = 64
-"""Maximum number of epoch transitions in one message. A replica that needs more asks again."""
 
 LINKS_BYTES = 56 * 1024
 """Maximum length of the epoch transitions in one message. Its frame has 64 KiB, and may also hold a certificate."""
@@ -39,19 +36,19 @@ class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 class FetchBodies(ReplicaMessage, frozen=True, tag="fetch-bodies"):
     """Request batch bodies by digest."""
 
-    digests: tuple[bytes, ...]
+    digests: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=MAX_LISTED)]
 
 
 class OfferBodies(ReplicaMessage, frozen=True, tag="offer-bodies"):
     """The sender has these bodies, and they wait to be ordered. The receiver may fetch them."""
 
-    refs: tuple[BatchRef, ...]
+    refs: Annotated[tuple[BatchRef, ...], Meta(min_length=1, max_length=MAX_LISTED)]
 
 
 class Probe(ReplicaMessage, frozen=True, tag="probe"):
     """Measures the round trip to a member, which sends it back. It waits behind batches, as a proposal does."""
 
-    sent_ms: int
+    sent_ms: Number
     """The monotonic clock of the member that measures."""
     is_echo: bool = False
 
@@ -59,14 +56,14 @@ class Probe(ReplicaMessage, frozen=True, tag="probe"):
 class FetchVotedPosition(ReplicaMessage, frozen=True, tag="fetch-voted"):
     """Request a `VotedPosition`, for the reads of the sender's own program."""
 
-    token: int
+    token: Number
 
 
 class VotedPosition(ReplicaMessage, frozen=True, tag="voted"):
     """The sender's `EngineSpec.voted_position` when the request with this token arrived."""
 
-    token: int
-    position: int
+    token: Number
+    position: Number
 
 
 class Ping(ReplicaMessage, frozen=True, tag="ping"):
@@ -80,7 +77,7 @@ class Ping(ReplicaMessage, frozen=True, tag="ping"):
     asks: bool = False
     """Whether the receiver should answer."""
     answers: bool = False
-    time_ms: int = 0
+    time_ms: Integer = 0
     """In an answer, the sender's wall clock in Unix milliseconds. It is not signed, and only metrics show it."""
 
 
@@ -90,7 +87,7 @@ class CheckpointVote(
     """The state roots of the sender after it executed everything up to a position (PBFT §4.3: CHECKPOINT)."""
 
     checkpoint: Checkpoint
-    signature: bytes = b""
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the checkpoint's statement."""
@@ -106,9 +103,9 @@ class StableCheckpoint(ReplicaMessage, frozen=True, tag="stable"):
 class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
     """How far the sender is. Replicas send it when they connect, and after the last commit until all are equal."""
 
-    position: int
-    height: int
-    stable: int
+    position: Number
+    height: Number
+    stable: Number
     wants_reply: bool = False
     """Whether the receiver should answer with its own status: the sender has none yet, or one that differs."""
     mark: ProgressMark | None = None
@@ -124,22 +121,22 @@ class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
 class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
     """Request the positions that were decided after this one."""
 
-    after: int
+    after: Number
 
 
 class FetchState(ReplicaMessage, frozen=True, tag="fetch-state"):
     """Request the offer of a snapshot at this position or a later one: the sender has no state."""
 
-    position: int
+    position: Number
 
 
 class Commits(ReplicaMessage, frozen=True, tag="commits"):
     """Decided positions in order, each with its proof; the answer to `FetchCommits`."""
 
-    entries: tuple[CommitEntry, ...]
-    position: int
+    entries: Annotated[tuple[CommitEntry, ...], Meta(max_length=MAX_LISTED)]
+    position: Number
     """The last position that is decided at the sender."""
-    epoch: int = 0
+    epoch: Number = 0
     """Epoch of the entries, whose members signed the proofs. It is that of the receiver."""
 
 
@@ -152,9 +149,9 @@ class SnapshotAvailable(ReplicaMessage, frozen=True, tag="snapshot"):
     certificate: CheckpointCertificate
     head: MerkleRoot
     """Size and Merkle root of the encoded state."""
-    epoch: int = 0
+    epoch: Number = 0
     """Epoch whose members signed the certificate."""
-    links: tuple[EpochTransition, ...] = ()
+    links: Links = ()
     """The epoch transitions from the receiver's epoch to that one."""
     gone: MerkleRoot | None = None
     """The snapshot that the receiver requested, if the sender does not have it any more."""
@@ -163,7 +160,7 @@ class SnapshotAvailable(ReplicaMessage, frozen=True, tag="snapshot"):
 class EpochTransitions(ReplicaMessage, frozen=True, tag="handoffs"):
     """The transitions from the epoch of the receiver to later ones."""
 
-    links: tuple[EpochTransition, ...]
+    links: Links
     state_is_behind: bool = False
     """Whether the sender has no log of the epochs before, and its oldest snapshot is of a later epoch than `links`
     lead to."""
@@ -172,20 +169,20 @@ class EpochTransitions(ReplicaMessage, frozen=True, tag="handoffs"):
 class FetchSnapshot(ReplicaMessage, frozen=True, tag="fetch-snapshot"):
     """Request a chunk of the snapshot at a position."""
 
-    position: int
+    position: Positive
     head: MerkleRoot
     """Identity of the snapshot. Chunks of another encoding of the same state would not fit."""
-    number: int
+    number: Number
 
 
 class SnapshotChunk(ReplicaMessage, frozen=True, tag="chunk"):
     """One chunk of the snapshot at a position."""
 
-    position: int
+    position: Number
     head: MerkleRoot
-    number: int
-    data: bytes
-    path: tuple[bytes, ...]
+    number: Number
+    data: Payload
+    path: ChunkPath
     """Merkle path, which proves that the chunk belongs to the snapshot. For a typed state, the nodes before the chunk
     and behind it: see `bftkit.state.stream`."""
 
@@ -200,11 +197,11 @@ class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
 class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="ready"):
     """The sender could start the next epoch: it has the engine and the configuration that it needs."""
 
-    prepared_at: int
+    prepared_at: Number
     """Height of the batch with the PREPARE command."""
-    change: bytes
+    change: Digest
     """Digest of the requested configuration."""
-    signature: bytes = b""
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that all ready members sign."""
@@ -214,9 +211,9 @@ class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fiel
 class ChangeVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="requested"):
     """The application has requested a change in the state that the sender has executed."""
 
-    change: bytes
+    change: Digest
     """Its digest."""
-    signature: bytes = b""
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that takes the place of the operators'."""
@@ -226,24 +223,24 @@ class ChangeVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fie
 class ClockReading(ReplicaMessage, frozen=True, tag="clock"):
     """What the wall clock of the sender shows. The receiver may put it into the header of a batch."""
 
-    time_ms: int
+    time_ms: ReadingMs
     """Unix milliseconds."""
     asks: bool
     """Whether the receiver should answer with its own reading."""
-    signature: bytes
+    signature: RunSignature
     """The sender's signature of `reading_statement`."""
     lacks_quorum: bool = False
     """Whether too few members have answered the sender's last request."""
-    others: tuple[SignedReading, ...] = ()
+    others: Annotated[tuple[SignedReading, ...], Meta(max_length=MAX_MEMBERS)] = ()
     """In the answer to such a request, where members trust each other: recent readings of third members."""
 
 
 class TransitionVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="handoff"):
     """The genesis of the next epoch, as the sender computed it after it executed the last batch of this one."""
 
-    genesis: bytes
+    genesis: Digest
     """Digest of the genesis of the next epoch."""
-    signature: bytes = b""
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that ends an epoch."""
@@ -330,16 +327,6 @@ def message_claims(spec: EngineSpec, sender: ReplicaIndex, message: Any) -> Iter
             return
 
 
-def _vote_problem(vote: CheckpointVote) -> str | None:
-    checkpoint = vote.checkpoint
-    roots = (checkpoint.log_root, checkpoint.state_root, checkpoint.sessions_root)
-    if checkpoint.height < 0 or any(len(root) != DIGEST_BYTES for root in roots):
-        return "a checkpoint with malformed roots"
-    if len(vote.signature) != SIGNATURE_BYTES:
-        return "a signature of the wrong length"
-    return None
-
-
 def checkpoint_problem(membership: Membership, proof: CheckpointCertificate) -> str | None:
     """Return why a checkpoint is not certified by a quorum of these members, or None.
 
@@ -350,26 +337,12 @@ def checkpoint_problem(membership: Membership, proof: CheckpointCertificate) -> 
     return certificate_problem(proof.certificate, membership, membership.quorum.quorum)
 
 
-def head_problem(message: StableCheckpoint | SnapshotAvailable) -> str | None:
-    """Return why a message offers a malformed snapshot, or None.
-
-    This replica would request exactly the offered snapshot, and a malformed request makes it look Byzantine.
-    """
-    heads = (message.head, message.gone) if isinstance(message, SnapshotAvailable) else ()
-    malformed = any(head is not None and len(head.root) != DIGEST_BYTES for head in heads)
-    return "a state with a malformed digest" if malformed else None
-
-
 def _commits_problem(context: EngineContext, spec: EngineSpec, message: Commits) -> str | None:
-    if len(message.entries) > MAX_LISTED:
-        return "too many entries"
     # The receiver appends the entries one after the other, and would ignore all behind a gap.
     for earlier, later in zip(message.entries, message.entries[1:], strict=False):
         if later.position != earlier.position + 1:
             return "entries with a gap"
     for entry in message.entries:
-        if entry.position < 1:
-            return "an entry without a position"
         for ref in entry.refs:
             problem = ref_problem(ref, len(context.membership), context.limits.max_batch_bytes)
             if problem is not None:
@@ -380,57 +353,28 @@ def _commits_problem(context: EngineContext, spec: EngineSpec, message: Commits)
     return None
 
 
-def _reading_problem(membership: Membership, message: ClockReading) -> str | None:
-    readings: tuple[ClockReading | SignedReading, ...] = (message, *message.others)
-    if len(readings) > len(membership):
-        return "too many clock readings"
-    is_valid = all(0 < each.time_ms <= MAX_TIME_MS and len(each.signature) in SIGNATURE_LENGTHS for each in readings)
-    return None if is_valid else "a malformed clock reading"
-
-
 def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> str | None:
     """Return why a message is malformed, or None. The caller verifies signatures."""
     match message:
-        case FetchBodies():
-            if not 0 < len(message.digests) <= MAX_LISTED or any(len(d) != DIGEST_BYTES for d in message.digests):
-                return "a malformed list of digests"
         case OfferBodies():
-            if not 0 < len(message.refs) <= MAX_LISTED:
-                return "a malformed list of batches"
             for ref in message.refs:
                 problem = ref_problem(ref, len(context.membership), context.limits.max_batch_bytes)
                 if problem is not None:
                     return problem
-        case ClockReading():
-            return _reading_problem(context.membership, message)
-        case ReadyVote() | ChangeVote() | TransitionVote():
-            digest = message.genesis if isinstance(message, TransitionVote) else message.change
-            if len(digest) != DIGEST_BYTES or len(message.signature) != SIGNATURE_BYTES:
-                return "a digest or a signature of the wrong length"
+        case ClockReading() if len(message.others) >= len(context.membership):
+            return "too many clock readings"
         case CheckpointVote():
             interval = context.limits.checkpoint_interval
             # `Checkpoints` opens a tally for each position that is voted for. Votes between two checkpoints would
             # multiply them.
             if message.checkpoint.position < 1 or message.checkpoint.position % interval:
                 return "a checkpoint off the interval"
-            return _vote_problem(message)
         case StableCheckpoint() | SnapshotAvailable():
-            return checkpoint_problem(context.membership, message.certificate) or head_problem(message)
+            return checkpoint_problem(context.membership, message.certificate)
         case Commits():
             return _commits_problem(context, spec, message)
         case PeerStatus():
-            if min(message.position, message.height, message.stable) < 0:
-                return "a negative position"
             return next(
                 filter(None, (mark_problem(mark) for mark in (message.mark, message.receiver_mark) if mark)), None
             )
-        case FetchCommits(position) | FetchState(position) if position < 0:
-            return "a negative position"
-        case FetchSnapshot():
-            if message.position < 1 or message.number < 0 or len(message.head.root) != DIGEST_BYTES:
-                return "a malformed request for a chunk"
-        case SnapshotChunk():
-            is_of_digests = len(message.path) <= MAX_PATH and all(len(each) == DIGEST_BYTES for each in message.path)
-            if not is_of_digests and len(message.path) != 2:
-                return "a chunk with a malformed path"
     return None

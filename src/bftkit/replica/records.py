@@ -4,8 +4,9 @@ from enum import IntEnum
 
 import msgspec
 
+from bftkit.core.bounds import Name
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.reconfig.epoch_chain import WholeChain
 from bftkit.replica.rollback.incarnation import Incarnation, ProgressMark
 
 
@@ -53,9 +54,9 @@ class SnapshotManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unkn
     """
 
     certificate: CheckpointCertificate
-    links: tuple[EpochTransition, ...] = ()
+    links: WholeChain = ()
     """Every epoch transition since the first epoch."""
-    database: str = ""
+    database: Name = ""
     """Name of the database that holds the state of a typed application; empty if the file itself holds the state."""
 
 

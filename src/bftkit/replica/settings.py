@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Self
 import msgspec
 
 from bftkit.core.batch import MAX_READINGS
+from bftkit.core.bounds import bounds_problem
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
@@ -93,7 +94,9 @@ class ReplicaSettings:
         self.application = application
         """None until it is known: then it counts as able to run every epoch."""
         self.membership: Membership = genesis.config.membership()
-        problem = self._application_problem() or spec.leaders_problem(self.membership, options)
+        problem = (
+            bounds_problem(genesis) or self._application_problem() or spec.leaders_problem(self.membership, options)
+        )
         if problem is not None:
             raise ValueError(problem)
         self.limits: Limits = genesis.config.limits

@@ -12,16 +12,14 @@ import msgspec
 from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS, EngineSpec, SigningRule
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER
 from bftkit.core.statement import Statement, VerifySignature, statement_bytes
 from bftkit.errors import EngineError
 from bftkit.reconfig.commands import UNGUARDED_KINDS
 from bftkit.reconfig.epoch_chain import HANDOFF_KIND, fallen_back_genesis, verify_epoch_chain
-from bftkit.replica.messages import MAX_LINKS
 from bftkit.replica.records import SignedSlot, StepRecord
 from bftkit.replica.settings import engine_problem
 from bftkit.replica.signing_guard import SigningGuard
-from bftkit.signer.messages import MOST_STATEMENTS, SignAnswer, SignRefusal, SignRequest
+from bftkit.signer.messages import SignAnswer, SignRefusal, SignRequest
 
 SLOTS_PER_POSITION = 16
 """The guard holds at most so many slots for each position that it keeps; PBFT needs two."""
@@ -121,7 +119,7 @@ class SignerMachine:
         """Slots that were added or loaded since old ones were last deleted."""
 
     def handle(self, request: SignRequest) -> SignerVerdict:
-        """Decide about a request with any content."""
+        """Decide about any request that was decoded."""
         before = self.genesis
         problem = self._follow(request) or self._problem(request)
         statements, guard = () if problem else request.statements, self._guard
@@ -163,7 +161,7 @@ class SignerMachine:
 
     def _follow(self, request: SignRequest) -> str:
         """Enter the epoch that the request's transitions lead to; return why they are not valid."""
-        links = [link for link in request.links[:MAX_LINKS] if link.config.epoch > self.genesis.config.epoch]
+        links = [link for link in request.links if link.config.epoch > self.genesis.config.epoch]
         if links:
             try:
                 genesis = verify_epoch_chain(self.genesis, links, self._verify)
@@ -183,8 +181,6 @@ class SignerMachine:
             return f"{self._name} is no member of epoch {epoch}"
         if self.public_key not in self._keys:
             return f"it lacks the key of {self._name} in epoch {epoch}, {self.public_key.hex()}"
-        if len(request.statements) > MOST_STATEMENTS:
-            return f"a request has at most {MOST_STATEMENTS} statements"
         if self._engine_problem is not None:
             self._load([self.snapshot()])  # the engine may have been installed since
         return self._engine_problem or ""
@@ -195,9 +191,7 @@ class SignerMachine:
         # An operator's signature and a clock reading are statements too.
         if kind not in self._rules and kind not in (CHECKPOINT_KIND, HANDOFF_KIND, *UNGUARDED_KINDS):
             return f"members of this epoch sign no {kind[:32]!r}"
-        is_in_range = 0 <= view <= LARGEST_NUMBER and 0 <= position <= LARGEST_NUMBER
-        has_other_slot = (kind == HANDOFF_KIND and (view or position)) or (kind == CHECKPOINT_KIND and view)
-        if not is_in_range or has_other_slot or len(statement.content) != DIGEST_BYTES:
+        if (kind == HANDOFF_KIND and (view or position)) or (kind == CHECKPOINT_KIND and view):
             return f"a malformed {kind}"
         if kind == HANDOFF_KIND:
             is_false = statement.content == self._fallback and self._may_have_decided

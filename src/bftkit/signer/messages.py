@@ -1,11 +1,14 @@
 """What a member asks its signer, what the signer answers, and how the member judges it."""
 
 from enum import StrEnum
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Digest, LongText, Number, Signature
 from bftkit.core.statement import Statement
-from bftkit.reconfig.epoch_chain import EpochTransition
+from bftkit.reconfig.epoch_chain import Links
 
 MOST_STATEMENTS = 64
 """Statements in one request."""
@@ -18,33 +21,33 @@ class SignRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     request while it has no connection, or if it has written that number to the present one.
     """
 
-    group: int
-    number: int
+    group: Number
+    number: Number
     """Counts the requests of one run of the member."""
-    epoch: int
-    genesis: bytes
+    epoch: Number
+    genesis: Digest
     """Digest of the epoch's genesis. The signer only compares it with its own."""
-    statements: tuple[Statement, ...] = ()
-    links: tuple[EpochTransition, ...] = ()
+    statements: Annotated[tuple[Statement, ...], Meta(max_length=MOST_STATEMENTS)] = ()
+    links: Links = ()
     """The next transitions after the epoch that the signer has named last."""
 
 
 class SignRefusal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The signing guard does not allow a statement; the member drops its message."""
 
-    reason: str
+    reason: LongText
 
 
 class SignAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="signed"):
     """The answer to the request with this group and number."""
 
-    group: int
-    number: int
-    epoch: int
+    group: Number
+    number: Number
+    epoch: Number
     """The epoch that the signer is in."""
-    results: tuple[bytes | SignRefusal, ...] = ()
+    results: Annotated[tuple[Signature | SignRefusal, ...], Meta(max_length=MOST_STATEMENTS)] = ()
     """For each statement its signature, or why it gets none."""
-    problem: str = ""
+    problem: LongText = ""
     """Why the signer can sign nothing in the requested epoch now. There are no results, and the member asks again."""
 
 

@@ -19,9 +19,12 @@ from collections.abc import Callable, Iterator, Sequence
 from hashlib import sha256
 from operator import itemgetter
 from struct import Struct
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Payload
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.errors import StateDamaged
 from bftkit.state.database import Database
@@ -60,7 +63,8 @@ A plain tuple, because each changed row makes several."""
 EMPTY: Ref = (ZERO_DIGEST, 0, True, 0)
 
 encode_leaf: Callable[[Sequence[bytes]], bytes] = msgspec.msgpack.Encoder().encode
-_decode_leaf = msgspec.msgpack.Decoder(list[bytes]).decode
+_Leaf = Annotated[list[Payload], Meta(max_length=LEAF_BYTES // HASHED_BYTES)]
+_decode_leaf: Callable[[bytes], list[bytes]] = msgspec.msgpack.Decoder(_Leaf).decode
 
 
 def path_of(key: bytes, piece: int = 0) -> bytes:

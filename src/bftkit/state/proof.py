@@ -5,7 +5,11 @@ leaf. Of the other rows in that leaf it shows the hashes alone.
 """
 
 from collections.abc import Sequence
+from typing import Annotated
 
+from msgspec import Meta
+
+from bftkit.core.bounds import Payload
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.errors import StateDamaged
 from bftkit.state.nodes import (
@@ -24,6 +28,9 @@ from bftkit.state.nodes import (
 )
 from bftkit.state.stream import Trees
 from bftkit.state.tree import record_in
+
+ProofSteps = Annotated[tuple[Payload, ...], Meta(max_length=1 << 19)]
+"""The nodes in a proof. The longest row has 4,097 pieces, and the path to each has at most 65 nodes."""
 
 
 def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:

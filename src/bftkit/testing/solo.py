@@ -22,6 +22,7 @@ import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.batch_queue import PendingBatches
+from bftkit.core.bounds import Positive
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus
 from bftkit.core.epoch import Genesis
@@ -64,7 +65,7 @@ class SoloOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Durable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="durable"):
     """The message that solo sends to itself behind a barrier: the record of this position is durable."""
 
-    position: int
+    position: Positive
 
 
 class OrderedPosition(
@@ -226,9 +227,7 @@ def build(
 
 def check(context: EngineContext, sender: ReplicaIndex, message: Durable) -> str | None:
     """Return what is wrong with a message, or None: solo accepts only its own."""
-    if sender != context.own:
-        return "solo accepts no message from other members"
-    return "a position below the first" if message.position < 1 else None
+    return None if sender == context.own else "solo accepts no message from other members"
 
 
 def claims(sender: ReplicaIndex, message: Durable) -> Iterable[MemberSignature]:

@@ -10,10 +10,11 @@ from hashlib import sha256
 
 import msgspec
 
+from bftkit.core.bounds import Number, Payload
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.execution.blocks import block
 from bftkit.execution.context import caller
-from bftkit.execution.requests import CommandFailure
+from bftkit.execution.requests import CommandFailure, Result
 from bftkit.execution.user_code import failure_of, is_local
 from bftkit.typed.keys import KeyCodec, field_key
 from bftkit.typed.table import Table
@@ -44,10 +45,10 @@ _BEGINNING = b"\x94" + msgspec.msgpack.encode(_TAG)
 class KeyedCall(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=_TAG):
     """A call with an idempotency key. No method of an application has its tag as a name."""
 
-    key: bytes
-    sent_ms: int
+    key: Payload
+    sent_ms: Number
     """The sender's wall clock, in milliseconds since 1970."""
-    call: bytes
+    call: Payload
 
 
 class KeyState(IntEnum):
@@ -61,13 +62,13 @@ class KeyState(IntEnum):
     LATE = 4
 
 
-class KeyedOutcome(msgspec.Struct, frozen=True, array_like=True):
+class KeyedOutcome(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """What a call with a key returns. If it is executed and raises, it raises."""
 
     state: KeyState
-    height: int = 0
+    height: Number = 0
     """Where the call was executed."""
-    result: bytes | CommandFailure | None = None
+    result: Result | None = None
     """None if it is too long to keep."""
 
 

@@ -12,15 +12,16 @@ import msgspec
 from bftkit.config.chain_file import first_genesis_problem
 from bftkit.config.file_format import read_json_file
 from bftkit.config.loader import GENESIS_FILE
+from bftkit.core.bounds import Payload
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError, StateDamaged
 from bftkit.execution.command_proof import NotProved
 from bftkit.execution.shard import Shard
-from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
 from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
-from bftkit.state.proof import proved_value
+from bftkit.state.proof import ProofSteps, proved_value
 from bftkit.typed.keys import decode_key, encode_key
 from bftkit.typed.replicated import StateField
 from bftkit.typed.table import Table
@@ -36,14 +37,14 @@ _MALFORMED = ValueError, IndexError, TypeError, RecursionError, OverflowError
 class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Everything that a verifier needs to find a row in a certified state; as JSON, the content of a proof's file."""
 
-    row: bytes
+    row: Payload
     """The key of the row, see `bftkit.typed.keys`."""
     genesis: Genesis
     """Genesis of the first epoch. The verifier must compare it with the one that it trusts."""
-    links: tuple[EpochTransition, ...]
+    links: WholeChain
     """Every epoch transition since then, at least up to the epoch whose members certified the checkpoint."""
     checkpoint: CheckpointCertificate
-    steps: tuple[bytes, ...]
+    steps: ProofSteps
     """See `bftkit.state.proof`."""
     format: Literal["bftkit row proof 1"] = ROW_PROOF_FORMAT
 
@@ -177,7 +178,6 @@ def read_row_evidence(path: Path) -> RowEvidence:
 
 def _decode_evidence(data: bytes) -> RowEvidence:
     evidence = msgspec.json.decode(data, type=RowEvidence)
-    canonical(evidence)  # the signed encoding has bounded numbers, and JSON does not
     # Other bytes for the same key have no row, so they would prove the absence of any.
     if encode_key(*decode_key(evidence.row)) != evidence.row:
         raise ValueError("its key is malformed")

@@ -8,6 +8,7 @@ from uuid import UUID
 
 import msgspec
 
+from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.typed.idempotency import REPEAT_MS
 from bftkit.typed.machine import Interface
 from bftkit.web.calls import KEY_PATTERN
@@ -65,7 +66,12 @@ def describe(
     kinds += [row for _, row in tables.values()]
     found, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     schemas = iter(found)
-    height = {"name": "height", "in": "path", "required": True, "schema": _INTEGER | {"minimum": 1, "maximum": 1 << 62}}
+    height = {
+        "name": "height",
+        "in": "path",
+        "required": True,
+        "schema": _INTEGER | {"minimum": 1, "maximum": LARGEST_NUMBER - 1},
+    }
     paths = {
         f"{API}/blocks/{{height}}": {"get": _operation("block", "One block.", _json(next(schemas)), [height])},
         f"{API}/cluster": {

@@ -4,12 +4,12 @@ All replicas must agree on which bytes are a valid message, and hash the same by
 encoded again and compared with the input (about 0.1 microseconds for a vote).
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 import msgspec
-from msgspec import inspect
 
+from bftkit.core.bounds import unbounded_fields
 from bftkit.errors import ConfigurationError, MalformedMessage
 from bftkit.wire.framing import Buffer
 
@@ -22,16 +22,14 @@ _REFUSED = (msgspec.MsgspecError, RecursionError, ValueError, TypeError, Overflo
 class Codec(Generic[M]):
     """Encodes and decodes the messages of one union type.
 
-    The union may contain neither floats, as NaN differs from itself, nor `Any`, as untyped fields are not checked.
-    Integers outside 64 bits cannot be encoded; declare narrower ranges in the types (`msgspec.Meta`).
+    Raises ConfigurationError unless every field in the union is bounded, see `bftkit.core.bounds`.
     """
 
     __slots__ = ("_decode", "encode")
 
     def __init__(self, union_type: Any) -> None:
-        fault = next(_faults(inspect.type_info(union_type), []), None)
-        if fault is not None:
-            raise ConfigurationError(f"{union_type} cannot be a message: {fault}")
+        if unbounded := unbounded_fields(union_type):
+            raise ConfigurationError(f"{union_type} cannot be a message: {'; '.join(unbounded)}")
         self.encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order="deterministic").encode
         """Return the canonical encoding of a message."""
         self._decode = msgspec.msgpack.Decoder(union_type).decode
@@ -58,33 +56,3 @@ def _explain(error: Exception) -> str:
     """Return a short, printable reason, as the text of the error may quote bytes of the peer."""
     text = "nested too deeply" if isinstance(error, RecursionError) else str(error)
     return text[:200].encode("unicode_escape").decode("ascii")
-
-
-def _faults(kind: inspect.Type, seen: list[type]) -> Iterator[str]:
-    """Yield the reasons why a type has no single, checked encoding."""
-    match kind:
-        case inspect.FloatType() | inspect.DecimalType():
-            yield "it holds a float"
-        case inspect.AnyType():
-            yield "it holds an untyped field"
-        case inspect.DateTimeType() | inspect.TimeType() | inspect.DateType() | inspect.TimeDeltaType():
-            yield "it holds a wall-clock time; times are integers"
-        case inspect.UnionType():
-            for member in kind.types:
-                yield from _faults(member, seen)
-        case inspect.TupleType():
-            for item in kind.item_types:
-                yield from _faults(item, seen)
-        case inspect.VarTupleType() | inspect.ListType() | inspect.SetType() | inspect.FrozenSetType():
-            yield from _faults(kind.item_type, seen)
-        case inspect.DictType():
-            yield from _faults(kind.key_type, seen)
-            yield from _faults(kind.value_type, seen)
-        case inspect.Metadata():
-            yield from _faults(kind.type, seen)
-        # `seen` ends the search in a type that contains itself.
-        case inspect.StructType() if kind.cls not in seen:
-            seen.append(kind.cls)
-            for field in kind.fields:
-                for fault in _faults(field.type, seen):
-                    yield f"{kind.cls.__name__}.{field.name}: {fault}"

@@ -9,17 +9,14 @@ from typing import Annotated, Final
 
 import msgspec
 
+from bftkit.core.batch import MAX_HEADER_BYTES
+from bftkit.core.bounds import Number
 from bftkit.errors import MalformedMessage
 from bftkit.wire.codec import same_bytes
 from bftkit.wire.framing import Buffer
 
 LANE_KEY_BYTES: Final = 32
 """Greatest length of a lane key."""
-# Two bytes of the 10 KiB hold the length of the header.
-BODY_HEADER_BYTES: Final = 10 * 1024 - 2
-"""Greatest length of the header in a BODY or REQUEST frame; a BODY has room for 1 MiB of blob beside it."""
-
-_Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -27,7 +24,7 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_un
 
     group: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
     """Number of the replicated log that the message belongs to."""
-    epoch: _Count
+    epoch: Number
     """The epoch that the message belongs to."""
     lane_key: Annotated[bytes, msgspec.Meta(max_length=LANE_KEY_BYTES)]
     """Id of the message's subject, such as a proposal; messages with equal keys are verified in one lane."""
@@ -62,8 +59,8 @@ def decode_envelope(payload: Buffer) -> Envelope:
 
 def encode_body(header: bytes, blob: Buffer) -> list[Buffer]:
     """Return the payload of a BODY or REQUEST frame as buffers: u16 header length, header, blob (not copied)."""
-    if len(header) > BODY_HEADER_BYTES:
-        raise MalformedMessage(f"a body header of {len(header)} bytes: at most {BODY_HEADER_BYTES} are accepted")
+    if len(header) > MAX_HEADER_BYTES:
+        raise MalformedMessage(f"a body header of {len(header)} bytes: at most {MAX_HEADER_BYTES} are accepted")
     return [_U16.pack(len(header)) + header, blob]
 
 
@@ -74,6 +71,6 @@ def decode_body(payload: Buffer) -> tuple[bytes, memoryview]:
         raise MalformedMessage("a body without a header")
     (length,) = _U16.unpack_from(view)
     end = _U16.size + length
-    if length > BODY_HEADER_BYTES or end > len(view):
+    if length > MAX_HEADER_BYTES or end > len(view):
         raise MalformedMessage(f"a body header of {length} bytes in a payload of {len(view)}")
     return bytes(view[_U16.size : end]), view[end:]

@@ -24,6 +24,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from bftkit.core.bounds import Number
 from bftkit.core.epoch import Revocation
 from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, RUN_SIGNATURE_BYTES, SIGNATURE_BYTES
 from bftkit.core.public_key import public_key_problem
@@ -110,7 +111,7 @@ class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
     """The role that the sender wants to have for the receiver."""
     name: _Name
     """The sender's name."""
-    epoch: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+    epoch: Number
     """The epoch that the sender is in."""
     config_digest: _OptionalDigest
     """Digest of all consensus-critical settings in that epoch."""

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from bftkit.core.bounds import Number, PublicKey, Signature
 from bftkit.core.ids import RUN_SIGNATURE_BYTES, canonical
 from bftkit.core.statement import PrivateKey, VerifySignature
 
@@ -32,13 +33,13 @@ _PURPOSES: Final = re.compile(
 class RunCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A member's statement that a run key signs for it, in all its groups and epochs."""
 
-    member_key: bytes
+    member_key: PublicKey
     """The public key that the configuration lists."""
-    run_key: bytes
+    run_key: PublicKey
     """The public key of the node's run."""
-    number: int
-    """Greater than in the member's earlier certificates, and below 2**64. The signer chooses it, never the node."""
-    signature: bytes = b""
+    number: Number
+    """Greater than in the member's earlier certificates. The signer chooses it, never the node."""
+    signature: Signature = b""
     """The member's signature of `statement`."""
 
     def statement(self) -> bytes:
@@ -47,7 +48,7 @@ class RunCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
     def is_valid(self, verify: VerifySignature) -> bool:
         """Return whether the member's key has signed this."""
-        return 0 <= self.number < 2**64 and verify(self.member_key, self.statement(), self.signature)
+        return verify(self.member_key, self.statement(), self.signature)
 
 
 class RunKey:

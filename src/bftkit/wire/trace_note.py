@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from bftkit.core.bounds import Digest, Text
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.wire.framing import Buffer, FrameType, frame_header
 
@@ -26,14 +27,14 @@ _STATE_ENTRY = re.compile(
 class TraceContext(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The values of the two headers of W3C Trace Context."""
 
-    traceparent: str
-    tracestate: str = ""
+    traceparent: Text
+    tracestate: Text = ""
 
 
 class TraceNote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Says that a request or a batch holds a sampled call."""
 
-    subject: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+    subject: Digest
     """From a client, the SHA-256 of an encoded request; from a member, the digest of a batch."""
     context: TraceContext
     client: Annotated[bytes, msgspec.Meta(max_length=32)] = b""

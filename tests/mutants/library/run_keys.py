@@ -17,7 +17,7 @@ MUTANTS = (
         "run keys: the certificate is not verified",
         "Any key signs batches and handshakes for any member.",
         "bftkit.wire.run_key:RunCertificate.is_valid",
-        rewriting(" and verify(", " or verify("),
+        rewriting("return verify(", "return True or verify("),
         fails(tests.test_only_the_members_certificate_counts_and_only_with_its_number),
     ),
     Mutant(

@@ -56,17 +56,10 @@ MUTANTS = (
         fails(machine.test_what_no_correct_member_states_is_refused, (machine.CHANGE_KIND, 0, 0)),
     ),
     Mutant(
-        "signer: a position may be negative",
-        "The watermark protects every deleted slot.",
-        "bftkit.signer.machine:SignerMachine._objection",
-        rewriting("0 <= position", "position"),
-        fails(machine.test_what_no_correct_member_states_is_refused, ("vote", 0, -1)),
-    ),
-    Mutant(
         "signer: an epoch has several ends",
         "A handoff has one slot.",
         "bftkit.signer.machine:SignerMachine._objection",
-        rewriting(" or has_other_slot", ""),
+        rewriting("(view or position)", "False"),
         fails(machine.test_what_no_correct_member_states_is_refused, ("handoff", 1, 0)),
     ),
     Mutant(

@@ -24,8 +24,7 @@ from bftkit.network.credentials import write_signing_key
 from bftkit.node.from_files import is_placed, node_parts
 from bftkit.node.groups.arrival import GroupPlace
 from bftkit.plugins import load_engines
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.messages import MAX_LINKS
+from bftkit.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 from tests.replica.epochs.changes import OPERATOR, change_of, link_from
 from tests.replica.parts import KEYS
 

@@ -5,8 +5,7 @@ import pytest
 from bftkit.core.outputs import StartCatchUp
 from bftkit.testing.engines.scenario import all_decided
 from bftkit_hotstuff.block_sync import MAX_ASKED, MAX_WANTED, RELAYED_TIMEOUTS
-from bftkit_hotstuff.messages import Blocks, FetchBlocks, Proposal, RelayedProposal
-from bftkit_hotstuff.validation import MAX_BLOCKS
+from bftkit_hotstuff.messages import MAX_BLOCKS, Blocks, FetchBlocks, Proposal, RelayedProposal
 from tests.plugins.hotstuff.lone import Lone, commits, receivers, sent
 from tests.plugins.hotstuff.parts import batch, block_on, chain_of, group_of, qc_for
 

@@ -11,6 +11,7 @@ from bftkit_hotstuff.engine import SPEC
 from bftkit_hotstuff.messages import (
     GENESIS,
     GENESIS_QC,
+    MAX_BLOCKS,
     Block,
     Blocks,
     Certificates,
@@ -22,7 +23,8 @@ from bftkit_hotstuff.messages import (
     Vote,
 )
 from bftkit_hotstuff.state import MAX_LINKS
-from bftkit_hotstuff.validation import MAX_BLOCKS, check, claims, lane_key, references
+from bftkit_hotstuff.validation import check, claims, lane_key, references
+from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.hotstuff.parts import (
     batch,
     block_on,
@@ -84,8 +86,8 @@ BAD = [
     ("is not its author", 2, Proposal(FIRST, None)),
     ("does not lead", *proposed(changed(FIRST, author=2))),
     ("is not a member", *proposed(changed(FIRST, author=9))),
-    ("rounds begin at 1", *proposed(changed(FIRST, round=0))),
-    ("out of range", *proposed(changed(FIRST, round=2**53 + 1))),
+    (OUT_OF_BOUNDS, *proposed(changed(FIRST, round=0))),
+    (OUT_OF_BOUNDS, *proposed(changed(FIRST, round=2**53 + 1))),
     ("impossible height", *proposed(changed(FIRST, height=0))),
     ("impossible height", *proposed(changed(FIRST, height=2))),
     ("later round than its parent", *proposed(changed(FIRST, justify=QC))),
@@ -97,14 +99,14 @@ BAD = [
     ("not that of the first block", *proposed(changed(FIRST, justify=changed(GENESIS_QC, bitmap=b"\x01")))),
     ("something else than votes", *proposed(changed(SECOND, justify=stated(kind="timeout")))),
     ("something else than votes", *proposed(changed(SECOND, justify=stated(position=1)))),
-    ("wrong length", *proposed(changed(SECOND, justify=stated(content=b"x")))),
+    (OUT_OF_BOUNDS, *proposed(changed(SECOND, justify=stated(content=b"x")))),
     ("2 signatures where 3", *proposed(changed(SECOND, justify=qc_for(FIRST, (0, 1))))),
     ("signers and signatures differ", *proposed(changed(SECOND, justify=changed(QC, signatures=QC.signatures[1:])))),
     ("bit map", *proposed(changed(SECOND, justify=changed(QC, bitmap=b"\x07\x00")))),
     ("not a member", *proposed(changed(SECOND, justify=changed(QC, bitmap=b"\x13")))),
-    ("rounds begin at 1", 0, Vote(0, bytes(32))),
-    ("wrong length", 0, Vote(1, bytes(31))),
-    ("rounds begin at 1", 0, Timeout(0, GENESIS_QC, None)),
+    (OUT_OF_BOUNDS, 0, Vote(0, bytes(32))),
+    (OUT_OF_BOUNDS, 0, Vote(1, bytes(31))),
+    (OUT_OF_BOUNDS, 0, Timeout(0, GENESIS_QC, None)),
     ("not of an earlier round", 0, Timeout(1, QC, None)),
     ("why the round before was skipped", 0, Timeout(3, QC, None)),
     ("that is not needed", 0, Timeout(2, QC, tc_for(1))),
@@ -112,25 +114,25 @@ BAD = [
     ("distinct members", 0, Timeout(3, QC, changed(TC, votes=(*TC.votes[:2], TC.votes[1])))),
     ("distinct members", 0, Timeout(3, QC, changed(TC, votes=TC.votes[::-1]))),
     ("distinct members", 0, Timeout(3, QC, changed(TC, votes=(*TC.votes[:2], changed(TC.votes[2], signer=7))))),
-    ("wrong length", 0, Timeout(3, QC, changed(TC, votes=(changed(TC.votes[0], signature=b""), *TC.votes[1:])))),
+    (OUT_OF_BOUNDS, 0, Timeout(3, QC, changed(TC, votes=(changed(TC.votes[0], signature=bytes(65)), *TC.votes[1:])))),
     ("newer than itself", 0, Timeout(3, QC, changed(TC, votes=(changed(TC.votes[0], high_qc_round=2), *TC.votes[1:])))),
     ("does not hold the newest", 0, Timeout(3, QC, changed(TC, high_qc=GENESIS_QC))),
     ("does not hold the newest", 0, Certificates(QC, changed(TC, high_qc=GENESIS_QC))),
-    ("rounds begin at 1", 0, Certificates(QC, changed(TC, round=0))),
+    (OUT_OF_BOUNDS, 0, Certificates(QC, changed(TC, round=0))),
     ("2 signatures where 3", 0, Certificates(qc_for(FIRST, (0, 1)), None)),
-    ("wrong length", 0, FetchBlocks(b"", 0)),
-    ("out of range", 0, FetchBlocks(bytes(32), -1)),
-    ("too many blocks", 0, Blocks(FIRST.header().id, 0, (FIRST,) * (MAX_BLOCKS + 1))),
+    (OUT_OF_BOUNDS, 0, FetchBlocks(b"", 0)),
+    (OUT_OF_BOUNDS, 0, FetchBlocks(bytes(32), -1)),
+    (OUT_OF_BOUNDS, 0, Blocks(FIRST.header().id, 0, (FIRST,) * (MAX_BLOCKS + 1))),
     ("was not requested", 0, Blocks(FIRST.header().id, 0, (SECOND,))),
     ("was not requested", 0, Blocks(SECOND.header().id, 0, (SECOND, SECOND))),
     ("does not lead", 0, Blocks(FIRST.header().id, 0, (changed(FIRST, author=3),))),
-    ("out of range", 0, Blocks(FIRST.header().id, -1, ())),
+    (OUT_OF_BOUNDS, 0, Blocks(FIRST.header().id, -1, ())),
 ]
 
 
 @pytest.mark.parametrize(("problem", "sender", "message"), BAD)
 def test_what_they_would_not_say_is_refused(problem, sender, message):
-    assert problem in (check(CONTEXT, sender, message) or "")
+    assert problem in (decoding_problem(message) or check(CONTEXT, sender, message) or "")
 
 
 def test_by_reputation_any_member_may_lead():
@@ -142,7 +144,7 @@ def test_every_message_type_is_looked_at():
     from bftkit_hotstuff.engine import MESSAGE_HANDLERS
     from bftkit_hotstuff.validation import _CHECKS
 
-    assert set(_CHECKS) == set(MESSAGE_HANDLERS) == set(SPEC.messages.__args__)
+    assert {*_CHECKS, FetchBlocks} == set(MESSAGE_HANDLERS) == set(SPEC.messages.__args__)
 
 
 def test_the_batches_of_a_message_are_named():

@@ -29,6 +29,7 @@ from bftkit_pbft.messages import (
     proposal_digest,
 )
 from bftkit_pbft.validation import check, claims, commit_problem, lane_key, references
+from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.pbft.lone import new_view, prepared_at, signed, view_change
 from tests.plugins.pbft.parts import START, batch, checkpoint_at, context_of, signature_of
 
@@ -70,17 +71,17 @@ GOOD = [
 BAD = [
     (1, PrePrepare(0, 1, (A,)), "not the primary"),
     (0, PrePrepare(0, 1, ()), "names no batch"),
-    (0, PrePrepare(0, 0, (A,)), "positions begin at 1"),
-    (0, PrePrepare(-4, 1, (A,)), "out of range"),
-    (0, PrePrepare(0, 2**60, (A,)), "out of range"),
+    (0, PrePrepare(0, 0, (A,)), OUT_OF_BOUNDS),
+    (0, PrePrepare(-4, 1, (A,)), OUT_OF_BOUNDS),
+    (0, PrePrepare(0, 2**60, (A,)), OUT_OF_BOUNDS),
     (0, PrePrepare(0, 1, (A, A)), "twice"),
     (0, PrePrepare(0, 1, (A, B, C)), "too many"),
     (0, PrePrepare(0, 1, (batch("x", origin=4),)), "not a member|no member"),
-    (2, Prepare(0, 1, b"short"), "wrong length"),
-    (2, Prepare(0, -1, DA), "positions begin at 1"),
-    (2, CommitVote(-1, 1, DA), "out of range"),
-    (2, Suspect(-1), "out of range"),
-    (2, ViewChange(0, START, ()), "no view change"),
+    (2, Prepare(0, 1, b"short"), OUT_OF_BOUNDS),
+    (2, Prepare(0, -1, DA), OUT_OF_BOUNDS),
+    (2, CommitVote(-1, 1, DA), OUT_OF_BOUNDS),
+    (2, Suspect(-1), OUT_OF_BOUNDS),
+    (2, ViewChange(0, START, ()), OUT_OF_BOUNDS),
     (2, view_change(2, 1, checkpoint=UNPROVED), "only the start"),
     (2, view_change(2, 1, checkpoint=checkpoint_at(4, [0, 1], 4)), "2 signatures where 3"),
     (2, view_change(2, 1, prepared_at(1, 1, [A])), "earlier view"),
@@ -98,15 +99,15 @@ BAD = [
     (1, msgspec.structs.replace(NEW_VIEW, votes=NEW_VIEW.votes[::-1]), "distinct"),
     (1, msgspec.structs.replace(NEW_VIEW, votes=(*NEW_VIEW.votes, NEW_VIEW.votes[2])), "distinct"),
     (1, msgspec.structs.replace(NEW_VIEW, votes=(*NEW_VIEW.votes, ViewChangeName(4, DA))), "distinct"),
-    (1, msgspec.structs.replace(NEW_VIEW, votes=(*NEW_VIEW.votes, ViewChangeName(3, b""))), "wrong length"),
+    (1, msgspec.structs.replace(NEW_VIEW, votes=(*NEW_VIEW.votes, ViewChangeName(3, b""))), OUT_OF_BOUNDS),
     (1, msgspec.structs.replace(NEW_VIEW, proposals=(Reproposal(1, ()), Reproposal(3, ()))), "gap"),
-    (1, msgspec.structs.replace(NEW_VIEW, proposals=(Reproposal(0, ()),)), "positions begin"),
+    (1, msgspec.structs.replace(NEW_VIEW, proposals=(Reproposal(0, ()),)), OUT_OF_BOUNDS),
     (1, msgspec.structs.replace(NEW_VIEW, proposals=tuple(Reproposal(p, ()) for p in range(1, 10))), "window holds"),
     (2, FetchViewChange(1, 4, DA), "not a member|no member"),
-    (2, FetchViewChange(1, 0, b""), "wrong length"),
+    (2, FetchViewChange(1, 0, b""), OUT_OF_BOUNDS),
     (2, ViewChangeCopy(9, VOTES[1]), "not a member|no member"),
     (2, NewViewCopy(2, NEW_VIEW), "not its primary"),
-    (2, FetchProposal(0, 0), "positions begin"),
+    (2, FetchProposal(0, 0), OUT_OF_BOUNDS),
     (2, PrePrepareCopy(2, PrePrepare(0, 1, (A,))), "not the primary"),
 ]  # fmt: skip
 
@@ -121,7 +122,7 @@ def test_what_correct_members_send_is_well_formed(sender, message):
 
 @pytest.mark.parametrize(("sender", "message", "words"), BAD)
 def test_what_is_not_well_formed_is_told_in_words(sender, message, words):
-    problem = check(CONTEXT, sender, message)
+    problem = decoding_problem(message) or check(CONTEXT, sender, message)
     assert problem is not None
     assert any(word in problem for word in words.split("|")), problem
 
@@ -205,7 +206,7 @@ def test_a_quorum_of_commits_proves_a_decision():
     ],
 )
 def test_anything_else_does_not(entry):
-    assert commit_problem(CONTEXT, entry) is not None
+    assert decoding_problem(entry) or commit_problem(CONTEXT, entry)
 
 
 @given(st.integers(4, 40), st.data())

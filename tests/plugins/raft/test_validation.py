@@ -30,6 +30,7 @@ from bftkit_raft.validation import (
     term_of_proof,
     window_length,
 )
+from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.raft.parts import batch, context_of, entry
 
 CONTEXT = context_of(0, 3, batches_per_entry=2, entries_per_message=3)
@@ -52,29 +53,29 @@ GOOD = [
 ]
 
 BAD = [
-    (RequestVote(0, 0, 0), "terms begin"),
+    (RequestVote(0, 0, 0), OUT_OF_BOUNDS),
     (RequestVote(2, 9, 2), "last entry"),
     (RequestVote(2, 9, 1, pre=True, transfer=True), "pre-vote and a leadership transfer"),
-    (RequestVote(2, -1, 1), "out of range"),
+    (RequestVote(2, -1, 1), OUT_OF_BOUNDS),
     (RequestVoteReply(0, 1, granted=True), "terms begin"),
-    (RequestVoteReply(-1, 1, granted=False), "out of range"),
+    (RequestVoteReply(-1, 1, granted=False), OUT_OF_BOUNDS),
     (RequestVoteReply(5, 4, granted=True), "earlier term than the voter"),
     (AppendEntries(1, 0, 0, (entry(1),) * 4, 0, 1), "too many entries"),
     (AppendEntries(2, 1, 2, (entry(1),), 0, 1), "terms fall"),
     (AppendEntries(2, 1, 1, (entry(3),), 0, 1), "above the leader's"),
-    (AppendEntries(2, 0, 0, (entry(0),), 0, 1), "terms begin"),
+    (AppendEntries(2, 0, 0, (entry(0),), 0, 1), OUT_OF_BOUNDS),
     (AppendEntries(1, 0, 0, (entry(1, A, B, C),), 0, 1), "too many batches"),
     (AppendEntries(1, 0, 0, (entry(1, A, A),), 0, 1), "twice"),
     (AppendEntries(1, 0, 0, (LogEntry(1, (batch("x", origin=3),)),), 0, 1), "no member"),
     (AppendEntries(1, LARGEST_NUMBER - 1, 0, (entry(1),), 0, 1), "out of range"),
-    (AppendEntries(1, 0, 0, (), -1, 1), "out of range"),
-    (AppendAccepted(1, -1, 0), "out of range"),
-    (AppendAccepted(LARGEST_NUMBER, 1, 0), "out of range"),
-    (AppendRejected(1, 1, -1, 1, 1), "out of range"),
-    (SnapshotNeeded(1, 1, LARGEST_NUMBER), "out of range"),
-    (ReadIndex(1, -1, 1), "out of range"),
-    (ReadIndexReply(1, 1, 1, -1), "out of range"),
-    (TimeoutNow(0), "terms begin"),
+    (AppendEntries(1, 0, 0, (), -1, 1), OUT_OF_BOUNDS),
+    (AppendAccepted(1, -1, 0), OUT_OF_BOUNDS),
+    (AppendAccepted(LARGEST_NUMBER, 1, 0), OUT_OF_BOUNDS),
+    (AppendRejected(1, 1, -1, 1, 1), OUT_OF_BOUNDS),
+    (SnapshotNeeded(1, 1, LARGEST_NUMBER), OUT_OF_BOUNDS),
+    (ReadIndex(1, -1, 1), OUT_OF_BOUNDS),
+    (ReadIndexReply(1, 1, 1, -1), OUT_OF_BOUNDS),
+    (TimeoutNow(0), OUT_OF_BOUNDS),
 ]
 
 
@@ -88,7 +89,7 @@ def test_what_a_member_may_say(message):
 
 @pytest.mark.parametrize(("message", "problem"), BAD, ids=repr)
 def test_what_is_refused(message, problem):
-    assert problem in (check(CONTEXT, 1, message) or "")
+    assert problem in (decoding_problem(message) or check(CONTEXT, 1, message) or "")
 
 
 def test_references_are_the_batches_of_all_entries():
@@ -119,6 +120,6 @@ def test_a_decision_without_a_term_is_none(links):
 def test_decisions_are_well_formed():
     votes = QuorumCertificate.of(Statement("commit", 0, 3, b"c" * 32), {0: bytes(64)}, 3)
     assert "no votes" in (commit_problem(CONTEXT, CommitEntry(3, (A,), CommitProof(votes, b"\x01"))) or "")
-    assert "begin at 1" in (commit_problem(CONTEXT, CommitEntry(0, (A,), proof_of_term(1))) or "")
+    assert decoding_problem(CommitEntry(0, (A,), proof_of_term(1)))
     assert "twice" in (commit_problem(CONTEXT, CommitEntry(1, (A, A), proof_of_term(1))) or "")
-    assert "range" in (commit_problem(CONTEXT, CommitEntry(LARGEST_NUMBER, (), proof_of_term(1))) or "")
+    assert decoding_problem(CommitEntry(LARGEST_NUMBER, (), proof_of_term(1)))

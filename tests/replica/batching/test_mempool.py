@@ -13,7 +13,7 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.batch import BatchBody, BatchRef, full_us, make_batch, price_us, request_count
 from bftkit.core.epoch import Limits, Revocation
 from bftkit.core.ids import canonical
-from bftkit.execution.requests import OVERLOADED, Reason
+from bftkit.execution.requests import OVERLOADED
 from bftkit.replica.batching.mempool import MAX_REPEATS, MIN_FULL_COMMANDS, Mempool
 from bftkit.replica.inputs import Submission
 from bftkit.replica.settings import ReplicaSettings, ReplicaTuning
@@ -230,12 +230,6 @@ def test_the_largest_envelope_of_a_client_fits_into_a_batch(max_bytes):
     assert [body.ref.count for body in close(mempool)] == [len(commands)]
 
 
-def test_a_request_with_more_commands_than_a_full_batch_is_refused_for_good():
-    assert pool().admit(submission(1, count=5_000)) == Reason.invalid(
-        "an envelope has 5,000 commands, and the limit is 4,096"
-    )
-
-
 def test_the_requests_of_lost_batches_wait_again_in_their_order_before_newer_ones():
     mempool, requests = pool(), [submission(number) for number in range(5)]
     for some in (requests[:2], requests[2:4], requests[4:]):
@@ -264,7 +258,7 @@ def test_a_request_that_was_in_a_batch_is_never_refused():
 
 def test_the_requests_of_clients_that_were_revoked_since_the_previous_epoch_are_dropped():
     first = settings_of(tuning=TUNING)
-    revoked = (Revocation("old", b"1", 1), Revocation("web", b"2", 2), Revocation("shop", b"3", 3))
+    revoked = (Revocation("old", b"1" * 32, 1), Revocation("web", b"2" * 32, 2), Revocation("shop", b"3" * 32, 3))
 
     def settings(epoch: int) -> ReplicaSettings:
         config = msgspec.structs.replace(first.genesis.config, epoch=epoch, revoked=revoked[:epoch])

@@ -82,7 +82,8 @@ def test_evidence_is_only_what_no_correct_member_signs():
         assert "do not contradict" in problem_of(replace(report, evidence=innocent))
     assert "not valid" in problem_of(replace(report, evidence=replace(proof, second_signature=proof.first_signature)))
     assert "not valid" in problem_of(evidence_of(genesis_of(5), 2)), "of another group or epoch"
-    for signer in (-3, 1, 5):
+    assert "does not hold one command" in problem_of(replace(report, evidence=replace(proof, signer=-3)))
+    for signer in (1, 5):
         assert "not about a member" in problem_of(replace(report, evidence=replace(proof, signer=signer)))
     assert "not about a member" in problem_of(replace(report, public_key=KEYS[1].public_key))
 

@@ -10,14 +10,8 @@ from bftkit.core.batch import BatchBody
 from bftkit.core.epoch import Operators
 from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Broadcast
-from bftkit.replica.messages import (
-    MAX_LINKS,
-    CheckpointVote,
-    EpochTransitions,
-    ReadyVote,
-    SnapshotChunk,
-    TransitionVote,
-)
+from bftkit.reconfig.epoch_chain import MAX_LINKS
+from bftkit.replica.messages import CheckpointVote, EpochTransitions, ReadyVote, SnapshotChunk, TransitionVote
 from bftkit.replica.outputs import EnterEpoch, InstallSnapshot
 from bftkit.replica.replica import Replica
 from bftkit.replica.reports import (

@@ -144,9 +144,7 @@ def test_a_mark_counts_only_with_the_signature_of_the_one_whom_it_is_about():
     assert validate_message(settings, verify, 2, PeerStatus(1, 1, 0, receiver_mark=other)).receiver_mark == NO_MARK
 
 
-@pytest.mark.parametrize(
-    "changes", [{"number": 0}, {"since": 0}, {"index": 0}, {"run": b""}, {"signature": b""}, {"log": b""}]
-)
+@pytest.mark.parametrize("changes", [{"number": 0}, {"since": 0}, {"index": 0}, {"run": b""}, {"log": b""}])
 def test_a_malformed_mark_is_refused(changes):
     mark = msgspec.structs.replace(signed(MARK, 2), **changes)
     with pytest.raises(MalformedMessage, match="progress mark"):

@@ -35,7 +35,7 @@ def test_chunks_are_sent_at_a_limited_rate_that_peers_share_equally():
     def sent() -> list[tuple[int, int]]:
         return [(output.to, output.number) for output in host.of(SendSnapshotChunk)]
 
-    for number in range(-1, 101):
+    for number in range(101):
         host.hear(1, FetchSnapshot(8, head, number))
     assert sent() == [(1, 0), (1, 1)]
     host.hear(2, FetchSnapshot(8, head, 7))

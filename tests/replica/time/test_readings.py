@@ -26,6 +26,7 @@ from bftkit.replica.messages import ClockReading
 from bftkit.replica.outputs import Append
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.wire.auth import SigningKey, verify
+from tests.decoding import decoding_problem
 from tests.replica.parts import KEYS, LIMITS, SIGNATURE, Options, genesis_of, scripted_spec, settings_of
 from tests.replica.time.clocks import NOON_MS, PERIOD, WEEK_MS, Clocks
 
@@ -178,7 +179,6 @@ def test_a_batch_is_taken_only_with_valid_readings_of_f_plus_one_members(model):
         (two, one),
         (one, two, three),
         (one, reading(settings, 4)),
-        (replace(three, signer=-1), one),
         (one, replace(two, time_ms=NOON_MS + 1)),
         (one, reading(other_epoch, 2)),
     ):
@@ -197,8 +197,7 @@ def test_a_reading_needs_the_signature_of_its_sender_and_a_date():
         with pytest.raises(MalformedMessage, match=words):
             validate_message(settings, verify, 1, replace(message, others=others))
     for time_ms in (0, MAX_TIME_MS + 1):
-        with pytest.raises(MalformedMessage, match="malformed"):
-            validate_message(settings, verify, 1, ClockReading(time_ms, True, reading(settings, 1, time_ms).signature))
+        assert decoding_problem(ClockReading(time_ms, True, reading(settings, 1, time_ms).signature))
     assert (signing_us(message), signing_us(replace(message, asks=False))) == (SIGNATURE_US, 0)
 
 

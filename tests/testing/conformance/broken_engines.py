@@ -8,6 +8,7 @@ from typing import Any, get_args
 
 import msgspec
 
+from bftkit.core.bounds import Number, Signature
 from bftkit.core.engine import ConsensusEngine, EngineSpec, EngineStatus, SigningRule
 from bftkit.core.inputs import BatchesAvailable, EpochEnded, Received, TimerFired
 from bftkit.core.outputs import (
@@ -98,18 +99,12 @@ def deaf_to(kind: type) -> type[Wrapped]:
 # --- Messages -------------------------------------------------------------------------------------------------------
 
 
-class Weather(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="weather"):
-    """A message that does not decode to itself."""
-
-    temperature: float
-
-
 class Hint(SignedMessage, tag="hint", frozen=True):
     """A signed message with something in it that the signature does not cover."""
 
-    number: int
-    hint: int
-    signature: bytes = b""
+    number: Number
+    hint: Number
+    signature: Signature = b""
 
     def statement(self) -> Statement:
         return Statement("hint", 1_000 + self.number, 0, bytes(32))
@@ -436,7 +431,7 @@ BROKEN: dict[str, EngineSpec] = {
     "declared": broken(PBFT, window=lambda context: 1),
     "signing-rules": broken(PBFT, signing={kind: rule for kind, rule in PBFT.signing.items() if kind != "new-view"}),
     "options": broken(SOLO, options_type=LooseOptions),
-    "codec": broken(PBFT, messages=PBFT.messages | Weather),
+    "codec": broken(PBFT, lane_key=lambda message: bytes(33)),
     "claims": broken(PBFT, claims=first_claim_only),
     "sealed-fields": hinting(),
     "references": broken(PBFT, references=lambda message: getattr(message, "refs", ())),

@@ -28,6 +28,7 @@ from bftkit.plugins import load_engine
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
 from bftkit.testing.solo import solo_spec
+from bftkit_pbft.messages import PrePrepare
 
 PBFT = load_engine("pbft")
 SOLO = solo_spec()
@@ -262,7 +263,8 @@ BREAKS: list[tuple[str, str, Any]] = [
     ("wrong proof", "other batches", lambda group: [about_nothing(decision(group, 1, group.batch("a")))]),
     ("accusation", "without proof", lambda group: [groundless(1)]),
     ("rejection", "who is honest", lambda group: [Reject(1, "just so")]),
-    ("malformed", "refuses: positions begin at 1", lambda group: [Broadcast(vote(0))]),
+    ("out of bounds", "does not decode to itself", lambda group: [Broadcast(vote(0))]),
+    ("malformed", "refuses: a pre-prepare names no batch", lambda group: [Broadcast(PrePrepare(0, 1, ()))]),
     ("record", "does not decode to itself", lambda group: [Persist(group.batch("a"))]),
     ("message", "does not decode to itself", lambda group: [Broadcast(group.batch("a"))]),
 ]

@@ -5,15 +5,17 @@ Each group's backup is consistent by itself. The groups share no log, so their b
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
+from msgspec import Meta
 
 from bftkit.admin.backup.writing import SavedBackup
 from bftkit.admin.each_group import named_groups
 from bftkit.config.file_format import read_json_file
-from bftkit.core.epoch import Genesis
-from bftkit.core.ids import DECODE_ERRORS
+from bftkit.core.bounds import Number
+from bftkit.core.epoch import Genesis, GroupDigests
+from bftkit.core.ids import DECODE_ERRORS, MAX_GROUPS
 from bftkit.errors import ConfigurationError
 from bftkit.node.backup.file import BackupFile
 from bftkit.storage.files import sync_directory
@@ -26,9 +28,9 @@ LIST_FORMAT: Final = "bftkit backups 1"
 class _SavedGroups(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of `LIST_FILE`."""
 
-    groups: tuple[bytes, ...]
+    groups: GroupDigests
     """`Genesis.groups` of the cluster."""
-    saved: dict[int, SavedBackup]
+    saved: Annotated[dict[Number, SavedBackup], Meta(max_length=MAX_GROUPS)]
     format: Literal["bftkit backups 1"] = LIST_FORMAT
 
 

@@ -10,6 +10,7 @@ from typing import BinaryIO, Literal
 
 import msgspec
 
+from bftkit.core.bounds import LongText, Number
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.executor import Executor
@@ -30,15 +31,15 @@ word of members of which one is correct; the root that the application computes 
 class SavedBackup(msgspec.Struct, frozen=True, kw_only=True):
     """A backup that was written."""
 
-    file: str
+    file: LongText
     at: datetime
-    height: int
+    height: Number
     """The backup has the effect of every command up to this height, and of none behind it."""
-    epoch: int
-    state_root: str
-    size: int
+    epoch: Number
+    state_root: LongText
+    size: Number
     """Length of the state in bytes."""
-    source: str
+    source: LongText
     """The members or the folder that it came from."""
     is_complete: bool = msgspec.field(name="complete")
     """Whether it is sure to hold every command that was acknowledged before it was requested."""

@@ -22,9 +22,9 @@ def positive_numbers(context: click.Context, parameter: click.Parameter, value: 
 
 def groups_of(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
     """Parse numbers of groups separated by commas; a callback for click."""
-    from bftkit.config.groups import MOST_GROUPS
+    from bftkit.core.ids import MAX_GROUPS
 
-    return _from_one_to(MOST_GROUPS, whole_numbers(context, parameter, value))
+    return _from_one_to(MAX_GROUPS, whole_numbers(context, parameter, value))
 
 
 def _from_one_to(most: int, found: list[int]) -> list[int]:

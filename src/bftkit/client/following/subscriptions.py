@@ -9,9 +9,9 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 import anyio
 import msgspec
 
-from bftkit.client.admin_messages import MAX_NUMBER
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.read_timeout import ReadTimeout
+from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import NotReady
 from bftkit.execution.blocks import BlockBody, BlockSummary
 from bftkit.execution.command_proof import NotProved
@@ -86,7 +86,7 @@ class Subscriptions(Routed, ABC):
 
     async def block_at(self, height: int, *, timeout: float = 5.0) -> Block:
         """Return one block; raise NotReady if it does not come within `timeout` seconds, and else as `blocks`."""
-        if type(height) is not int or not 1 <= height <= MAX_NUMBER:
+        if type(height) is not int or not 1 <= height < LARGEST_NUMBER:
             raise ValueError(f"a block has a height from 1, not {height!r}")
         with anyio.move_on_after(timeout):
             return Block._of(*(await self._feed().blocks_after(height - 1, most=1))[0])
@@ -103,7 +103,7 @@ class Subscriptions(Routed, ABC):
             NotProved: a block does not follow the one before, so the members' states have differed.
             ValueError: `after` is no height.
         """
-        if type(after) is not int or not 0 <= after <= MAX_NUMBER:
+        if type(after) is not int or not 0 <= after < LARGEST_NUMBER:
             raise ValueError(f"`after` is a height, from 0, not {after!r}")
         parent = None
         while True:

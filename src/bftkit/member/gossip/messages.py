@@ -7,14 +7,18 @@ from enum import IntEnum
 from typing import Annotated, Any
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.batch import EncodedHeader
+from bftkit.core.bounds import Digest, Number, Payload, RunSignature
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import LARGEST_NUMBER, RUN_SIGNATURE_BYTES, digest_of
+from bftkit.core.ids import ReplicaIndex, digest_of
 from bftkit.core.log import CommitEntry
 from bftkit.core.merkle import MerkleRoot
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.messages import MAX_LINKS, MAX_LISTED, FetchSnapshot, SnapshotChunk
+from bftkit.reconfig.epoch_chain import Links
+from bftkit.replica.messages import MAX_LISTED, FetchSnapshot, SnapshotChunk
 from bftkit.wire.codec import Codec
+from bftkit.wire.framing import CAPS, FrameType
 
 MAX_GOSSIP_BYTES = 4 << 20
 """Longest encoded message."""
@@ -25,10 +29,9 @@ MAX_RECORDS = 32
 MAX_HOPS = 16
 """Most observers that a request passes on its way to a member."""
 
-_Number = Annotated[int, msgspec.Meta(ge=0, lt=LARGEST_NUMBER)]
-_Hops = Annotated[int, msgspec.Meta(ge=0, le=MAX_HOPS)]
-_Record = Annotated[bytes, msgspec.Meta(max_length=1_024)]
-_Listed = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=MAX_LISTED)]
+_Hops = Annotated[int, Meta(ge=0, le=MAX_HOPS)]
+_Request = Annotated[bytes, Meta(max_length=CAPS[FrameType.REQUEST])]
+_Record = Annotated[bytes, Meta(max_length=1_024)]
 
 
 class GossipMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -38,10 +41,10 @@ class GossipMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 class Reached(GossipMessage, frozen=True):
     """How far a member or an observer is."""
 
-    epoch: _Number = 0
+    epoch: Number = 0
     """The newest epoch that it knows."""
-    position: _Number = 0
-    stable: _Number = 0
+    position: Number = 0
+    stable: Number = 0
     """Position of its newest checkpoint certificate."""
 
     def exceeds(self, other: "Reached") -> bool:
@@ -53,12 +56,12 @@ class Reached(GossipMessage, frozen=True):
 class CommitRun(GossipMessage, frozen=True):
     """Successive positions of one epoch. If that is crash-tolerant they have no proofs, so a member signs the run."""
 
-    epoch: _Number
-    entries: Annotated[tuple[CommitEntry, ...], msgspec.Meta(min_length=1, max_length=MAX_LISTED)]
-    signed_in: _Number = 0
+    epoch: Number
+    entries: Annotated[tuple[CommitEntry, ...], Meta(min_length=1, max_length=MAX_LISTED)]
+    signed_in: Number = 0
     """The epoch in which the member has signed: this one or a later one."""
-    signer: _Number = 0
-    signature: Annotated[bytes, msgspec.Meta(max_length=RUN_SIGNATURE_BYTES)] = b""
+    signer: ReplicaIndex = 0
+    signature: RunSignature = b""
 
     def statement(self, domain: bytes) -> bytes:
         """Return the bytes that the member signs; `domain` is that of the epoch `signed_in`."""
@@ -83,7 +86,7 @@ class FetchSupply(GossipMessage, frozen=True, tag="fetch-supply"):
     """Request what follows, or else the batch bodies with these digests. One `Supply` follows."""
 
     after: Reached
-    digests: _Listed = ()
+    digests: Annotated[tuple[Digest, ...], Meta(max_length=MAX_LISTED)] = ()
     needs_state: bool = False
     """Whether only a snapshot helps."""
 
@@ -91,7 +94,7 @@ class FetchSupply(GossipMessage, frozen=True, tag="fetch-supply"):
 class PassOn(GossipMessage, frozen=True, tag="pass-on"):
     """Encoded requests of clients, on their way to a member. Nothing is sent back: the blocks have the results."""
 
-    requests: _Listed
+    requests: Annotated[tuple[_Request, ...], Meta(max_length=MAX_LISTED)]
     hops: _Hops = 0
     """Observers that have passed them on before the sender."""
 
@@ -102,7 +105,7 @@ class PassOn(GossipMessage, frozen=True, tag="pass-on"):
 class Referral(GossipMessage, frozen=True, tag="referral"):
     """Encoded address records of members and other observers."""
 
-    records: Annotated[tuple[_Record, ...], msgspec.Meta(max_length=MAX_RECORDS)]
+    records: Annotated[tuple[_Record, ...], Meta(max_length=MAX_RECORDS)]
 
 
 class PlaceState(IntEnum):
@@ -125,9 +128,9 @@ class Have(GossipMessage, frozen=True, tag="have"):
 class Supply(GossipMessage, frozen=True, tag="supply"):
     """The answer to `FetchSupply`, and to a `FetchSnapshot` whose snapshot is gone."""
 
-    links: Annotated[tuple[EpochTransition, ...], msgspec.Meta(max_length=MAX_LINKS)] = ()
-    runs: tuple[CommitRun, ...] = ()
-    bodies: Annotated[tuple[tuple[bytes, bytes], ...], msgspec.Meta(max_length=MAX_LISTED)] = ()
+    links: Links = ()
+    runs: Annotated[tuple[CommitRun, ...], Meta(max_length=65_536)] = ()
+    bodies: Annotated[tuple[tuple[EncodedHeader, Payload], ...], Meta(max_length=MAX_LISTED)] = ()
     """Header and blob of batches."""
     stable: CheckpointCertificate | None = None
     snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None

@@ -303,7 +303,7 @@ class GossipServer:
     def _read_chunk(self, visitor: _Visitor, request: FetchSnapshot) -> int:
         """Have a chunk read, and return its size."""
         for certificate, head in self._log.snapshots:
-            if (certificate.position, head) == (request.position, request.head) and 0 <= request.number < head.chunks:
+            if (certificate.position, head) == (request.position, request.head) and request.number < head.chunks:
                 self._log.commits.note_fetched()
                 visitor.is_reading, job = True, SendSnapshotChunk(0, request.position, request.number)
                 self._context.effects.append(ReadGossipChunk(visitor.connection, job, (certificate, head)))

@@ -4,15 +4,17 @@ from collections.abc import Iterable
 from typing import Annotated, Final, Self
 
 import msgspec
+from msgspec import Meta
 
 from bftkit.config.schema import reachable_address_rule
-from bftkit.core.ids import canonical
+from bftkit.core.bounds import Name, Number, PublicKey, RunSignature, Text
+from bftkit.core.ids import LARGEST_NUMBER, MAX_REPLICAS, canonical
 from bftkit.core.statement import PrivateKey
 from bftkit.wire.auth import verify
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import CAPS, FrameType, frame_header
 
-LAST_COUNTER: Final = 2**63 - 1
+LAST_COUNTER: Final = LARGEST_NUMBER - 1
 """The greatest counter of a record."""
 # Members sign votes and handshakes with the same key.
 _PREFIX: Final = b"bftkit/address\x00"
@@ -22,16 +24,16 @@ _ARRAY_HEADER_BYTES: Final = 5
 class AddressRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A member's statement of where it is. Only that member can sign one, and any member may pass it on."""
 
-    name: str
-    public_key: bytes
+    name: Name
+    public_key: PublicKey
     """The key that has signed; a record counts only while this is the member's key."""
-    counter: Annotated[int, msgspec.Meta(ge=0, le=LAST_COUNTER)]
+    counter: Number
     """Greater than in the member's earlier records."""
-    address: str
+    address: Text
     """Where members reach it, "host:port"; empty if they cannot, and it dials them."""
-    client_address: str
+    client_address: Text
     """The same for clients."""
-    signature: bytes = b""
+    signature: RunSignature = b""
 
     def signed(self, cluster: bytes, key: PrivateKey) -> Self:
         """Return the record with its signature; `cluster` is the digest that handshakes compare."""
@@ -56,7 +58,10 @@ class AddressRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
         return _PREFIX + canonical((cluster, self.name, self.public_key, *self.rank))
 
 
-RECORDS: Final[Codec[tuple[AddressRecord, ...]]] = Codec(tuple[AddressRecord, ...])
+AddressRecords = Annotated[tuple[AddressRecord, ...], Meta(max_length=MAX_REPLICAS)]
+"""At most one record for each member and learner."""
+
+RECORDS: Final[Codec[AddressRecords]] = Codec(AddressRecords)
 """The payload of an ADDRESSES frame."""
 
 

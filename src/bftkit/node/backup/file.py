@@ -28,7 +28,7 @@ from bftkit.execution.library_rows import LibraryRows
 from bftkit.execution.sessions import SessionTable
 from bftkit.execution.snapshot_codec import open_image
 from bftkit.reconfig.commands import ChangeState
-from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
 from bftkit.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
 from bftkit.state.stream import is_stream_of, verify_stream
 from bftkit.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
@@ -49,7 +49,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     first: Genesis
     """Genesis of the first epoch of the cluster."""
-    links: tuple[EpochTransition, ...]
+    links: WholeChain
     certificate: CheckpointCertificate
     head: MerkleRoot
     """Identity of the state's bytes."""

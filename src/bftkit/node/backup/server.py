@@ -6,13 +6,16 @@ The signature covers the key of the connection: another client that sees the req
 
 from collections import deque
 from datetime import datetime
+from typing import Annotated
 
 import anyio.to_thread
 import msgspec
+from msgspec import Meta
 
 from bftkit.client.admin_messages import (
     GetSnapshot,
 )
+from bftkit.core.bounds import Number
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import digest_of
@@ -47,9 +50,9 @@ def signed_snapshot_request(first: Genesis, asker: bytes, key: PrivateKey) -> Ge
 class SnapshotList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The durable snapshots of a node, and what it needs for a newer one."""
 
-    snapshots: tuple[tuple[CheckpointCertificate, MerkleRoot], ...]
+    snapshots: Annotated[tuple[tuple[CheckpointCertificate, MerkleRoot], ...], Meta(max_length=2)]
     """The newest one first."""
-    positions_missing: int
+    positions_missing: Number
     """Positions that must be decided before the checkpoint at which the node takes the requested snapshot."""
 
 

@@ -10,8 +10,7 @@ from bftkit.client import admin_messages
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
 from bftkit.core.ids import canonical
 from bftkit.errors import NotReady, Rejected
-from bftkit.execution.requests import OBSERVERS_HOLDER, OVERLOADED, ReadRequest, Reason, read_statement
-from bftkit.execution.sessions import NONCE_BYTES
+from bftkit.execution.requests import NONCE_BYTES, OBSERVERS_HOLDER, OVERLOADED, ReadRequest, Reason, read_statement
 from bftkit.member.effects import RunQueries
 from bftkit.member.reads import Read
 from bftkit.node.apply_loop import ApplyLoop

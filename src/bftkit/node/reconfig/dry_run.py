@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from bftkit.core.bounds import Integer, LongText
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import DECODE_ERRORS
@@ -25,13 +26,13 @@ ROUNDS = 3
 class DryRun(msgspec.Struct, frozen=True, kw_only=True):
     """The result on one node."""
 
-    engine: str
+    engine: LongText
     installed: bool
-    version: str | None
-    problem: str | None
+    version: LongText | None
+    problem: LongText | None
     """Why the node could not go on with the change, or None."""
-    state_bytes: int
-    predicted_pause_ms: int
+    state_bytes: Integer
+    predicted_pause_ms: Integer
     lacks_key: bool = False
     """Whether the change gives the node a key that it cannot use now."""
 

@@ -8,8 +8,7 @@ from collections.abc import Iterator, Sequence
 from bftkit.client.admin_messages import EPOCH_HISTORIES, NOTIFICATION, AdminResponse, EpochHistory
 from bftkit.core.ids import canonical
 from bftkit.node.reconfig.reconfigure import Changes
-from bftkit.reconfig.epoch_chain import EpochTransition
-from bftkit.replica.messages import MAX_LINKS
+from bftkit.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 
 MOST_BYTES = 768 * 1024
 """Most bytes of transitions in one answer; a larger one is sent alone."""

@@ -16,8 +16,10 @@ import msgspec
 from anyio.abc import ByteStream
 from anyio.streams.buffered import BufferedByteReceiveStream
 from anyio.streams.tls import TLSStream
+from msgspec import Meta
 
 from bftkit.config.node_schema import UNIX, SignerSection
+from bftkit.core.bounds import LongText, Name, Number
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import HandshakeRefused
 from bftkit.network.credentials import client_context, read_credentials, tls_refusal
@@ -31,20 +33,20 @@ PATIENCE_S = 10.0
 """Longest wait for a handshake or an answer. After it the node connects again: the other machine may have restarted."""
 
 
-class SignerHello(msgspec.Struct, frozen=True, array_like=True, tag="hello 1"):
+class SignerHello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="hello 1"):
     """The first message of a node; its tag has the version of this protocol."""
 
-    member: str
-    group: int
+    member: Name
+    group: Number
     run_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     """The public key to certify; empty to learn only whether the signer serves this member."""
 
 
-class SignerGreeting(msgspec.Struct, frozen=True, array_like=True, tag="greeting"):
+class SignerGreeting(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="greeting"):
     """The run key's certificate from each key of the member, the oldest key first; or why there are none."""
 
-    certificates: tuple[RunCertificate, ...] = ()
-    problem: str = ""
+    certificates: Annotated[tuple[RunCertificate, ...], Meta(max_length=1_024)] = ()
+    problem: LongText = ""
 
 
 class ChannelLost(Exception):

@@ -11,7 +11,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, BatchRef, full_us, price_us
+from bftkit.core.batch import BatchRef, full_us, price_us
 from bftkit.execution.requests import OVERLOADED, Reason
 from bftkit.replica.batching.client_queue import RequestQueue
 from bftkit.replica.inputs import Submission
@@ -78,11 +78,7 @@ class Mempool:
     def _length_problem(self, submission: Submission) -> Reason:
         """Return why no batch can hold a request."""
         limits, size = self._settings.limits, len(submission.data) + _ARRAY_HEADER_BYTES
-        if size > limits.max_batch_bytes:
-            return Reason.too_long("a batch of this request alone", size, limits, "max_batch_bytes")
-        return Reason.invalid(
-            f"an envelope has {submission.count:,} commands, and the limit is {MAX_ENVELOPE_COMMANDS:,}"
-        )
+        return Reason.too_long("a batch of this request alone", size, limits, "max_batch_bytes")
 
     def _fits(self, requests: int, commands: int, size: int) -> bool:
         """Return whether one batch can hold requests of `size` bytes."""

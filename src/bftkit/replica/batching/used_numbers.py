@@ -5,13 +5,17 @@ in `bftkit.replica.batching.tracks` only delay batches.
 """
 
 from collections import defaultdict
+from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.bounds import MAX_PAYLOAD_BYTES, Number
 from bftkit.core.ids import ReplicaIndex, canonical
 
-_decoder = msgspec.msgpack.Decoder(tuple[list[tuple[int, int]], list[tuple[int, int]]])
+_Numbers = Annotated[list[tuple[ReplicaIndex, Number]], Meta(max_length=MAX_PAYLOAD_BYTES)]
+_decoder = msgspec.msgpack.Decoder(tuple[_Numbers, _Numbers])
 
 
 class UsedNumbers:

@@ -5,12 +5,14 @@ reveals two processes that continue from copies of one disk.
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
+from msgspec import Meta
 
+from bftkit.core.bounds import Number, RunSignature
 from bftkit.core.epoch import EpochConfig
-from bftkit.core.ids import SIGNATURE_LENGTHS, canonical
+from bftkit.core.ids import canonical
 
 RUN_BYTES = 16
 """Length of the random identity of a run."""
@@ -32,13 +34,13 @@ class Incarnation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A replica's signed promise that its log was durable up to a record, and will never be shorter."""
 
-    number: int
-    run: bytes
-    since: int
-    index: int
+    number: Number
+    run: Annotated[bytes, Meta(max_length=RUN_BYTES)]
+    since: Number
+    index: Number
     """Log index of the newest record that had to be durable before a message left."""
-    signature: bytes = b""
-    log: bytes = b""
+    signature: RunSignature = b""
+    log: Annotated[bytes, Meta(max_length=RUN_BYTES)] = b""
     """Identity of the log: that of the run that began it."""
 
     def covered(self, config: EpochConfig) -> bytes:
@@ -68,8 +70,8 @@ def mark_problem(mark: ProgressMark) -> str | None:
         return None
     if mark.number < 1 or not 1 <= mark.since <= mark.index:
         return "a progress mark is out of range"
-    if len(mark.run) != RUN_BYTES or len(mark.log) != RUN_BYTES or len(mark.signature) not in SIGNATURE_LENGTHS:
-        return "an identity or a signature in a progress mark has the wrong length"
+    if len(mark.run) != RUN_BYTES or len(mark.log) != RUN_BYTES:
+        return "an identity in a progress mark has the wrong length"
     return None
 
 

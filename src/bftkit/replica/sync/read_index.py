@@ -23,7 +23,7 @@ READ_RETRY_MS = 200
 READ_TIMEOUT_MS = 4_000
 """Time after which a waiting reader is rejected."""
 
-TOKEN_BITS = 62
+TOKEN_BITS = 52
 """Length of a queue's first token, which the caller draws at random."""
 
 R = TypeVar("R")

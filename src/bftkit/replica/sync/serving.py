@@ -121,7 +121,7 @@ class SyncServer:
         held = self.snapshot_at(message.position)
         if held is None or held[1] != message.head:
             self.offer_state(sender, message.head)
-        elif 0 <= message.number < message.head.chunks:
+        elif message.number < message.head.chunks:
             self._commits.note_fetched()
             self._requests.add(sender, message)
             self.send_chunks()

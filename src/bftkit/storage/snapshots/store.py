@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from bftkit.core.merkle import MerkleRoot, MerkleTree
+from bftkit.core.bounds import Payload
+from bftkit.core.merkle import ChunkPath, MerkleRoot, MerkleTree
 from bftkit.errors import StorageError, StorageFull
 from bftkit.storage.atomic_write import join, make_durable_directory, remove_leftovers, replace_file, settle_names
 from bftkit.storage.file_header import PREAMBLE_BYTES
@@ -41,8 +42,8 @@ class DamagedSnapshot(msgspec.Struct, frozen=True):
 class ServedChunk(NamedTuple):
     """A chunk with the Merkle path that proves that it belongs to its snapshot."""
 
-    data: bytes
-    path: tuple[bytes, ...]
+    data: Payload
+    path: ChunkPath
     """See `bftkit.core.merkle.MerkleTree.path`."""
 
 

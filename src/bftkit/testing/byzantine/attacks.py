@@ -14,8 +14,7 @@ from msgspec.structs import replace
 from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, BatchBody, BatchRef, make_batch
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
 from bftkit.core.merkle import MerkleRoot
-from bftkit.execution.requests import OpenSession, SignedCommands
-from bftkit.execution.sessions import NONCE_BYTES
+from bftkit.execution.requests import NONCE_BYTES, OpenSession, SignedCommands
 from bftkit.replica import messages
 from bftkit.replica.inputs import Submission, Submitted
 from bftkit.testing.byzantine.behaviours import ByzantineMember, Said, kind_of

@@ -3,6 +3,7 @@
 All Byzantine members of a group send the same ones, so that a client that accepts one reply too few accepts them.
 """
 
+from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.execution.requests import (
     EVICTED,
     UNKNOWN_SESSION,
@@ -38,7 +39,7 @@ MISSING_SESSION = 10_000
 """Index of a session that cannot exist, as no batch holds so many requests."""
 
 
-FOR_EVER_MS = 1 << 62
+FOR_EVER_MS = LARGEST_NUMBER - 1
 """A retry delay that would keep a client away for ever."""
 
 

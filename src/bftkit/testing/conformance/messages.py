@@ -2,8 +2,10 @@
 
 from typing import Any
 
+import msgspec
+
 from bftkit.core.batch import BatchRef
-from bftkit.core.ids import SIGNATURE_BYTES
+from bftkit.core.ids import SIGNATURE_BYTES, canonical
 from bftkit.core.inputs import EngineInput, Received
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send
 from bftkit.core.quorum import FaultModel
@@ -23,18 +25,18 @@ _MOMENTS = 4
 
 @promise("codec", "messages", eventful, once=True)
 def codec(trial: Trial) -> None:
-    """Each message and record decodes to itself; no type holds a float or an untyped field; lane keys are short.
+    """Each message and record decodes to itself, and lane keys are short.
 
     Check that each message and record decodes to itself, and that lane keys are short.
     """
-    messages, records = Codec[Any](trial.spec.messages), Codec[Any](trial.spec.records)
+    messages, records = Codec[Any](trial.spec.messages), msgspec.msgpack.Decoder(trial.spec.records)
     recording = Recording(trial)
     for _, message in recording.messages:
         expect(messages.decode(messages.encode(message)) == message, f"it does not decode to itself: {message}")
         key = trial.spec.lane_key(message)
         expect(type(key) is bytes and len(key) <= LANE_KEY_BYTES, f"the lane key of {message} is {key!r}")
     for record in recording.records:
-        expect(records.decode(records.encode(record)) == record, f"it does not decode to itself: {record}")
+        expect(records.decode(canonical(record)) == record, f"it does not decode to itself: {record}")
 
 
 def _refuses(group: EngineGroup, sent: SentMessage) -> bool:

@@ -23,6 +23,7 @@ from bftkit.client.session import (
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.execution.requests import (
+    NONCE_BYTES,
     AnyReply,
     Busy,
     Deferred,
@@ -37,7 +38,7 @@ from bftkit.execution.requests import (
     client_domain,
     envelope_statement,
 )
-from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
+from bftkit.execution.sessions import TAG_BYTES
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.reader import SimulatedReader

@@ -11,6 +11,7 @@ from bftkit.client.session import Transmit
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.quorum import Quorum
 from bftkit.execution.requests import (
+    NONCE_BYTES,
     READS_ARE_ORDERED,
     AnyReply,
     Busy,
@@ -21,7 +22,7 @@ from bftkit.execution.requests import (
     client_domain,
     decode_result,
 )
-from bftkit.execution.sessions import NONCE_BYTES, TAG_BYTES
+from bftkit.execution.sessions import TAG_BYTES
 from bftkit.member.reads import OTHER_EPOCH
 from bftkit.replica.settings import ReplicaSettings
 from bftkit.testing.checks.safety import Violation

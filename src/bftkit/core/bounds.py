@@ -1,0 +1,183 @@
+"""Bounded types for every field that another party controls.
+
+A valid signature says who sent a value, not that the value is sensible. So each field declares its range or length in
+its type, and the decoder rejects anything else before other code sees it. Rules that depend on the configuration or on
+other fields, such as "the signer is a member", remain the duty of the code that receives a message.
+
+Integers stay below 2**53, while msgpack holds 64 bits: the sum of a thousand valid numbers can still be encoded.
+"""
+
+from collections.abc import Iterator, Sized
+from functools import cache
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct, inspect
+
+from bftkit.core.ids import (
+    DIGEST_BYTES,
+    LARGEST_NUMBER,
+    MAX_MEMBERS,
+    PUBLIC_KEY_BYTES,
+    RUN_SIGNATURE_BYTES,
+    SIGNATURE_BYTES,
+)
+
+MAX_NAME = 256
+"""Characters in the name of a cluster, a member, an engine or an application, and in an engine's version."""
+
+MAX_TEXT = 4_096
+"""Characters in an explanation that is sent to another party."""
+
+MAX_PAYLOAD_BYTES = 1 << 20
+"""Length of a batch, and so of any command or query, under the highest limits."""
+
+MAX_RESULT_BYTES = 1 << 28
+"""Length of a result or an answer under the highest limits."""
+
+Number = Annotated[int, Meta(ge=0, lt=LARGEST_NUMBER)]
+"""A view, position, height, count or duration."""
+
+Positive = Annotated[int, Meta(ge=1, lt=LARGEST_NUMBER)]
+"""A `Number` that counts from 1."""
+
+Integer = Annotated[int, Meta(gt=-LARGEST_NUMBER, lt=LARGEST_NUMBER)]
+"""A `Number` that may be negative."""
+
+Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
+"""A SHA-256 digest."""
+
+OptionalDigest = Annotated[bytes, Meta(max_length=DIGEST_BYTES)]
+"""A SHA-256 digest that may be empty."""
+
+PublicKey = Annotated[bytes, Meta(min_length=PUBLIC_KEY_BYTES, max_length=PUBLIC_KEY_BYTES)]
+"""A raw Ed25519 public key."""
+
+Signature = Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)]
+"""An Ed25519 signature. It is empty until the message is signed; a short one fails verification."""
+
+RunSignature = Annotated[bytes, Meta(max_length=RUN_SIGNATURE_BYTES)]
+"""A `Signature`, or the signature of a run key with its certificate."""
+
+Bitmap = Annotated[bytes, Meta(max_length=MAX_MEMBERS // 8)]
+"""One bit for each member."""
+
+Name = Annotated[str, Meta(max_length=MAX_NAME)]
+"""An identifier."""
+
+Text = Annotated[str, Meta(max_length=MAX_TEXT)]
+"""An explanation for people. `clipped` turns any string into one."""
+
+LongText = Annotated[str, Meta(max_length=MAX_PAYLOAD_BYTES)]
+"""A diagnosis for operators, which may list many members or quote paths."""
+
+Payload = Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
+"""Bytes that only a later stage interprets, such as a command."""
+
+_Sized = inspect.BytesType | inspect.ByteArrayType | inspect.MemoryViewType | inspect.StrType
+_Object = inspect.StructType | inspect.NamedTupleType | inspect.DataclassType | inspect.TypedDictType
+_Finite = inspect.NoneType | inspect.BoolType | inspect.EnumType | inspect.LiteralType | inspect.UUIDType
+
+_type_info = cache(inspect.type_info)
+
+
+def clipped(text: str, length: int = MAX_TEXT) -> str:
+    """Return at most `length` characters of a string, with lone surrogates replaced: UTF-8 cannot encode them."""
+    return text[:length].encode("utf-8", "replace").decode()
+
+
+def unbounded_fields(annotation: Any) -> list[str]:
+    """Find the parts of a type that put no limit on what a sender can encode.
+
+    Args:
+        annotation: Any type that msgspec supports, usually a union of Structs.
+
+    Returns:
+        One sentence for each such part, beginning with the name of its field; an empty list for a bounded type.
+
+    Raises:
+        TypeError: msgspec does not support the type.
+    """
+    return list(dict.fromkeys(_unbounded(_type_info(annotation), "the value", ())))
+
+
+def _unbounded(kind: inspect.Type, field: str, enclosing: tuple[type, ...]) -> Iterator[str]:
+    if isinstance(kind, _Object):
+        name = kind.cls.__name__
+        if kind.cls in enclosing:
+            yield f"{field} nests {name} without a limit"
+            return
+        # The decoder skips unknown fields, however deeply they are nested.
+        if not getattr(kind, "forbid_unknown_fields", isinstance(kind, inspect.NamedTupleType)):
+            yield f"{name} accepts unknown fields: make it a Struct with forbid_unknown_fields=True"
+        for each in kind.fields:
+            yield from _unbounded(each.type, f"{name}.{each.name}", (*enclosing, kind.cls))
+    elif isinstance(kind, inspect.IntType):
+        lowest, highest = _range_of(kind)
+        if lowest <= -LARGEST_NUMBER or highest >= LARGEST_NUMBER:
+            yield f"{field} is an integer without a range below 2**53: use bftkit.core.Number"
+    elif isinstance(kind, _Sized | inspect.CollectionType | inspect.DictType):
+        if kind.max_length is None:
+            yield f"{field} has no maximum length: annotate it with msgspec.Meta(max_length=...)"
+    elif not isinstance(kind, _Finite | inspect.UnionType | inspect.TupleType | inspect.Metadata):
+        yield f"{field} has the type {type(kind).__name__.removesuffix('Type')}, which a message cannot hold"
+    for inner in _inner_types(kind):
+        yield from _unbounded(inner, field, enclosing)
+
+
+def _inner_types(kind: inspect.Type) -> tuple[inspect.Type, ...]:
+    match kind:
+        case inspect.UnionType():
+            return kind.types
+        case inspect.TupleType():
+            return kind.item_types
+        case inspect.CollectionType():
+            return (kind.item_type,)
+        case inspect.DictType():
+            return kind.key_type, kind.value_type
+        case inspect.Metadata():
+            return (kind.type,)
+    return ()
+
+
+def _range_of(kind: inspect.IntType) -> tuple[int, int]:
+    """Return the lowest and the highest value. Where the type has no bound, that of msgpack applies."""
+    lowest = kind.ge if kind.gt is None else kind.gt + 1
+    highest = kind.le if kind.lt is None else kind.lt - 1
+    return -(2**63) if lowest is None else lowest, 2**64 - 1 if highest is None else highest
+
+
+def bounds_problem(value: Struct) -> str | None:
+    """Check a value that was constructed, not decoded, against the bounds of its type.
+
+    Constructors check nothing. A value outside its bounds could be sent and stored, but never decoded again. The
+    sentence does not depend on the version of msgspec, so it may become part of the replicated state.
+
+    Args:
+        value: A Struct of integers, strings, bytes, tuples of any length and further Structs.
+
+    Returns:
+        A sentence about the first field that is out of bounds, or None.
+    """
+    owner: type = type(value)
+    return next(_exceeded(value, _type_info(owner), owner.__name__), None)
+
+
+def _exceeded(value: Any, kind: inspect.Type, field: str) -> Iterator[str]:
+    if isinstance(kind, inspect.StructType) and isinstance(value, kind.cls):
+        for each in kind.fields:
+            yield from _exceeded(getattr(value, each.name), each.type, each.name)
+    elif isinstance(kind, inspect.UnionType):
+        for alternative in kind.types:
+            yield from _exceeded(value, alternative, field)
+    elif isinstance(kind, inspect.IntType) and isinstance(value, int):
+        lowest, highest = _range_of(kind)
+        if not lowest <= value <= highest:
+            yield f"{field} must be between {lowest:,} and {highest:,}"
+    elif isinstance(kind, _Sized | inspect.VarTupleType) and isinstance(value, Sized):
+        if kind.max_length is not None and len(value) > kind.max_length:
+            yield f"{field} has the length {len(value):,}, and the maximum is {kind.max_length:,}"
+        elif len(value) < (kind.min_length or 0):
+            yield f"{field} has the length {len(value):,}, and the minimum is {kind.min_length:,}"
+        elif isinstance(kind, inspect.VarTupleType) and isinstance(value, tuple):
+            for item in value:
+                yield from _exceeded(item, kind.item_type, field)

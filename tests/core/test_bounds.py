@@ -1,0 +1,69 @@
+"""Which types count as bounded, and the check of values that were constructed."""
+
+from typing import Annotated, Any
+
+import msgspec
+import pytest
+from msgspec import Meta
+from msgspec.structs import replace
+
+from bftkit.core.bounds import Digest, Integer, Name, Number, Text, bounds_problem, clipped, unbounded_fields
+from bftkit.core.ids import canonical
+from bftkit.core.membership import Member
+from bftkit.plugins import load_engine
+from bftkit.reconfig.governance import RequestedChange
+
+SHORT = Meta(max_length=2)
+
+
+class Chain(msgspec.Struct, forbid_unknown_fields=True):
+    parent: "Chain | None"
+
+
+class Lenient(msgspec.Struct):
+    view: Number
+
+
+def message_with(annotation):
+    return msgspec.defstruct("Vote", [("field", annotation)], array_like=True, forbid_unknown_fields=True, tag=True)
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [
+        *(int, bytes, str, float, Any, msgspec.Raw, Chain, Lenient, int | None, tuple[Number, int], tuple[Number, ...]),
+        *(Annotated[int, Meta(ge=0)], Annotated[int, Meta(le=9)], Annotated[int, Meta(ge=0, le=2**63 - 1)]),
+        *(Annotated[list[bytes], SHORT], Annotated[dict[str, Number], SHORT], Annotated[int, Meta(description="")]),
+    ],
+    ids=str,
+)
+def test_an_engine_with_an_unbounded_field_is_refused(annotation):
+    assert len(unbounded_fields(message_with(annotation))) == 1
+    with pytest.raises(ValueError, match=r"the messages of raft are not bounded: (Vote\.field|Chain\.parent|Lenient) "):
+        replace(load_engine("raft"), messages=message_with(annotation))
+
+
+@pytest.mark.parametrize("annotation", [bool, Integer | None, tuple[Digest, Member], Annotated[list[Name], SHORT]])
+def test_bounded_types_pass(annotation):
+    assert unbounded_fields(message_with(annotation)) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "problem"),
+    [
+        ({"lasts": -1}, "lasts must be between 0 and 9,007,199,254,740,991"),
+        ({"add": (Member("n4", bytes(32), 9),)}, "weight must be between 1 and 8"),
+        ({"add": (Member("n4", bytes(31)),)}, "public_key has the length 31, and the minimum is 32"),
+        ({"remove": ("n",) * 513}, "remove has the length 513, and the maximum is 512"),
+    ],
+)
+def test_a_constructed_value_is_judged_as_the_decoder_would(changes, problem):
+    valid = RequestedChange(0, 2**53 - 1, (Member("n4", bytes(32), 8),), ("n",) * 512)
+    assert bounds_problem(valid) is None
+    assert bounds_problem(replace(valid, **changes)) == problem
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.msgpack.decode(canonical(replace(valid, **changes)), type=RequestedChange)
+
+
+def test_any_string_can_be_clipped_to_a_text():
+    assert msgspec.msgpack.decode(canonical(clipped("é\ud800" * 5_000)), type=Text).startswith("é?é")
