@@ -1,4 +1,4 @@
-"""The tables of metrics, of alerts, of failpoints and of the gateway's problems."""
+"""The tables of metrics, of alerts, of failpoints, of permissions and of the gateway's problems."""
 
 from bftkit.admin.monitoring.alert_rules import duration
 from bftkit.admin.monitoring.signals import ALERTS
@@ -6,6 +6,7 @@ from bftkit.failpoints.registry import registered
 from bftkit.node.monitoring.metrics import METRICS
 from bftkit.testing.faults.plan import NOT_SIMULATED
 from bftkit.web.problems import ProblemCode
+from bftkit.wire.permissions import PERMISSIONS
 from docs.generators.markdown import escaped
 
 
@@ -37,3 +38,12 @@ def http_problems() -> str:
     """List every problem of the gateway."""
     lines = [f"| {code.status} | `{code.name.lower()}` | {code.meaning} |" for code in ProblemCode]
     return "\n".join(["| status | `code` | meaning |", "|---|---|---|", *lines])
+
+
+def permissions() -> str:
+    """List which role may send which request."""
+    lines = ["| purpose | requests | roles | verified next |", "|---|---|---|---|"]
+    for row in PERMISSIONS:
+        requests = ", ".join(f"`{name}`" if name.isidentifier() else name for name in row.requests)
+        lines.append(f"| {row.purpose} | {requests} | {', '.join(row.roles)} | {row.condition} |")
+    return "\n".join(lines)

@@ -158,7 +158,7 @@ async def test_only_a_reader_gets_blocks_and_proofs_also_after_a_renewal():
             lambda: shop.prove(Diary.pages, "a", timeout=PATIENCE_S),
             lambda: shop.admin.prove(receipt, timeout=5),
         ):
-            with pytest.raises(Rejected, match="shop may not read blocks and proofs"):
+            with pytest.raises(Rejected, match="the role client may not read blocks and proofs"):
                 await read()
         assert (await shop.admin.ask_one("n0", GetBodies(1, 0, 1), timeout=PATIENCE_S)).refusal
         assert await take(explorer.emitted(Noted), 1) == [Noted(1)]

@@ -244,9 +244,11 @@ class Operator:
         }
 
     async def lacks_key(self, name: str, change: Change) -> bool:
-        """Return whether a member answers that it lacks the key which a change gives it."""
+        """Return whether a member answers that it lacks the key which a change gives it; Rejected if it refuses."""
         answers = await self._replicas.ask_patiently((name,), TryChange(change), anyio.current_time() + ANSWER_S)
-        result, _ = read_answer(answers[name], DryRun)
+        result, problem = read_answer(answers[name], DryRun)
+        if result is None and answers[name].is_final:
+            raise Rejected(f"{name} cannot be asked for its new key: {problem}")
         return result is not None and result.lacks_key
 
     async def draft(self, next_config: NextConfig, conditions: ChangeConditions) -> RequestFile:

@@ -54,6 +54,7 @@ from bftkit.replica.outputs import Refuse
 from bftkit.replica.replica import Replica
 from bftkit.wire.codec import Codec
 from bftkit.wire.framing import FrameType, message_header
+from bftkit.wire.permissions import ALLOWED, SenderRole, denial
 from bftkit.wire.priority_channel import CLIENTS
 
 MAX_TOKENS = 65_536
@@ -330,6 +331,10 @@ class ClientRequests(ABC):
         """Return why the state may be a false one; empty if it is not."""
 
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
+        # Readers and operators have no further rights here, so a member does not tell them from clients.
+        role = SenderRole.OBSERVER if client.is_observer else SenderRole.CLIENT
+        if (asked := (role, type(request).__name__)) not in ALLOWED:
+            return Reason.invalid(denial(*asked))
         signer, holder = client.public_key, self._session_holder or client.holder
         if client.is_observer:
             owner_of, holder = self._executor.sessions.owner_of, OBSERVERS_HOLDER

@@ -30,7 +30,6 @@ from bftkit.core.statement import SignedMessage, Statement
 from bftkit.replica.batching.used_numbers import UsedNumbers
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.epochs.stall_detector import StallDetector
-from bftkit.replica.messages import VOTER_ONLY_MESSAGES
 from bftkit.replica.records import RecordKind, StepRecord
 from bftkit.replica.reports import (
     AccusedReport,
@@ -41,6 +40,7 @@ from bftkit.replica.reports import (
 from bftkit.replica.rollback.tracker import IncarnationTracker
 from bftkit.replica.signing_guard import SigningGuard
 from bftkit.replica.sync.commit_log import CommitLog
+from bftkit.wire.permissions import ALLOWED, SenderRole
 
 MAX_QUEUED_INPUTS = 4_096
 """Inputs that may wait for a paused engine. Beyond this the replica drops messages; their senders repeat them."""
@@ -162,7 +162,7 @@ class EngineHost:
     def broadcast_signed(self, vote: SignedMessage) -> None:
         """Sign and broadcast a vote of the replica itself, if its role and the signing guard allow it."""
         has_vote = self._context.settings.has_vote
-        if (has_vote or not isinstance(vote, VOTER_ONLY_MESSAGES)) and not self._incarnations.awaits_marks:
+        if (has_vote or (SenderRole.LEARNER, type(vote).__name__) in ALLOWED) and not self._incarnations.awaits_marks:
             self._perform([Broadcast(vote)])
 
     def report_misbehaviour(self, finding: Reject | ReportEquivocation) -> None:

@@ -36,7 +36,6 @@ from bftkit.reconfig.commands import (
 )
 from bftkit.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.replica.messages import (
-    VOTER_ONLY_MESSAGES,
     AnyReplicaMessage,
     Commits,
     EpochTransitions,
@@ -48,6 +47,7 @@ from bftkit.replica.messages import (
 )
 from bftkit.replica.rollback.incarnation import NO_MARK, ProgressMark
 from bftkit.replica.settings import ReplicaSettings
+from bftkit.wire.permissions import ALLOWED, ENGINE_MESSAGES, SenderRole, denial
 
 IsRedundant = Callable[[ReplicaSettings, ReplicaIndex, Any], bool]
 """Arguments: settings of the epoch, sender, message. Return whether the message has no effect any more, see
@@ -83,8 +83,7 @@ def validate_message(
     here, and are not needed, are removed from the returned message.
     """
     kind = type(message)
-    if not settings.membership.has_vote(sender) and (kind in VOTER_ONLY_MESSAGES or kind not in _REPLICA_TYPES):
-        raise MalformedMessage("a learner has no vote")
+    _authorize(settings, sender, kind.__name__ if kind in _REPLICA_TYPES else ENGINE_MESSAGES)
     if kind in _WITH_LINKS:
         if message.links and message.links[0].config.epoch > settings.epoch + 1:
             return None  # the chain starts after a later epoch: the sender did not know the epoch of this replica
@@ -112,6 +111,12 @@ def validate_message(
         raise MalformedMessage(problem)
     _verify_claims(settings.membership, settings.domain, claims(sender, message), verify, sender)
     return _without_invalid_marks(settings, verify, sender, message) if kind is PeerStatus else message
+
+
+def _authorize(settings: ReplicaSettings, sender: ReplicaIndex, request: str) -> None:
+    role = SenderRole.MEMBER if sender < settings.membership.quorum.members else SenderRole.LEARNER
+    if (role, request) not in ALLOWED:
+        raise MalformedMessage(denial(role, request))
 
 
 def _without_invalid_marks(
@@ -194,6 +199,7 @@ def validate_body(
     would not take. It takes one of an earlier epoch only if its log names the digest, so that one is not checked. The
     signatures of clients are verified when the batch is executed.
     """
+    _authorize(settings, sender, BatchBody.__name__)
     ref = body.ref
     if ref.epoch > settings.epoch:
         return None

@@ -301,8 +301,6 @@ inside names its epoch."""
 LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions, PeerStatus)
 """Broadcasts that learners receive too."""
 
-VOTER_ONLY_MESSAGES = (ChangeVote, CheckpointVote, ClockReading, OfferBodies, Probe, NoProgress, VotedPosition)
-"""Messages that only members may send, because they count as votes."""
 
 BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
 """Messages that wait behind all others."""

@@ -237,8 +237,8 @@ MUTANTS = (
     Mutant(
         "handoff: learners are heard like members",
         "Who has no vote says what only members may say.",
-        "bftkit.replica.message_validation:VOTER_ONLY_MESSAGES",
-        lambda original: (),
+        "bftkit.replica.message_validation:_authorize",
+        lambda original: lambda settings, sender, request: None,
         (DirectCheck(_look_at_a_learner_that_votes),),
     ),
     Mutant(

@@ -95,8 +95,8 @@ MUTANTS = (
     _mutant(
         "every client is a reader",
         "A client reads the data of the others.",
-        "node.frontend.admin_handler:require_reader",
-        doing_nothing,
+        "node.frontend.client_listener:ClientConnection.authorized_requests",
+        rewriting("self.sender_role", "SenderRole.READER"),
         test_remote.test_only_a_reader_gets_blocks_and_proofs_also_after_a_renewal,
     ),
     _mutant(

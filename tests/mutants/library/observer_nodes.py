@@ -44,8 +44,8 @@ MUTANTS = (
     _mutant(
         "every client reads blocks",
         "Blocks and proofs need a reader's certificate at an observer too.",
-        "node.observing.service:ObserverService._perform",
-        lambda original: lambda self, operation, waiter, asker: original(self, operation, waiter, None),
+        "node.frontend.client_listener:ClientConnection.authorized_requests",
+        rewriting("self.sender_role", "SenderRole.READER"),
         tests.test_rights_and_revocations_hold_at_observers,
     ),
     _mutant(

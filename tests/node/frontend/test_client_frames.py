@@ -2,6 +2,7 @@
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from bftkit.admin.cluster import Cluster
 from bftkit.client.admin_messages import AdminRequest, AdminResponse, GetExplanation, Listen
@@ -72,7 +73,7 @@ async def test_a_connection_that_names_its_tag_gets_only_its_own_replies(runtime
 async def test_a_connection_is_read_again_only_when_no_kind_of_work_is_left(runtime):
     channel, seen = connected(runtime), []
     channel.resume_reading = lambda: seen.append(runtime.member.requests.depth)
-    forged = Frame(FrameType.REQUEST, canonical(read_request(nonce=b"")))
+    forged = Frame(FrameType.REQUEST, canonical(replace(read_request(), signature=b"")))
     runtime.clients.take_frames(channel, [ASK, *[forged] * 10 * PER_TURN])
     runtime.driver.turn()
     await wait_for(lambda: seen)

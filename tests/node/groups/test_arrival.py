@@ -133,7 +133,7 @@ async def test_a_long_chain_arrives_in_parts_and_only_from_an_operator(tmp_path:
 
     async def offer_twice() -> None:
         await listens.wait()
-        with pytest.raises(Rejected, match="an operator's certificate"):
+        with pytest.raises(Rejected, match="needs the role operator"):
             await offer(as_operator=False)
         refused.append(True)
         await offer(as_operator=True)

@@ -137,5 +137,8 @@ class Supply(GossipMessage, frozen=True, tag="supply"):
     """The source's newest snapshot, if its log may not suffice."""
 
 
-TO_SOURCE: Codec[Any] = Codec(BeginVisit | ClaimPlace | FetchSupply | FetchSnapshot | PassOn)
-TO_OBSERVER: Codec[Any] = Codec(Referral | Have | Supply | SnapshotChunk)
+ToSource = BeginVisit | ClaimPlace | FetchSupply | FetchSnapshot | PassOn
+ToObserver = Referral | Have | Supply | SnapshotChunk
+
+TO_SOURCE: Codec[Any] = Codec(ToSource)
+TO_OBSERVER: Codec[Any] = Codec(ToObserver)

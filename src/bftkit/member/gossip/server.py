@@ -36,6 +36,7 @@ from bftkit.reconfig.epoch_chain import EpochTransition, epoch_at
 from bftkit.replica.messages import MAX_LISTED, FetchSnapshot, first_links
 from bftkit.replica.outputs import SendSnapshotChunk
 from bftkit.replica.sync.commit_log import CommitLog
+from bftkit.wire.permissions import ALLOWED, SenderRole, denial
 
 MEMBER_PLACES = 1
 OBSERVER_PLACES = 8
@@ -174,6 +175,8 @@ class GossipServer:
                 self._close(connection, f"a malformed message: {error}", is_fault=True)
 
     def _take(self, visitor: _Visitor, message: object) -> None:
+        if (asked := (SenderRole.OBSERVER, type(message).__name__)) not in ALLOWED:
+            raise MalformedMessage(denial(*asked))
         match message:
             case BeginVisit(record):
                 visitor.wants_records = True

@@ -42,7 +42,7 @@ class AdminHandler:
         self._node = node
 
     async def take(self, ask: admin_messages.AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
-        """Handle a request; `asker` is None if it comes from the program that the node runs in.
+        """Handle an authorized request; `asker` is None if it comes from the program that the node runs in.
 
         The reply to a read or a subscription may come after this has returned.
         """
@@ -51,7 +51,7 @@ class AdminHandler:
             self.read(ask.id, operation, reply, asker)
         elif isinstance(operation, admin_messages.Subscription):
             try:
-                await self._subscribe(operation, Waiter(ask.id, reply, b"" if asker is None else asker.holder), asker)
+                await self._subscribe(operation, Waiter(ask.id, reply, b"" if asker is None else asker.holder))
             except NotReady as error:
                 reply(admin_messages.AdminResponse(ask.id, refusal=Reason.unavailable(str(error))))
             except Rejected as error:
@@ -59,14 +59,11 @@ class AdminHandler:
         elif not isinstance(operation, admin_messages.Listen):
             reply(await self._answer_now(ask.id, operation, asker))
 
-    async def _subscribe(
-        self, operation: admin_messages.Subscription, waiter: Waiter, asker: ClientConnection | None
-    ) -> None:
+    async def _subscribe(self, operation: admin_messages.Subscription, waiter: Waiter) -> None:
         node = self._node
         if node.member.requests.closed:
             raise NotReady(node.member.requests.closed)
         if isinstance(operation, admin_messages.GetBlocks):
-            require_reader(asker)
             await node.blocks.list_after(operation.after, waiter)
         elif node.apply_loop.is_replaying:
             raise NotReady(REPLAYING)
@@ -131,34 +128,25 @@ class AdminHandler:
             case admin_messages.GetEpochs():
                 return admin_messages.EPOCH_HISTORIES.encode(epoch_history(node.changes, height, operation.after))
             case admin_messages.ProveBatch():
-                require_reader(asker)
                 return admin_messages.PROOFS.encode(node.prover.prove(operation.height))
             case admin_messages.ProveRow():
-                require_reader(asker)
                 return admin_messages.ROW_ANSWERS.encode(await node.prover.prove_row(operation))
             case admin_messages.SubmitChange():
                 node.changes.order(operation.command, asker)
                 return b""
             case admin_messages.OfferEpochs():
-                return node.changes.take_offer(operation, asker)
+                return node.changes.take_offer(operation)
             case admin_messages.TryChange():
                 delays = node.driver.finality_delays_ms
                 return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
             case admin_messages.GetBodies():
-                require_reader(asker)
                 return await node.blocks.bodies(operation)
             case admin_messages.GetChangedHeight():
                 raise Rejected("only observers answer that: members order a barrier")
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
-
-
-def require_reader(asker: ClientConnection | None) -> None:
-    """Raise Rejected unless a client may read blocks and proofs, which show the data of other clients."""
-    if asker is not None and not asker.is_reader:
-        raise Rejected(f"{asker.name} may not read blocks and proofs: `bftkit clients add --reader` grants that")
 
 
 def _with_named_leader(node: NodeView) -> EngineStatus:

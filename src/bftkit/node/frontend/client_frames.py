@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, AnyQuery, Listen
+from bftkit.client.admin_messages import AdminRequest, AdminResponse, AnyQuery, Listen
 from bftkit.execution.requests import OVERLOADED
 from bftkit.member.effects import Connection, Disconnect, PauseClient, Respond
 from bftkit.member.requests import ClientRequests
@@ -88,7 +88,7 @@ class ClientFrames:
             self.take_notes(connection, [frame.payload for frame in frames if frame.type is FrameType.TRACE])
         asks = []
         others = (frame for frame in frames if frame.type not in (FrameType.REQUEST, FrameType.TRACE))
-        for ask in (ADMIN_REQUESTS.decode(frame.payload) for frame in others):
+        for ask in connection.authorized_requests(others):
             if isinstance(ask.operation, Listen):
                 self.requests.listen(connection, ask.operation.tag, one_suffices=ask.operation.one_suffices)
             elif isinstance(ask.operation, AnyQuery):

@@ -1,6 +1,6 @@
 """The port that clients and operators connect to. Each connection has its own bounded outbox."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -8,10 +8,10 @@ import msgspec
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
-from bftkit.client.admin_messages import AdminResponse
+from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse
 from bftkit.clock import Clock
 from bftkit.config.node_schema import MAX_CLIENTS
-from bftkit.errors import Rejected
+from bftkit.execution.requests import Reason
 from bftkit.network.addresses.exchange import AddressExchange
 from bftkit.network.authenticator import Authenticator, HelloFactory
 from bftkit.network.connection import FramedConnection, NetworkTuning
@@ -20,6 +20,7 @@ from bftkit.network.listener import Listener, OnRefused, Refusals, host_and_port
 from bftkit.node.safety.data_folder import room_for_clients
 from bftkit.wire.framing import Frame, FrameType, message_header
 from bftkit.wire.handshake import REVOKED, revocation_problem
+from bftkit.wire.permissions import ALLOWED, SenderRole, denial
 from bftkit.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 from bftkit.wire.priority_channel import CLIENTS
 
@@ -36,6 +37,13 @@ CLIENT_UNREAD_BYTES: Final = 64 * 1024 * 1024
 CLIENT_OUTBOX_BYTES: Final = 1024 * 1024 * 1024
 """Default capacity of a client's outbox: more than the unread bytes and the longest reply that any limits allow."""
 
+_SENDER_ROLES: Final = {
+    "client": SenderRole.CLIENT,
+    "admin": SenderRole.OPERATOR,
+    "observer": SenderRole.OBSERVER,
+    "peer": SenderRole.MEMBER,
+}
+
 
 class ClientConnection:
     """One connection of a client or operator, compared by identity: a client may have several."""
@@ -46,10 +54,10 @@ class ClientConnection:
         "address",
         "certificate_digest",
         "holder",
-        "is_reader",
         "name",
         "public_key",
         "role",
+        "sender_role",
     )
 
     def __init__(self, connection: FramedConnection) -> None:
@@ -62,8 +70,10 @@ class ClientConnection:
         """The same, as the member takes it."""
         self.certificate_digest: bytes = connection.peer.certificate_digest
         """SHA-256 of the certificate's signed part; empty on an insecure port."""
-        self.is_reader: bool = self.role == "admin" or connection.peer.is_reader or not self.certificate_digest
-        """Whether it may read blocks and proofs. On an insecure port every client may: it could claim any role."""
+        self.sender_role: SenderRole = _SENDER_ROLES[self.role]
+        """Its role in the table of permissions. On an insecure port a client is a reader: it could claim any role."""
+        if self.role == "client" and (connection.peer.is_reader or not self.certificate_digest):
+            self.sender_role = SenderRole.READER
         self.public_key: bytes = connection.peer.public_key
         """The key that the client has proved to hold."""
         self.address: str = connection.address
@@ -79,10 +89,19 @@ class ClientConnection:
         """Whether the client must read replies before the node does more for it."""
         return self._connection.outbox.waiting_bytes >= CLIENT_BACKLOG_BYTES
 
-    def require_operator(self) -> None:
-        """Raise Rejected unless the connection is an operator's."""
-        if self.role != "admin":
-            raise Rejected(f"that takes an operator's certificate, and {self.name} has shown a client's")
+    def authorized_requests(self, frames: Iterable[Frame]) -> Iterator[AdminRequest]:
+        """Decode ADMIN frames; yield the requests that this role may send, and refuse the others.
+
+        Raises:
+            MalformedMessage: a frame does not hold a request.
+        """
+        for frame in frames:
+            request = ADMIN_REQUESTS.decode(frame.payload)
+            if (asked := (self.sender_role, type(request.operation).__name__)) in ALLOWED:
+                yield request
+            else:
+                refusal = AdminResponse(request.id, refusal=Reason.invalid(denial(*asked)))
+                self.send([reply_frame(FrameType.ADMIN_REPLY, refusal)])
 
     async def wait_for_reader(self) -> None:
         """Wait until the client is not backlogged. The connection ends if it reads nothing for `write_timeout_ms`."""

@@ -12,7 +12,6 @@ from pathlib import Path
 import anyio
 
 from bftkit.client.admin_messages import (
-    ADMIN_REQUESTS,
     AVAILABILITY,
     EPOCH_HISTORIES,
     AdminOperation,
@@ -225,12 +224,12 @@ class _Standby:
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
         """Answer admin requests. Commands are dropped: their client repeats them at the members."""
-        for ask in (ADMIN_REQUESTS.decode(frame.payload) for frame in frames if frame.type is FrameType.ADMIN):
+        for ask in connection.authorized_requests(frame for frame in frames if frame.type is FrameType.ADMIN):
             if connection.is_backlogged:
                 connection.close("answers are not read quickly enough")
                 return
             try:
-                answer = AdminResponse(ask.id, self._perform(ask.operation, connection))
+                answer = AdminResponse(ask.id, self._perform(ask.operation))
             except NotReady as error:
                 answer = AdminResponse(ask.id, refusal=Reason.unavailable(str(error)))
             except Rejected as error:
@@ -238,7 +237,7 @@ class _Standby:
             if not isinstance(ask.operation, Listen):
                 connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)])
 
-    def _perform(self, operation: AdminOperation, asker: ClientConnection) -> bytes:
+    def _perform(self, operation: AdminOperation) -> bytes:
         links = self._place.chain.links
         # Only with news: a client would count any other answer as that of a member in its epoch.
         if isinstance(operation, GetEpochs) and operation.after < len(links):
@@ -247,7 +246,6 @@ class _Standby:
             )
         if not isinstance(operation, OfferEpochs) or self._is_over.is_set():
             raise NotReady(self._refusal)
-        asker.require_operator()
         if self._has_failed:
             if self._place.dismisses_failed(operation):
                 self._is_over.set()

@@ -15,7 +15,6 @@ from bftkit.member.effects import RunQueries
 from bftkit.member.reads import Read
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
-from bftkit.node.frontend import admin_handler
 from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.frontend.local_reads import REPLAYING, LocalReads, ReadOutcome, RemoteReader
@@ -141,7 +140,7 @@ class ObserverService:
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle a request; the reply to a read or a subscription may come after this has returned."""
         try:
-            body = await self._perform(ask.operation, Waiter(ask.id, reply, asker.holder if asker else b""), asker)
+            body = await self._perform(ask.operation, Waiter(ask.id, reply, asker.holder if asker else b""))
         except NotReady as error:
             reply(AdminResponse(ask.id, refusal=Reason.unavailable(str(error))))
         except Rejected as error:
@@ -150,9 +149,7 @@ class ObserverService:
             if body is not None:
                 reply(AdminResponse(ask.id, body, self._executor.height))
 
-    async def _perform(
-        self, operation: admin_messages.AdminOperation, waiter: Waiter, asker: ClientConnection | None
-    ) -> bytes | None:
+    async def _perform(self, operation: admin_messages.AdminOperation, waiter: Waiter) -> bytes | None:
         """Return the body of the response, or None if the waiter gets it; raises Rejected or NotReady."""
         if isinstance(operation, admin_messages.GetEpochs):
             return self.epochs_after(operation.after)
@@ -167,16 +164,12 @@ class ObserverService:
                 waiter.weight += len(operation.query) // 1024
                 self.watches.add(operation, waiter)
             case admin_messages.GetBlocks():
-                admin_handler.require_reader(asker)
                 await self.blocks.list_after(operation.after, waiter)
             case admin_messages.GetBodies():
-                admin_handler.require_reader(asker)
                 return await self.blocks.bodies(operation)
             case admin_messages.ProveBatch():
-                admin_handler.require_reader(asker)
                 return admin_messages.PROOFS.encode(self.prover.prove(operation.height))
             case admin_messages.ProveRow():
-                admin_handler.require_reader(asker)
                 return admin_messages.ROW_ANSWERS.encode(await self.prover.prove_row(operation))
             case _:
                 raise Rejected("this is an observer, and only members answer that")
