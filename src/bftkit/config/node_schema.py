@@ -9,6 +9,7 @@ import msgspec
 from bftkit.config.schema import RELOAD, RESTART, address_rule, key, optional_address_rule, reachable_address_rule
 from bftkit.core.log import LEAST_LOG_BYTES
 from bftkit.core.membership import name_problem
+from bftkit.core.skip import format_entry, parse_entry
 
 DATA_FOLDER: Final = "data"
 UNIX: Final = "unix:"
@@ -17,7 +18,7 @@ MOST_WORKERS: Final = 256
 """Worker processes of one machine: one for each group. A single group can keep about four of them busy."""
 MAX_CLIENTS: Final = 2_000
 """Default of `runtime.max_clients`: 1,000 workers, and as many that replace them."""
-_PLACE = re.compile(r"((0|[1-9][0-9]{0,2}):)?[0-9]{1,18}/-?[0-9]{1,9}")
+_PLACE = re.compile(r"((0|[1-9][0-9]{0,2}):)?[0-9]{1,18}/(-?[0-9]{1,9}|batch|reads)")
 
 
 def _workers_rule(value: int | str) -> str | None:
@@ -37,7 +38,10 @@ def skip_rule(value: str) -> str | None:
     """Return why a text does not name commands to skip, or None."""
     if all(_PLACE.fullmatch(place.strip()) for place in value.split(",") if place.strip()):
         return None
-    return 'a command is named as "HEIGHT/INDEX", such as "120/3", and a hook or a timer as "120/-1"'
+    return (
+        'a command is named as "HEIGHT/INDEX", such as "120/3", a hook or a timer as "120/-1", a whole batch as '
+        '"120/batch", and the ordered reads after it as "120/reads"'
+    )
 
 
 def file_rule(value: str) -> str | None:
@@ -117,9 +121,9 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     skip: Annotated[
         str,
         key(
-            "Commands that fail without being executed, as HEIGHT/INDEX with commas between them. Only for a command "
-            "that stops every member: the last log line of the node names it. All members need the same value, and "
-            "keep it. In a sharded cluster, write GROUP:HEIGHT/INDEX.",
+            "Log entries that are not executed, as HEIGHT/INDEX, HEIGHT/batch or HEIGHT/reads, with commas between "
+            "them. Only for an entry that stops every member: the last log line of the node names it. All members "
+            "need the same value, and keep it. In a sharded cluster, write GROUP:HEIGHT/INDEX.",
             RESTART,
             skip_rule,
         ),
@@ -143,12 +147,11 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
 
     def skipped_commands(self) -> frozenset[tuple[int, int]]:
         """Return height and index of each command in `skip` that names no group."""
-        places = [place.partition("/") for place in self.skipped_by_group().get(None, ())]
-        return frozenset((int(height), int(index)) for height, _, index in places)
+        return frozenset(map(parse_entry, self.skipped_by_group().get(None, ())))
 
     def skipped_text(self) -> str:
         """Return `skip` in a form that is equal for equal sets of commands."""
-        return ", ".join(f"{height}/{index}" for height, index in sorted(self.skipped_commands()))
+        return ", ".join(format_entry(height, index) for height, index in sorted(self.skipped_commands()))
 
 
 class KeysSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,6 +16,7 @@ from bftkit.core.batch import BatchRef, CommittedBatch
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, fallback_config
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
 from bftkit.core.public_key import public_key_problem
+from bftkit.core.skip import BATCH, READS
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.execution.blocks import BlockHeader, BlockKeeper, BlockSummary, LastBlock, after_block, block_body
@@ -53,7 +54,7 @@ from bftkit.execution.state_machine import (
     supported_version,
 )
 from bftkit.execution.user_code import ClientRun, CommandRunner, ReportFailure, call
-from bftkit.reconfig.commands import ChangeState, ChangeStateMachine, ReportEvidence, decode_control
+from bftkit.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, ReportEvidence, decode_control
 from bftkit.reconfig.governance import Agenda, Governance
 from bftkit.state.rows import Rows
 from bftkit.state.stream import Trees
@@ -117,7 +118,7 @@ class Executor:
         observer: Observer | None = None,
         history: BlockKeeper | None = None,
     ) -> None:
-        """`skip` and `report` are those of `CommandRunner`.
+        """`skip` and `report` are those of `CommandRunner`; `skip` may also name batches, see `bftkit.core.skip`.
 
         `first` is the genesis of the group's first epoch, to which clients' signatures are bound; None if `genesis` is
         that one.
@@ -234,7 +235,7 @@ class Executor:
             raise ApplicationError(f"height {height} does not follow {self.height}")
         # The batch comes before the reconfiguration state: if the epoch ends with this height, the batch still belongs
         # to it.
-        command, governed = decode_control(blob) if ref.control else None, None
+        command, governed = self.control_command(blob, height) if ref.control else None, None
         if self._first_config.is_governed or isinstance(command, ReportEvidence):
             governed = GovernedBlock(self._first_config, self.changes.state, height, command)
         answers = self._execute(ref, blob, height, None if governed is None else governed.view, is_verified=is_verified)
@@ -246,13 +247,17 @@ class Executor:
         self.height = height  # last, so that a thread which reads this height also finds its sessions
         return answers
 
+    def control_command(self, blob: bytes | memoryview, height: int) -> AnyControl | None:
+        """Return the command in the control batch at a height; None if it is malformed or skipped."""
+        return None if (height, BATCH) in self.runner.skip else decode_control(blob)
+
     def claims_in(self, blob: bytes | memoryview) -> Iterator[SignedBytes]:
         """Return the signatures to verify in a batch; raise `DECODE_ERRORS` if it is malformed."""
         return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
 
     def read(self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool = False) -> list[Answer] | None:
         """Answer a batch of reads from the present state; return None if it is invalid, as in `execute`."""
-        requests = self._open(ref, blob, is_verified=is_verified)
+        requests = [] if (self.height, READS) in self.runner.skip else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
             return None
         reads = (request for request, _ in requests if isinstance(request, ReadRequest))
@@ -277,7 +282,8 @@ class Executor:
         if (limits := self.limits) is not self._limits:
             self._limits = limits
             self.sessions.use_limits(limits)
-        requests = [] if ref.control else self._open(ref, blob, is_verified=is_verified)
+        is_empty = ref.control or (height, BATCH) in self.runner.skip
+        requests = [] if is_empty else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
             self.invalid_height, requests = height, []
         # One place for each request, so that the replies have the order of the requests although they are known at

@@ -18,6 +18,7 @@ from bftkit.core.batch import CommittedBatch
 from bftkit.core.bounds import clipped
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.limits import excess
+from bftkit.core.skip import skip_advice
 from bftkit.errors import ApplicationError, Rejected
 from bftkit.execution.blocks import BlockHeader, current_block
 from bftkit.execution.context import CommandContext, executing, set_context
@@ -292,10 +293,8 @@ class CommandRunner:
         if isinstance(error, StateFailure):
             raise error.error
         if is_local(error):
-            place = f"{height}/{index}"
             raise ApplicationError(
-                f"the state machine has raised {shown(error)} at command {place}. If every member stops there, set "
-                f'skip = "{place}" in the section [node] of every member\'s file, and start them again'
+                f"the state machine has raised {shown(error)} at command {height}/{index}. {skip_advice(height, index)}"
             ) from error
         self.emitted.undo(index)
         if self.group_calls is not None:

@@ -40,6 +40,7 @@ from bftkit.member.pauses import Pauses
 from bftkit.member.reads import Read, Readers
 from bftkit.member.requests import Requests
 from bftkit.member.signing import SigningQueue
+from bftkit.member.skip_gate import ApplyJob, SkipGate
 from bftkit.replica import outputs, reports
 from bftkit.replica.engine_io import ENGINE_TIMER
 from bftkit.replica.inputs import LinkDown, LinkUp, ReplicaInput, SnapshotInstalled
@@ -114,6 +115,9 @@ class MemberMachine:
         self.observers: GossipServer = GossipServer(context, served, MEMBER_PLACES, self.requests.on_passed)
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
+        self.skip_gate: SkipGate = SkipGate(context, replica, executor.runner.skip, executor.height)
+        if self.skip_gate.height is not None:
+            self._performers |= dict.fromkeys(ApplyJob.__args__, self.skip_gate.put)
         if (signing := self.signing) is not None:
             self._performers |= {Send: signing.put, Broadcast: signing.put}
             self._results |= {SignAnswer: signing.on_answer, effects.SignerConnection: signing.on_connection}
@@ -225,6 +229,8 @@ class MemberMachine:
         return produced
 
     def _end_turn(self) -> None:
+        if self.skip_gate.height is not None:
+            self.skip_gate.end_turn()
         if self.lanes is not None:
             self.lanes.end_turn()
         if self.reads.has_readers:

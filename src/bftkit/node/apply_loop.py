@@ -5,6 +5,7 @@ checkpoints, and thereby the window of proposals, but never a vote. Another thre
 batches are executed.
 """
 
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from time import perf_counter
@@ -14,13 +15,14 @@ import anyio
 import anyio.to_thread
 
 from bftkit.clock import Clock
-from bftkit.core.batch import BatchBody, most_commands
+from bftkit.core.batch import BatchBody, BatchRef, most_commands
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
+from bftkit.core.skip import BATCH, READS, format_entry, skip_advice
 from bftkit.embedding.ticks import to_next_tick_s
-from bftkit.errors import StorageError, StorageFull
-from bftkit.execution.executor import Executor
-from bftkit.execution.user_code import has_stack_room, near_fixed_depth
+from bftkit.errors import ApplicationError, BftkitError, StorageError, StorageFull
+from bftkit.execution.executor import Answer, Executor
+from bftkit.execution.user_code import has_stack_room, near_fixed_depth, shown
 from bftkit.failpoints.failpoints import Hit, pass_by
 from bftkit.member.effects import BatchAnswers
 from bftkit.node.apply_result import ApplyResult
@@ -28,7 +30,7 @@ from bftkit.node.body_cache import BodyCache
 from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.state.keeper import ChunksDamaged, StateKeeper
 from bftkit.observability.stage_times import StageTimes
-from bftkit.reconfig.commands import Followed, decode_control
+from bftkit.reconfig.commands import Followed
 from bftkit.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
 
@@ -53,6 +55,8 @@ LONGEST_FULL_DISK_PAUSE_S = 60.0
 
 FULL_DISK_PAUSE = 10
 """Pause after a failed installation, in multiples of its duration: each attempt reads the whole snapshot again."""
+
+_logger = logging.getLogger("bftkit.node")
 
 
 class _SnapshotWritten(NamedTuple):
@@ -100,6 +104,8 @@ class ApplyLoop:
         self._stopped = False
         self.is_replaying: bool = False
         """Whether it still executes the commands that were in the log at the start."""
+        self.held_to: int = 0
+        """The last position of that log while the member holds back a part of it, see `SkipGate`; else 0."""
         self.commands: int = 0
         """Commands executed since the start, without those of `replay`."""
         self.snapshot_at_ms: int | None = None
@@ -177,7 +183,7 @@ class ApplyLoop:
         waiting, self.is_replaying = len(self._jobs), True
         while waiting and not self._stopped:
             waiting -= await self._do_next(min(waiting, MAX_TAKEN))
-        self.is_replaying = False
+        self.is_replaying = self.held_to > 0
         self.times.first()  # the jobs that have come meanwhile wait from now on
 
     async def _do_next(self, most: int) -> int:
@@ -292,7 +298,10 @@ class ApplyLoop:
         """Do a job; return False if a part of it is left."""
         match job:
             case Execute():
-                return self._execute(job, result)
+                is_done = self._execute(job, result)
+                if is_done and 0 < self.held_to <= job.position:
+                    self.held_to, self.is_replaying = 0, False
+                return is_done
             case SaveSnapshot():
                 if (written := self._write(job)) is not None:
                     self._do(written, result)
@@ -339,7 +348,7 @@ class ApplyLoop:
             self._hit("application.before_apply")
             self.executor.enter_epoch(job.epoch)
             before = self.executor.changes.state
-            answers = self.executor.execute(ref, body[1], height, is_verified=job.trusts_members)
+            answers = self._run_entry(height, BATCH, job, ref, body[1])
             if answers:
                 result.batches.append(BatchAnswers(answers, ref.origin if job.trusts_members else None, job.epoch))
             elif self.executor.invalid_height == height:
@@ -347,7 +356,7 @@ class ApplyLoop:
             self.state.after_batch()
             after = self.executor.changes.state
             if ref.control or after is not before:
-                command = decode_control(body[1]) if ref.control else None
+                command = self.executor.control_command(body[1], height) if ref.control else None
                 result.followed.append(Followed(height, command, before, after))
             self._hit("application.after_apply")
             if not self.is_replaying:
@@ -370,11 +379,31 @@ class ApplyLoop:
             body = self._payloads.get(ref.digest)
             if body is None:
                 continue  # a snapshot has overtaken the position, and its client has other members' answers
-            answers = self.executor.read(ref, body[1], is_verified=job.trusts_members)
+            answers = self._run_entry(self.executor.height, READS, job, ref, body[1])
             if answers is None:
                 result.invalid.append((self.executor.height, BatchBody(ref, *body)))
             else:
                 result.batches.append(BatchAnswers(answers, ref.origin if job.trusts_members else None, job.epoch))
+
+    def _run_entry(
+        self, height: int, index: int, job: Execute, ref: BatchRef, blob: bytes | memoryview
+    ) -> list[Answer] | None:
+        """Execute a batch, or answer a batch of reads, so that operators learn which entry has stopped the node."""
+        # A process that is killed, or hangs in C code, writes nothing afterwards.
+        if is_logged := _logger.isEnabledFor(logging.DEBUG):
+            _logger.debug("executing %s", format_entry(height, index), extra={"event": "executing"})
+        try:
+            if index == READS:
+                return self.executor.read(ref, blob, is_verified=job.trusts_members)
+            answers = self.executor.execute(ref, blob, height, is_verified=job.trusts_members)
+            if is_logged and self.is_replaying:
+                self.executor.roots()  # else a state that cannot be encoded would fail many batches later
+        except (BftkitError, OSError):
+            raise
+        except Exception as error:
+            failure = f"the execution of {format_entry(height, index)} has raised {shown(error)}"
+            raise ApplicationError(f"{failure}. {skip_advice(height, index)}") from error
+        return answers
 
     def _report(self, result: ApplyResult, position: int, roots: tuple[bytes, bytes] | None) -> None:
         """Report that everything up to a position is executed; replaces a preceding report without roots."""

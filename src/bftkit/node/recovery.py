@@ -145,4 +145,6 @@ def recover_observer(
 
 def _installed(executor: Executor) -> InstalledApplication:
     application, is_typed = executor.application, executor.rows is not None
-    return InstalledApplication(application_name(application), supported_version(application), is_typed)
+    return InstalledApplication(
+        application_name(application), supported_version(application), is_typed, executor.runner.skip
+    )

@@ -441,6 +441,7 @@ class NodeRuntime(NodeTasks):
             tasks.start_soon(self._guarded, parts.signer.run, self.driver.done)
         self.member.start(secrets.token_bytes(RUN_BYTES))
         self.driver.turn()
+        loop.held_to = self.member.skip_gate.held_to
         tasks.start_soon(self._guarded, measure_disk, parts.free_bytes, self._disk, self.driver, parts.clock)
         if parts.metrics_address:  # before the replay, which a supervisor must not take for a dead process
             await tasks.start(self._monitoring_server().run)

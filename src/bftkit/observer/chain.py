@@ -342,7 +342,8 @@ class ObservedChain:
             if ref in self._missing:
                 return False
             root, change = extend_log_root(root, height, ref.digest), changes.open
-            if changes.take(height, self.bodies[ref.digest].command) and change is not None:
+            command = None if settings.skips_batch(height) else self.bodies[ref.digest].command
+            if changes.take(height, command) and change is not None:
                 self._seal(height)
                 commits.keep_state_at_end(keeps_final_state(settings.genesis.config, change.change.config))
                 break

@@ -14,6 +14,7 @@ from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel
+from bftkit.core.skip import BATCH
 from bftkit.replica.epochs.learner import LearnerEngine
 from bftkit.replica.messages import LEARNER_MESSAGES
 
@@ -59,6 +60,8 @@ class InstalledApplication(NamedTuple):
     is_typed: bool = False
     """Whether its state is rows in a database. A snapshot then copies nothing, and a checkpoint's roots cover its
     bytes."""
+    skip: frozenset[tuple[int, int]] = frozenset()
+    """The log entries that it does not execute, see `bftkit.core.skip`."""
 
 
 def declare_name(name: str) -> str:
@@ -136,6 +139,10 @@ class ReplicaSettings:
     def is_typed(self) -> bool:
         """Return whether the installed application is typed; see `InstalledApplication`."""
         return self.application is not None and self.application.is_typed
+
+    def skips_batch(self, height: int) -> bool:
+        """Return whether the operators have voided the batch at a height, and with it any control command there."""
+        return self.application is not None and (height, BATCH) in self.application.skip
 
     def _application_problem(self) -> str | None:
         """Return why the installed application cannot run this epoch, or None."""

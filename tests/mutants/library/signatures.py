@@ -129,8 +129,8 @@ MUTANTS = (
     Mutant(
         "node: a crash-tolerant group verifies again",
         "The members of a crash-tolerant epoch trust each other (decision 0054).",
-        "bftkit.node.apply_loop:ApplyLoop._execute",
-        rewriting("is_verified=job.trusts_members", "is_verified=False"),
+        "bftkit.node.apply_loop:ApplyLoop._run_entry",
+        rewriting("height, is_verified=job.trusts_members", "height, is_verified=False"),
         (GroupTest(test_wasted_work.test_only_distrusting_members_verify_again, ("raft", False)),),
     ),
     Mutant(
@@ -157,8 +157,8 @@ MUTANTS = (
     Mutant(
         "node: every batch counts as verified",
         "In a Byzantine epoch each member verifies the signatures of clients when it executes their batch.",
-        "bftkit.node.apply_loop:ApplyLoop._execute",
-        rewriting("is_verified=job.trusts_members", "is_verified=True"),
+        "bftkit.node.apply_loop:ApplyLoop._run_entry",
+        rewriting("height, is_verified=job.trusts_members", "height, is_verified=True"),
         (Schedules(profile=REPEATING, behaviour="proposing invented batches"),),
     ),
 )

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.reconfig.change import ChangeRequest, keeps_final_state
-from bftkit.reconfig.commands import ChangeStateMachine, OpenChange
+from bftkit.reconfig.commands import AnyControl, ChangeStateMachine, OpenChange
 from bftkit.replica.batching.body_index import BodyIndex
 from bftkit.replica.context import ReplicaContext
 from bftkit.replica.engine_io import EngineHost
@@ -64,10 +64,10 @@ class EpochEnd:
         position, height = self._commits.next_position, self._commits.next_height
         if position <= self._context.settings.start:
             return  # a position of an earlier epoch, executed again after a restart
-        changes, commands = self._changes, self._bodies.commands
+        changes = self._changes
         for offset, ref in enumerate(refs):
             before = changes.open
-            if changes.take(height + offset, commands.get(ref.digest) if ref.control else None):
+            if changes.take(height + offset, self._command(height + offset, ref) if ref.control else None):
                 self._end(position, height + offset, before)
                 return
             if changes.open is not before:
@@ -80,11 +80,14 @@ class EpochEnd:
         """
         if self._commits.next_position <= self._context.settings.start:
             return False
-        changes, commands = ChangeStateMachine(self._changes.state), self._bodies.commands
+        changes = ChangeStateMachine(self._changes.state)
         return any(
-            changes.take(height, commands.get(ref.digest) if ref.control else None)
+            changes.take(height, self._command(height, ref) if ref.control else None)
             for height, ref in enumerate(refs, self._commits.next_height)
         )
+
+    def _command(self, height: int, ref: BatchRef) -> AnyControl | None:
+        return None if self._context.settings.skips_batch(height) else self._bodies.commands.get(ref.digest)
 
     def skip_to(self, checkpoint: Checkpoint) -> None:
         """End the epoch at the start of a later one, whose state is still to be installed."""
