@@ -5,6 +5,7 @@ that command, and the group goes on. Only an exception that may belong to one ma
 of memory, its disk has failed, or its program ends.
 """
 
+import errno
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
@@ -349,7 +350,8 @@ def is_local(error: BaseException) -> bool:
         elif (
             isinstance(each, MemoryError)
             or not isinstance(each, Exception)
-            or (isinstance(each, OSError) and each.errno is not None)
+            # `datetime.fromtimestamp` reports a large argument as EOVERFLOW, on every machine.
+            or (isinstance(each, OSError) and each.errno not in (None, errno.EOVERFLOW))
         ):
             return True
     return False

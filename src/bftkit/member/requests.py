@@ -43,6 +43,7 @@ from bftkit.execution.requests import (
     request_key,
     request_statement,
 )
+from bftkit.execution.user_code import failure_of, shown
 from bftkit.member.checks import Checks
 from bftkit.member.context import MemberContext, TurnContext, Verifier
 from bftkit.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
@@ -98,9 +99,9 @@ def check_problem(check: Callable[[bytes], None] | None, commands: Sequence[byte
         try:
             check(command)
         except Rejected as refusal:
-            return Reason.invalid(refusal.reason)
+            return Reason.invalid(failure_of(refusal).reason)
         except Exception as error:
-            return Reason(RefusalCode.UNCHECKABLE, f"the command cannot be checked: {error!r}")
+            return Reason(RefusalCode.UNCHECKABLE, f"the command cannot be checked: {shown(error)}")
     return None
 
 

@@ -165,6 +165,9 @@ class ObjectState:
         try:
             value = codec.decode(data)
         except msgspec.DecodeError as error:
+            # The bytes have passed their checksum, so the application's own code raises alike on every member.
+            if (raised := codec.user_error(error)) is not None:
+                raise raised from None
             self.fail(ConfigurationError(f"another program has written {shown_key(key)}: {error}"))
         # A query keeps no rows of tables: it may read more of them than fit into the memory.
         if default is not None or (codec.is_mutable and self._may_write):

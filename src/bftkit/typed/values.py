@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import cache, reduce
+from traceback import walk_tb
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
@@ -56,6 +57,8 @@ class ValueCodec:
         """Whether a value can be changed in place."""
         self._may_nest = any(isinstance(part, types.AnyType) for part in parts)
         self._equality_is_whole = not any(map(_may_ignore_attributes, parts))
+        self._has_post_init = any(hasattr(_class_of(part), "__post_init__") for part in parts)
+        self._has_open_enum = any(map(_is_open_enum, parts))
         takes_text = get_origin(annotation) in (Union, UnionType) and str in get_args(annotation)
         self._simple = annotation if annotation in _SIMPLE else str if takes_text else None
         """A type whose values need no check."""
@@ -79,12 +82,40 @@ class ValueCodec:
                 data = _dump(copy)  # as `__post_init__` has left it
                 if self._is_stored and _dump(self.decode(data)) != data:
                     raise ValueError("its `__post_init__` would change it each time it is read")
-            return _dump(copy if self._decode_compact is None else self._decode_compact(data))
+            stored = _dump(copy if self._decode_compact is None else self._decode_compact(data))
+            if self._has_post_init and self._is_stored and stored != data:
+                self.decode(stored)  # `__post_init__` may have left an equal value of another type, such as 1.0 for 1
+            return stored
         except Exception as error:
             if is_local(error):
                 raise
             # One type for all causes: the depth at which msgspec raises RecursionError differs among machines.
             raise TypeError(f"{self._title} cannot hold this value: {error}") from None
+
+    def user_error(self, error: Exception) -> BaseException | None:
+        """Return the exception of the application's code behind an error of `decode`; None if the bytes do not fit."""
+        # Msgspec discards what the `_missing_` of an enum raises.
+        raised = _raised_by_user(error)
+        return error if raised is None and self._has_open_enum else raised
+
+
+def _raised_by_user(error: Exception) -> BaseException | None:
+    """Return the exception of a `__post_init__` behind an error of msgspec, or None.
+
+    Msgspec wraps a ValueError or TypeError. It passes on its own errors, if the application's code has called it too.
+    """
+    *_, (innermost, _) = walk_tb(error.__traceback__)
+    return error.__cause__ if innermost.f_globals is globals() else error
+
+
+def _class_of(part: types.Type) -> Any:
+    owner = getattr(part, "cls", None)
+    return get_origin(owner) or owner
+
+
+def _is_open_enum(part: types.Type) -> bool:
+    """Return whether a type is an enum whose own `_missing_` decides which further values it has."""
+    return isinstance(part, types.EnumType) and part.cls._missing_.__module__ != "enum"
 
 
 def _dump(value: Any) -> bytes:
@@ -128,11 +159,14 @@ def _decoder(annotation: Any) -> Callable[[bytes], Any]:
         try:
             return decode_typed(data)
         except msgspec.ValidationError as error:
-            if "got `ext`" not in str(error):
+            if _raised_by_user(error) is not None or "got `ext`" not in str(error):
                 raise
         # Msgspec takes no extension for an integer. A time with a zone has a type of msgpack, one without is a text.
-        with suppress(msgspec.ValidationError):
+        try:
             return msgspec.convert(decode_plain(data), annotation, builtin_types=(bytes,))
+        except msgspec.ValidationError as error:
+            if _raised_by_user(error) is not None:
+                raise
         return msgspec.convert(decode_plain(data), annotation, builtin_types=(bytes, datetime))
 
     return decode
@@ -162,7 +196,7 @@ def _may_ignore_attributes(part: types.Type) -> bool:
     """Return whether a type is a class whose objects may be equal although their attributes differ."""
     if not isinstance(part, types.StructType | types.DataclassType):
         return False
-    owner = get_origin(part.cls) or part.cls
+    owner = _class_of(part)
     code = getattr(owner.__eq__, "__code__", None)
     is_handwritten = code is not None and code.co_filename != "<string>"
     return is_handwritten or not all(field.compare for field in getattr(owner, "__dataclass_fields__", {}).values())
@@ -303,7 +337,7 @@ def require_encodable(annotation: Any, title: str) -> None:
             ):
                 raise ConfigurationError(f"{title} has a dict whose keys are objects: use texts, numbers or tuples")
             if isinstance(part, types.CustomType):
-                kind = (get_origin(part.cls) or part.cls).__name__
+                kind = _class_of(part).__name__
                 advice = ": a Table is a field of its own, whose keys may be tuples" if kind == "Table" else ""
                 raise ConfigurationError(f"{title} has the type {kind}, which msgpack cannot hold{advice}")
     except (TypeError, NameError) as error:
