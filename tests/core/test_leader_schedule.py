@@ -131,7 +131,7 @@ def test_equal_weights_always_leave_chains_of_three_to_those_who_are_alive(membe
 
 def test_a_member_that_leads_half_the_time_stands_between_all_others():
     assert weights_problem([4, 1, 1, 1], 1, 2) == (
-        "the weights 4, 1, 1, 1 let 1 silent member leave no 2 successive views to the others: "
+        "the weights 4, 1, 1, 1 may let 1 silent member leave no 2 successive views to the others: "
         "nothing would be decided; 3, 1, 1, 1 would do"
     )
     assert weights_problem([3, 1, 1, 1], 1, 2) is None
@@ -143,3 +143,8 @@ def test_a_member_that_leads_half_the_time_stands_between_all_others():
 def test_many_members_with_uneven_weights_are_judged_soon():
     weights = [1 + number * number % MAX_WEIGHT for number in range(100)]
     assert weights_problem(weights, 33, 3) is None
+
+
+def test_the_search_for_silent_members_gives_up():
+    """The complete search would not end within the timeout of the test."""
+    assert weights_problem([1 + member % MAX_WEIGHT for member in range(130)], 43, 4) is not None

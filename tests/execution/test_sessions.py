@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 
 import msgspec
@@ -385,3 +386,18 @@ def test_a_table_that_names_a_session_twice_is_refused_though_its_root_may_be_th
     (entry,), (doubled,) = (msgspec.msgpack.decode(each.dump()) for each in (sessions, other))
     with pytest.raises(msgspec.DecodeError, match="two sessions"):
         table().load(msgspec.msgpack.encode([doubled, entry]))
+
+
+def test_an_acknowledgement_costs_what_it_removes_and_not_what_is_kept():
+    sessions = SessionTable(Limits())
+    session = sessions.open(bytes(32), bytes(16), 1, 0)
+    for first in range(2_000, 0, -1):
+        run(sessions, session, first, (b"",))
+    calls = []
+    sys.setprofile(lambda frame, event, argument: calls.append(event))
+    try:
+        run(sessions, session, 2_001, (b"",), acknowledged=2)
+    finally:
+        sys.setprofile(None)
+    assert len(calls) < 200
+    assert sorted(session.kept) == list(range(3, 2_002))

@@ -25,6 +25,9 @@ class LeaderSchedule(Protocol):
 MAX_WEIGHT = 8
 """Maximum weight of a member. With four members or more, one of this weight leads at most four successive views."""
 
+_SEARCH_STEPS = 500_000
+"""Runs of leaders that the check of one schedule may examine: about a twentieth of a second."""
+
 
 class RoundRobin(msgspec.Struct, frozen=True):
     """Members lead in turn, in the order of their names: p = v mod n (PBFT §4)."""
@@ -73,12 +76,11 @@ def weights_problem(weights: Sequence[int], faults: int, successive: int) -> str
     to decide anything. So whichever `faults` members are silent, the schedule must contain such a run without them. A
     heavy member may break this, because its turns stand between those of all others.
     """
-    order = tuple(range(len(weights))) if len(set(weights)) <= 1 else weighted_order(weights)
-    if not _may_stop(order, len(weights), faults, successive):
+    if not _may_stop(weights, faults, successive):
         return None
     silent = f"{faults} silent member{'s' * (faults > 1)}"
     return (
-        f"the weights {_listed(weights)} let {silent} leave no {successive} successive views to the others: "
+        f"the weights {_listed(weights)} may let {silent} leave no {successive} successive views to the others: "
         f"nothing would be decided; {_suggestion(weights, faults, successive)}"
     )
 
@@ -87,7 +89,7 @@ def _suggestion(weights: Sequence[int], faults: int, successive: int) -> str:
     """Return weights that would work, in words: the given ones, limited to the highest possible maximum."""
     for highest in range(max(weights) - 1, 0, -1):
         lower = [min(weight, highest) for weight in weights]
-        if weights_problem(lower, faults, successive) is None:
+        if not _may_stop(lower, faults, successive):
             return f"{_listed(lower)} would do"
     return "no weights would do"
 
@@ -96,16 +98,18 @@ def _listed(weights: Sequence[int]) -> str:
     return ", ".join(map(str, weights))
 
 
-def _may_stop(order: Sequence[ReplicaIndex], members: int, faults: int, successive: int) -> bool:
+def _may_stop(weights: Sequence[int], faults: int, successive: int) -> bool:
     """Return whether some set of `faults` members has a turn in every run of `successive` views."""
+    members = len(weights)
     # Every weight is at least 1, so each live member leads at some time. One live member is enough if a single view
     # decides.
     if successive == 1 or faults == 0:
         return faults >= members
-    if len(order) == members:
+    if len(set(weights)) <= 1:
         # Round robin: f silent members cut the circle of leaders into at most f runs of live ones. In the worst case
         # all these runs have the same length.
         return -(-(members - faults) // faults) < successive
+    order = weighted_order(weights)
     # A dictionary instead of a set: it has the same order on every replica.
     runs: dict[int, None] = {}
     for first in range(len(order)):
@@ -118,21 +122,28 @@ def _may_stop(order: Sequence[ReplicaIndex], members: int, faults: int, successi
 
 
 def _have_hitting_set(runs: list[int], size: int) -> bool:
-    """Return whether some `size` members have a turn in each of these runs; a run is a bit mask of its leaders."""
-    # Runs without a common member need one silent member each: most schedules are settled here.
-    disjoint = taken = 0
-    for run in runs:
-        if not run & taken:
-            disjoint, taken = disjoint + 1, taken | run
-    # With `size` 0 this also ends the recursion, as at least one run is left.
-    if disjoint > size:
-        return False
-    if not runs:
-        return True
-    # One member of the smallest run must be in the set: try each of them.
-    smallest = min(runs, key=int.bit_count)
-    members = [member for member in range(smallest.bit_length()) if smallest >> member & 1]
-    return any(_have_hitting_set([run for run in runs if not run >> member & 1], size - 1) for member in members)
+    """Return whether some `size` members may have a turn in each of these runs; a run is a bit mask of its leaders.
+
+    The search is exponential, and every member runs it on its event loop. So it gives up after `_SEARCH_STEPS`, and
+    the schedule then counts as unsafe.
+    """
+    candidates, steps = [0], 0  # bit masks of the members that are chosen so far
+    while candidates:
+        chosen = candidates.pop()
+        left = [run for run in runs if not run & chosen]
+        steps += len(runs)
+        if not left or steps > _SEARCH_STEPS:
+            return True
+        # Runs without a common member need one silent member each: most schedules are settled here.
+        disjoint = taken = 0
+        for run in left:
+            if not run & taken:
+                disjoint, taken = disjoint + 1, taken | run
+        if chosen.bit_count() + disjoint <= size:
+            # One member of the smallest run must be in the set: try each of them.
+            smallest = min(left, key=int.bit_count)
+            candidates += [chosen | 1 << member for member in range(smallest.bit_length()) if smallest >> member & 1]
+    return False
 
 
 def schedule_of(weights: Sequence[int], first_turn: int = 0) -> LeaderSchedule:

@@ -14,6 +14,7 @@ A session that its client closes leaves nothing. One that is evicted leaves a *t
 sequences never ran, so that the client may send those commands in another session (decision 0070).
 """
 
+from bisect import insort
 from collections.abc import Container, Iterable, Iterator
 from hashlib import sha256
 from typing import Annotated
@@ -87,6 +88,8 @@ class Session(msgspec.Struct, array_like=True):
     """The name in the certificate of the client that opened it."""
     is_evicted: bool = False
     """Whether this is a tombstone. No sequence above `low` was executed then, and `last_height` is the eviction's."""
+    kept_order: list[int] = []
+    """The keys of `kept`, ascending, so that an acknowledgement visits only what it removes. It is not stored."""
 
 
 class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -284,6 +287,7 @@ class SessionTable:
             done = len(part)
             if first + done - 1 > session.low:
                 session.kept[first] = _Kept(count, height, part)
+                insort(session.kept_order, first)
                 session.kept_bytes += size if part is results else _size(part)
             first, count = first + done, count - done
         return reply
@@ -294,8 +298,15 @@ class SessionTable:
             return
         session.executed >>= acknowledged - session.low
         session.low = acknowledged
-        for first in [first for first, kept in session.kept.items() if first + len(kept.results) - 1 <= acknowledged]:
-            session.kept_bytes -= _size(session.kept.pop(first).results)
+        removed = 0
+        for first in session.kept_order:
+            results = session.kept[first].results
+            if first + len(results) - 1 > acknowledged:
+                break
+            del session.kept[first]
+            session.kept_bytes -= _size(results)
+            removed += 1
+        del session.kept_order[:removed]
 
     def _touch(self, session: SessionId) -> None:
         self._digests.pop(session, None)
@@ -360,6 +371,7 @@ class SessionTable:
                 entry.deferred,
                 entry.holder,
                 entry.is_evicted,
+                sorted(dict(entry.kept)),
             )
             for entry in sorted(stored, key=lambda entry: entry.id)
         }

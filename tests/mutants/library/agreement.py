@@ -124,7 +124,7 @@ def _look_at_two_blobs() -> str | None:
 
 
 def _any_weights(original: Any) -> Any:
-    return lambda order, members, faults, successive: False
+    return lambda weights, faults, successive: False
 
 
 def _weights_leave_chains_to_the_others() -> str | None:
